@@ -1,7 +1,8 @@
-"""Records on the surviving disks what ``raftlog recover`` has given up.
+"""Writes a file to the surviving disks that says which data a forced recovery (``raftlog recover``) has lost.
 
-A disk that was taken for lost may return. With these notes, the health check can tell which of its records
-the cluster lacks. Brokers never read the file, so earlier releases can still open the directory.
+A disk that was believed to be lost may come back later. The health check then uses the file to tell which
+records on that disk are missing from the cluster. Brokers never read the file, so earlier releases can still
+open the directory.
 """
 
 from __future__ import annotations
@@ -22,9 +23,11 @@ class RecoveryNote(msgspec.Struct, frozen=True):
     lost: tuple[int, ...]
     """The brokers that the recovery has removed."""
     topics: list[tuple[bytes, int]]
-    """The id and the number of partitions of each topic that the survivors knew."""
+    """A (topic id, number of partitions) pair for each topic in the surviving brokers' metadata."""
     ends: list[tuple[bytes, int, int]]
-    """The topic id, the number and the surviving end offset of each partition that may have lost records."""
+    """A (topic id, partition, end offset after the recovery) tuple for each partition that may have lost
+    records.
+    """
 
     def kept_offsets(self) -> dict[tuple[bytes, int], int | None]:
         """Return each partition's end offset after the forced recovery, with None for partitions that lost
@@ -45,10 +48,10 @@ def parse_notes(data: bytes) -> list[RecoveryNote]:
 
 
 async def add_note(disk: Disk, loss: LossAssessment) -> None:
-    """Record a recovery before it changes any log."""
+    """Write to the disk what a forced recovery is going to lose. Call this before any log is changed."""
     notes = parse_notes(await disk.read_file(NOTES_PATH)) if await disk.exists(NOTES_PATH) else []
-    # If an interrupted recovery is repeated, keep the note of its first run. The second run would understate
-    # the loss, because some logs have already been rewritten.
+    # If ``raftlog recover`` is run again after an interruption, keep the loss that the first run recorded.
+    # The second run would understate the loss, because the first run has already rewritten some logs.
     if not loss.lost or any(each.lost == loss.lost for each in notes):
         return
     topics = [(each.topic_id, len(each.partitions)) for each in loss.image.topics.values()]

@@ -100,14 +100,18 @@ def commit(staged: GroupsState, request: OffsetCommitRequest) -> Decision[Empty]
         }
         new = _drop_superseded_offsets(new, here.get, order, epoch)
     if not order and group_id not in staged.classic:
-        # A commit from outside the group has no sequence number, but 0 would make it look like a Kafka
-        # client's commit to ``is_native``. Use 1, which is too low to supersede any other commit.
+        # ``order`` is the commit's sequence number, and is 0 for a commit from outside the group. However,
+        # ``is_native`` assumes that offsets stored with 0 came from a Kafka client, not from raftlog's own
+        # client. Store 1 instead, which is too low to supersede any other commit.
         order = 1
     return Decision((PutOffsets(group_id, new, epoch, order),) if new else (), EMPTY)
 
 
 def restore(request: RestoreOffsetsRequest) -> Decision[Empty]:
-    """Commit offsets in a topic that is being restored. No member can have fetched them yet."""
+    """Commit a group's offsets for a topic that is being restored.
+
+    The usual membership checks are unnecessary, because no member can have fetched these offsets yet.
+    """
     new = _new_offsets(request.group_id, request.offsets)
     command = PutOffsets(request.group_id, new, order=int(request.is_native))
     return Decision((command,) if new else (), EMPTY)
@@ -139,10 +143,11 @@ def put(
 
 
 def is_reset(staged: GroupsState, group_id: str, offsets: Iterable[GroupOffset]) -> bool:
-    """Return whether a Kafka client's commit from outside a group resets that group.
+    """Return whether a commit by a Kafka client that is not a member of the group is an offset reset.
 
-    Kafka's tools reset a group with the same request with which a consumer that assigns its own partitions
-    commits. Only a reset replaces offsets that a member or raftlog's own client has committed.
+    Kafka's admin tools reset offsets with an ordinary commit request. A consumer that assigns its own
+    partitions sends the same request, so the request alone does not tell the two apart. The commit counts as
+    a reset if it replaces offsets that were committed by a group member or by raftlog's own client.
     """
     known = staged.offsets.get(group_id, {})
     replaced = (known.get((each.topic_id, each.partition)) for each in offsets)

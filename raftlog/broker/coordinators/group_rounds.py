@@ -1,7 +1,8 @@
-"""Chooses the groups that a coordinator's periodic work visits.
+"""Chooses which consumer groups a coordinator checks for expiry and exports metrics for.
 
-A job that uses a new group for each run leaves thousands of groups behind, which stay for months until their
-offsets expire. Neither the check for expiry nor the metrics can afford to visit them all every few seconds.
+A job that uses a new group each time it runs leaves thousands of groups behind, and these groups stay for
+months, until their offsets expire. Checking all groups and computing their metrics every few seconds would be
+too expensive.
 """
 
 from __future__ import annotations
@@ -12,12 +13,12 @@ from raftlog.state.groups import GroupsState
 
 EXPIRY_CHECKS_PER_ROUND: Final = 100
 _ROUNDS_PER_SWEEP_MAX: Final = 720
-"""The maximum number of rounds over which one check of all groups is spread. With a round every five seconds,
-each group is checked for expiry at least hourly.
+"""The coordinator checks some of its groups for expiry in each round, and covers all groups within this many
+rounds. With a round every five seconds, each group is checked at least hourly.
 """
 ABANDONED_AFTER_MS: Final = 24 * 3_600_000
-"""A group counts as abandoned if it has no members, has been unused for this long, and is not the group of a
-processor or pipeline.
+"""A consumer group counts as abandoned if it has no members and has been unused for this long. The groups of
+``log.process`` and of Ray Data pipelines never count as abandoned.
 """
 ABANDONED_GROUPS_MAX: Final = 50
 """The maximum number of long-unused groups for which a coordinator exports metrics."""
@@ -32,10 +33,10 @@ class GroupRounds:
 
     def __init__(self, state: GroupsState) -> None:
         self._unswept: list[str] = []
-        """The groups that the current sweep has yet to check for expiry."""
+        """The groups that have not yet been checked for expiry in the current pass over all groups."""
         self._checks_per_round = EXPIRY_CHECKS_PER_ROUND
         self._used_ms = {name: _last_use_ms(state, name) for name in state.groups}
-        """The log time at which each group that has metrics was last used."""
+        """Maps each group whose metrics are exported to the time of its last use, as a log timestamp."""
 
     def note_change(self, state: GroupsState, group_id: str, now_ms: int) -> None:
         """Record that a command has changed or deleted a group at this log time."""
@@ -55,7 +56,10 @@ class GroupRounds:
         return [name for _ in range(count) if (name := self._unswept.pop()) in state.groups]
 
     def with_metrics(self, state: GroupsState, now_ms: int) -> list[str]:
-        """Return the groups to export metrics for: all but those that were abandoned longest ago."""
+        """Return the groups to export metrics for.
+
+        These are all groups that are in use, plus a limited number of the most recently abandoned groups.
+        """
         abandoned = [
             name
             for name, used_ms in self._used_ms.items()

@@ -626,8 +626,9 @@ class TransactionCoordinator:
                 knows the producer id.
             identity: The producer id and epoch of the transaction that is open in the partition.
             target: The partition.
-            expired_before_ms: Ids that have been unused since this log time are hidden from operators, who
-                therefore cannot name them.
+            expired_before_ms: Transactional ids that have been unused since this log time have expired.
+                Operators cannot see expired ids, so ``transactional_id`` may be "" if the producer's id has
+                expired.
 
         Returns:
             The marker to write.
@@ -662,12 +663,15 @@ class TransactionCoordinator:
         return Marker(*identity, self.term, commit=False, number=ANY_TRANSACTION_NUMBER)
 
     def expired(self, state: TransactionsState, before_ms: int, keep: int = 0) -> list[Command]:
-        """Return the commands that delete the transactional ids that have been unused since ``before_ms``,
-        except for the ``keep`` most recently used of them.
+        """Return the commands that delete expired transactional ids.
+
+        An id has expired if it has been unused since ``before_ms``. The ``keep`` most recently used of the
+        expired ids are not deleted.
         """
         known = state.transactions.values()
-        # The ids are sorted by last use. Pair each with the id ``keep`` places later, and stop when that one
-        # is recent, so that the newest ``keep`` expired ids are left.
+        # The newest ``keep`` expired transactional ids must not be deleted. The ids are sorted by last use,
+        # oldest first. The loop therefore looks ``keep`` places ahead, and stops as soon as the id at that
+        # place has been used recently.
         commands: list[Command] = []
         for each, later in zip(known, islice(known, keep, None), strict=False):
             if later.update_ms > before_ms:
@@ -678,7 +682,9 @@ class TransactionCoordinator:
 
 
 def has_expired(transaction: Transaction, before_ms: int) -> bool:
-    """Return True if the id has no unfinished transaction, and has been unused since ``before_ms``."""
+    """Return True if the transactional id has been unused since ``before_ms``, and has no unfinished
+    transaction.
+    """
     return (
         transaction.update_ms <= before_ms
         and transaction.phase is not Phase.ONGOING

@@ -56,7 +56,9 @@ class _Received(NamedTuple):
 
 
 class _SumOfWorkers:
-    """Sums a counter of recent events over a processor's workers, including workers that have left."""
+    """Adds up a count of recent events over all workers of one ``log.process`` call, including the workers
+    that have left.
+    """
 
     def __init__(self) -> None:
         self._sum = RecentCount()
@@ -93,8 +95,8 @@ class Processor:
         self._error_at = -math.inf
         self._times: TimeReports | None = None
         self._has_scattered_keys = False
-        """Whether any worker has seen equal keys in different partitions since the processor was last
-        started.
+        """Whether any worker has found the same record key in more than one partition. The flag is reset when
+        the processor (a ``log.process`` call) is started again.
         """
 
     def add(self, request: ReportWorkerRequest, client_id: str, now: float) -> None:

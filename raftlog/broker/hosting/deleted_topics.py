@@ -37,8 +37,8 @@ from raftlog.state.metadata import METADATA_TOPIC_ID, MetadataState
 from raftlog.storage.replica_log import ReplicaLog
 
 CLOSED_S: Final = 3.0
-"""How long a topic that is about to be deleted rejects writes, unless that is renewed
-(``archiving/cuts/wanted_points.py``).
+"""Before a topic is deleted, the metadata leader asks the brokers to reject writes to it. A broker does so
+for this many seconds, unless the leader repeats the request (``archiving/cuts/wanted_points.py``).
 """
 _ASSUME_DEAD_AFTER_S: Final = 90.0
 _FROZEN_AFTER_S: Final = 60.0
@@ -103,8 +103,8 @@ class DeletedTopics:
         self._metadata_trusted_until_s = 0.0
         self._deletion_revision = 0
         self._closed: dict[bytes, asyncio.Task[None]] = {}
-        """For each topic that rejects writes ahead of its deletion, the task that will allow writes again, by
-        topic id.
+        """The topics that reject writes because they are about to be deleted. Each topic id maps to the
+        asyncio task that will allow writes again after a timeout.
         """
         self._applied_indexes: dict[int, int] = {}
         """Maps a broker id to the metadata index that the broker has reported as applied."""
@@ -146,7 +146,11 @@ class DeletedTopics:
             replica.retire(UnknownReplica(f"{replica.name} is not on this broker any more"))
 
     def close(self, topic_id: bytes, catch_up: Callable[[], Awaitable[None]]) -> None:
-        """Reject a topic's records for the next ``CLOSED_S``, and then until ``catch_up`` has returned."""
+        """Reject writes to a topic that is about to be deleted.
+
+        Writes are accepted again after ``CLOSED_S`` seconds, once ``catch_up`` has brought this broker's
+        metadata up to date.
+        """
 
         async def reopen() -> None:
             await asyncio.sleep(CLOSED_S)

@@ -23,9 +23,11 @@ class DiskForecast:
 
     def __init__(self) -> None:
         self._samples: deque[tuple[float, int]] = deque()
-        """The time of each sample, and the space that was free or held only archived records."""
+        """The samples, as (time, bytes) pairs. The bytes are the free space plus the size of the local data
+        that is also in the archive.
+        """
         self._room_bytes = 0
-        """The space that the broker could use at the latest sample."""
+        """The bytes that were free at the latest sample, or that the broker could have freed."""
 
     def is_due(self, now: float) -> bool:
         """Return whether it is time for another sample."""
@@ -36,7 +38,8 @@ class DiskForecast:
     ) -> None:
         """Record the free space, and the size of the local data that is also in the archive.
 
-        The rate always counts archived data as free. Otherwise, the start of an outage of the object store
+        When the rate at which the disk fills is computed, archived data always counts as free space, even if
+        it cannot be deleted at the moment. Without this rule, the start of an outage of the object store
         would look like a sudden loss of space.
         """
         self._samples.append((now, free_bytes + archived_bytes))

@@ -158,7 +158,8 @@ class GroupStatus:
         if name.endswith(DEAD_LETTER_GROUP_SUFFIX):
             return {}  # older releases used such a group to record which dead letters were retried
         if mirrored_topic(name):
-            # A mirror's group reads from an external Kafka, so it has no unread records in this cluster.
+            # This group belongs to a mirror, which copies a topic from an external Kafka cluster. The group
+            # reads nothing from raftlog, so it has no unread records here.
             return {}
         now = _now()
         processor = self.reports.find(name, now)
@@ -241,7 +242,10 @@ class GroupStatus:
 
 
 async def _for_each(names: Iterable[str], compute: Callable[[str], T]) -> dict[str, T]:
-    """Compute a value for each group, yielding to the event loop in between, as there may be thousands."""
+    """Call ``compute`` for each group name, and return the results by name.
+
+    There may be thousands of groups, so the function regularly yields to the event loop.
+    """
     found: dict[str, T] = {}
     for name in names:
         found[name] = compute(name)
@@ -253,7 +257,10 @@ async def _for_each(names: Iterable[str], compute: Callable[[str], T]) -> dict[s
 def _uncopied(
     replica: GroupReplica, name: str, image: MetadataState, stall_s_max: float
 ) -> Iterator[UnreadRow]:
-    """For a mirror's group, yield the partitions in which Kafka has, or may have, records to copy."""
+    """Yield the partitions in which a mirror is, or may be, behind the external Kafka topic that it copies.
+
+    ``name`` is the name of the mirror's consumer group.
+    """
     if (topic := image.topics.get(mirrored_topic(name) or "")) is None:
         return
     for place, commit in replica.machine.offsets.get(name, {}).items():

@@ -276,7 +276,10 @@ class ReplicaRepair:
         )
 
     async def _salvage_or_skip(self, spec: ReplicaSpec, damage: BrokenLog) -> bool:
-        """Salvage what exists of a damaged range and skip the rest. Return False if that is not allowed.
+        """Recover as many of the damaged log entries as possible from peers and the archive, and skip the
+        rest.
+
+        Returns False if this replica is not allowed to skip entries.
 
         Raises:
             RaftlogError: The archive, or a replica that may have the entries, does not respond.
@@ -292,8 +295,9 @@ class ReplicaRepair:
             return is_only and await self._skip_damage(spec, damage)
         if await self._salvage.salvage(damage, topic):
             return True
-        # Skip lost entries of an internal log only if this is its only replica. Clients would not be told
-        # that a coordinator has lost offsets or transactions.
+        # In an internal topic, skip the lost entries only if this is the partition's only replica. Internal
+        # topics store committed offsets and transactions, and clients would not be told that some of those
+        # have been lost.
         return (is_only or not spec.internal) and await self._skip_damage(spec, damage)
 
     async def _skip_damage(self, spec: ReplicaSpec, damage: DamagedData) -> bool:
@@ -314,7 +318,9 @@ class ReplicaRepair:
         )
 
     async def _confirmed_hosts(self, spec: ReplicaSpec) -> set[int]:
-        """Return the brokers of a partition according to the metadata leader, or none if it is unknown."""
+        """Ask the metadata leader which brokers host a partition. Return an empty set if no leader
+        is known.
+        """
         leader = self._metadata_leader
         if leader is None:
             return set()

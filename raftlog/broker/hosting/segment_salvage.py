@@ -1,4 +1,4 @@
-"""Salvages what it can of a damaged range that no single peer can supply as a whole.
+"""Repairs as much as possible of a damaged range of log entries when no single peer has the whole range.
 
 An ordinary repair needs an unbroken chain of entries. If one entry is damaged on every replica, there is no
 such chain, although the entries around it may be intact somewhere::
@@ -36,14 +36,16 @@ _POSITION_MAX: Final = 1 << 62
 
 
 class SegmentSalvage:
-    """Salvages entries for this broker's segments, and serves its segments to peers that do the same."""
+    """Recovers the damaged log entries of this broker's segments from peers and from the archive. It also
+    serves this broker's segments to peers that are recovering their own entries.
+    """
 
     def __init__(self, host: PartitionHost, disk: Disk) -> None:
         self._host = host
         self._disk = disk
 
     async def salvage(self, broken: BrokenLog, topic: Topic) -> bool:
-        """Copy all entries that exist elsewhere into the damaged ranges of a segment.
+        """Fill the damaged ranges of a segment with every entry that a peer or the archive still has.
 
         Returns:
             True if no damage is left, and False if the remaining damaged entries exist nowhere.
@@ -77,7 +79,7 @@ class SegmentSalvage:
         return not ranges
 
     async def _copy(self, source: _PeerFile, file: DiskFile, damaged: DamagedRange) -> bool:
-        """Copy a peer's valid entries in the range, and return whether it had any."""
+        """Copy a peer's valid entries into the damaged range of the file. Return whether any were copied."""
         lost, has_copied = damaged.lost, False
         async for position, header in frames_after(source, lost.position, lost.first_index, lost.last_index):
             frame = await source.read(position, header.length)
@@ -86,10 +88,11 @@ class SegmentSalvage:
         return has_copied
 
     async def _copy_from_archive(self, segment: Segment, file: DiskFile, ranges: list[DamagedRange]) -> bool:
-        """Copy the entries that the newest cut (cluster snapshot) has in these ranges, and return whether it
-        had any.
+        """Fill the damaged ranges with log entries from the archive's newest cut (cluster snapshot). Return
+        whether any entries were copied.
 
-        Older records are archived in volumes instead, which a replica reads in place of its lost entries.
+        A cut has only recent entries. Older records are archived in volume files, and need not be copied,
+        because a replica reads those files in place of its lost entries.
         """
         archive, spec = self._host.archive, segment.spec
         if archive is None and self._host.image.archive:
@@ -117,19 +120,21 @@ class SegmentSalvage:
         return has_copied
 
     async def serve_segment(self, request: SegmentBytesRequest) -> tuple[SegmentBytesResponse, bytes]:
-        """Return a chunk of a segment file to a peer that is repairing its copy. An empty chunk means that
-        this replica definitely has no data there.
+        """Return a chunk of a segment file to a peer that is repairing its own copy of the segment.
+
+        An empty chunk means that this replica definitely has no data at the requested position.
 
         Raises:
-            Busy: The replica may have the entries in another form.
+            Busy: The segment is gone, but this replica may still have its records in compacted or archived
+                files.
         """
         if not 0 <= request.position < _POSITION_MAX:
             raise ProtocolError(f"invalid request for a segment: the position is out of range: {request}")
         store, size = self._host.store, min(request.bytes_max, READ_BYTES)
         log = store.logs.get(request.replica_id)
         if log is not None:
-            # Write the entries to the segment file before reading it, because they may still be only in
-            # memory and in the WAL.
+            # The requested log entries may so far be only in memory and in the write-ahead log. Flush them to
+            # the segment file, because the code below reads that file directly.
             await store.seal(log)
             if request.base_index < log.first_index:
                 raise Busy("the replica has already deleted, compacted or archived this segment")
@@ -168,4 +173,4 @@ class _PeerFile:
         return None
 
     def close(self) -> None:
-        """Do nothing, because the peer keeps no file open."""
+        """Do nothing. The peer opens the file anew for each read, so there is nothing to close."""

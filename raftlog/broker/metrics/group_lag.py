@@ -43,7 +43,9 @@ class _ConsumedPartition(NamedTuple):
     committed: int | None
     """The group's committed offset (the next record to read), or None if it has not committed one."""
     note: Note | None
-    """If the group is a mirror's, the status that it has committed, which includes its lag behind Kafka."""
+    """Set only for the group of a mirror, which copies a topic from an external Kafka cluster. The mirror
+    commits this status together with its offset, and the status includes its lag behind Kafka.
+    """
 
 
 class GroupLag:
@@ -80,8 +82,9 @@ class GroupLag:
         self.lag = {}
         for group, partition_name, committed, note in reads:
             if mirrored_topic(group) == partition_name[0]:
-                # A mirror reports its own lag behind Kafka. If it is waiting for Kafka, omit a lag of 0,
-                # which would make it look as if it had caught up.
+                # This group belongs to a mirror, which copies a topic from an external Kafka cluster and
+                # reports its own lag. While the mirror is waiting for Kafka, do not export a lag of 0,
+                # because that value would wrongly suggest that the mirror has caught up.
                 if note is not None and (note.lag or not note.is_waiting):
                     self.lag[group, *partition_name] = note.lag
             elif partition_name in spans:
@@ -99,9 +102,10 @@ class GroupLag:
             for group in replica.groups_with_metrics():
                 offsets = machine.offsets.get(group, {})
                 topic_ids = _subscribed_topic_ids(machine, group, image)
-                # Lag normally covers every topic in which the group has offsets. For a running processor,
-                # count only the subscribed topics, because other offsets are left over from earlier versions
-                # of its program.
+                # A group's lag normally covers every topic in which the group has committed offsets. The
+                # exception is the group of a running ``log.process`` call, for which only the subscribed
+                # topics count. Its offsets in other topics are left over from earlier versions of the
+                # program.
                 if not (machine.members(group) and self._has_processor(group)):
                     topic_ids |= {topic_id for topic_id, _ in offsets}
                 for topic_id in topic_ids:

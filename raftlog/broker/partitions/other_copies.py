@@ -11,12 +11,13 @@ from raftlog.state.image import Topic
 
 
 def is_written_off(host: PartitionHost, topic: Topic, partition: int, replica_id: int) -> bool:
-    """Return whether an unresponsive replica is gone for good, so that a repair need not wait for its
+    """Return whether an unresponsive replica is permanently gone, so that a repair need not wait for its
     records.
 
-    Its disk is then known to be lost, or an operator has given it up, by draining its broker and letting the
-    topic accept losses. That the controller is replacing the replica is not enough, because it does so after
-    any long outage.
+    A replica is permanently gone in two cases. Either its broker's disk is known to be lost, or an operator
+    has drained the broker and has enabled ``unclean_leader_election`` for the topic. A replica that the
+    controller is merely replacing does not count, because the controller replaces replicas after any long
+    outage.
     """
     assignment = topic.partitions[partition]
     broker = host.image.brokers.get(assignment.hosts[replica_id])
@@ -27,7 +28,9 @@ def is_written_off(host: PartitionHost, topic: Topic, partition: int, replica_id
 
 
 def waiting_error(start: int, end: int, brokers: Collection[int]) -> Busy:
-    """Return the error for damaged offsets that only these unresponsive brokers may still have."""
+    """Return an error which says that the records from ``start`` to ``end`` are damaged, and that their
+    repair is waiting for these unresponsive brokers.
+    """
     listed = ", ".join(map(str, sorted(brokers)))
     return Busy(
         f"it has damaged records between offsets {start} and {max(start, end - 1)}, and "

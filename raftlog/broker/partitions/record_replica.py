@@ -39,8 +39,9 @@ class RecordReplica(AssignedReplica[PartitionState]):
         found = await self.log.read(offset, self.node.applied, bytes_max)
         aborted_from = max(self.machine.volumes_only_offset, self.machine.aborted_from)
         if offset < aborted_from and not isinstance(found, VolumeFrames):
-            # While this read was in flight, the segments were replaced by volume files, and the state machine
-            # forgot which of their batches were aborted. Read again, so that no aborted record is returned.
+            # The data came from segments, but while the read was in flight, those segments were replaced by
+            # volume files. The state machine then forgot which of their batches were aborted, so it can no
+            # longer filter them. Read again, this time from the volume files, which have no aborted records.
             found = await self.log.read(offset, self.node.applied, bytes_max)
         return found
 
@@ -49,7 +50,7 @@ class RecordReplica(AssignedReplica[PartitionState]):
         that contains ``start``. The result may cover only the first part of the range.
 
         Raises:
-            DamagedData: This replica has yet to fetch one of the bundles that describe those volumes.
+            DamagedData: This replica lacks a bundle (an index of many volume files), and must fetch it first.
         """
         found: list[Volume] = []
         async with aclosing(self.log.volumes.walk(self.machine.volumes, start)) as volumes:
@@ -62,10 +63,11 @@ class RecordReplica(AssignedReplica[PartitionState]):
         return tuple(found)
 
     def find_unreadable_volume(self, offset: int) -> Volume | None:
-        """Return the archived volume to blame after a read at ``offset`` has raised DamagedData.
+        """Return the archived volume file that caused a read at ``offset`` to raise DamagedData.
 
-        The result is None if the damage is on this replica's disk, where it will be repaired. That includes a
-        damaged bundle: an intact one would still be in memory from the read.
+        The result is None if the damage is on this replica's own disk, where it will be repaired. A damaged
+        bundle (a local index of many volume files) also gives None: the failed read would have cached an
+        intact bundle, so the lookup here finds nothing only if the bundle is damaged.
         """
         if offset >= self.log.start_offset:
             return None

@@ -5,8 +5,8 @@ reader reaches it. The leader commits the offset of the newest removed tombstone
 it switches to the volumes that lack it. No replica can therefore serve such volumes without knowing that
 offset, whether it is a new leader, a new replica or one that was restored from the archive.
 
-The reader draws the conclusion (``client/consumer/missed_tombstones.py``), because only the reader knows when
-it began to read.
+The reader itself decides whether it has missed a deletion (``client/consumer/missed_tombstones.py``), because
+only the reader knows when it began to read.
 """
 
 from __future__ import annotations
@@ -17,10 +17,10 @@ from raftlog.state.partition import NoteCompaction
 
 
 def compaction_so_far(replica: RecordReplica) -> NoteCompaction:
-    """Return how far compaction has come.
+    """Return the offsets up to which the partition has been compacted and its tombstones have been removed.
 
-    Nothing is recorded below feature level 10. The result then assumes that every tombstone which is old
-    enough has been removed.
+    These offsets are not stored if the cluster's feature level is below 10. In that case the result is an
+    estimate, which assumes that every tombstone that is old enough has been removed.
     """
     machine, settings = replica.machine, replica.settings
     if machine.compacted is not None:
@@ -41,6 +41,7 @@ def removed_tombstones(replica: RecordReplica, offset: int) -> RemovedTombstones
     if offset >= volumes_only:
         return None
     compacted = compaction_so_far(replica)
-    # Report the lower of the two offsets as the end of the compacted range, because volume files that were
-    # only written for the archive have not been compacted.
+    # Volume files are written both by compaction and by archiving, so the records below ``volumes_only`` are
+    # not necessarily compacted. The compacted range ends at ``volumes_only`` or at the offset that compaction
+    # has reached, whichever is lower.
     return RemovedTombstones(compacted.removed_tombstones_end, min(volumes_only, compacted.end_offset))

@@ -15,10 +15,10 @@ _TIMEOUT_S: Final = 5.0
 
 
 async def store_skipped_tasks(host: PartitionHost, queues: PartitionQueues, log_start: int) -> None:
-    """Record, for the health check, how many unfinished tasks each queue loses if the log start offset
-    advances.
+    """Store in the cluster's metadata how many unfinished tasks each queue will lose when the records below
+    ``log_start`` are deleted. The health check reports these losses.
 
-    Call this before the deletion is proposed, because no trace of the tasks remains afterwards.
+    Call this function before proposing the deletion, because the tasks cannot be counted afterwards.
 
     Raises:
         RaftlogError: A loss may not have been stored, so the records must stay for now.
@@ -27,17 +27,19 @@ async def store_skipped_tasks(host: PartitionHost, queues: PartitionQueues, log_
 
 
 async def store_skipped_tombstones(host: PartitionHost, state: PartitionState, removed: range) -> None:
-    """Record, for the health check, how many unprocessed tombstones each queue may lose through compaction.
+    """Store in the cluster's metadata how many tombstones each queue may miss because compaction removes them
+    before the queue has processed them. The health check reports these losses.
 
     Args:
-        removed: The offsets among which tombstones are removed. The last of them is a tombstone.
+        removed: The range of offsets in which compaction removes tombstones. The last offset in the range is
+            a tombstone.
     """
     counts = {
         group: removed.stop - max(removed.start, queue.start)
         for group, queue in state.queues.by_group.items()
         if removed and not queue.is_placeholder and not queue.is_done(removed[-1])
-        # Leave out a queue that has not finished any task. It has seen no values, so missing their tombstones
-        # does it no harm.
+        # Count only the queues that have finished at least one task. A queue that has processed no records
+        # has nothing to delete, so it is not harmed by missing a tombstone.
         if queue.start > state.log_start or queue.done
     }
     await _store(host, counts)

@@ -47,11 +47,13 @@ class VolumeRetention:
         """
 
     async def find_start(self, retention: Retention) -> int:
-        """Return the offset below which these limits let records be deleted, or 0 if all must be kept."""
+        """Return the offset below which ``retention`` allows records to be deleted, or 0 if all
+        must be kept.
+        """
         partition, age_ms = self._partition, retention.ms
         old_ms = None if age_ms is None else partition.leader_time_ago(age_ms)
-        # If the first pass ends at a bundle (a group of volume files), a second pass examines its files
-        # individually.
+        # The first pass treats each bundle (a group of volume files) as one unit. If the oldest record to
+        # keep turns out to be inside a bundle, a second pass examines that bundle's files individually.
         for _ in range(2):
             volumes = await self._describe_stored()
             start = retention.start_offset(self._log.segments, old_ms, volumes) or 0
@@ -65,10 +67,10 @@ class VolumeRetention:
         return start
 
     async def _describe_stored(self) -> list[StoredVolume]:
-        """Describe the volume files that precede the local log.
+        """Describe the volume files whose records precede the local log, as input for the retention rules.
 
-        A bundle is described as a whole, unless the expired records end within it or the local log begins
-        within it.
+        A bundle (a group of volume files) normally gets a single description. Its files are described
+        individually if the bundle contains the oldest unexpired record or the start of the local log.
         """
         log_start, end = self._partition.machine.log_start, self._log.start_offset
         found: list[StoredVolume] = []
@@ -131,10 +133,12 @@ class VolumeRetention:
         return Entry.parse(frames, check=False)
 
     async def count_gaps_below_start(self) -> int:
-        """Return how many offsets below the log start offset have no record in the first volume or bundle.
+        """Count the offsets without a record between the start of the first volume file and the log start
+        offset.
 
-        Such offsets belong to transaction markers or to records that compaction removed. The result is 0 if
-        the log start offset is not inside that file.
+        An offset has no record if it belongs to a transaction marker, or if compaction has removed the
+        record. If the list of volumes begins with a bundle (a group of volume files), the count begins at the
+        start of that bundle. The result is 0 if the log start offset is not inside the first file or bundle.
         """
         start = self._partition.machine.log_start
         if not self._volumes.listed:

@@ -1,8 +1,9 @@
 """Broker support for tasks with caller-supplied ids.
 
-Each such task is the only batch of its own producer (``record/task_records.py``). Its id is remembered for as
-long as that producer's state: until the task is finished, and for at least a day after that unless the
-partition's producer table is full.
+To detect duplicate ids, each such task is written as the only batch of a separate idempotent producer
+(``record/task_records.py``). The task's id is remembered for as long as the partition keeps that producer's
+state. The state is kept until the task is finished, and then for at least a day, unless the partition's
+producer table is full.
 """
 
 from __future__ import annotations
@@ -98,11 +99,13 @@ class TaskIdKeeper:
     def find_ids_to_refresh(
         self, state: PartitionState, before_ms: int | None, ended_after_ms: int = 2**63
     ) -> tuple[int, ...]:
-        """Return the producer ids that stand for unfinished tasks and that the partition is about to forget.
+        """Return the producer ids that the partition is about to forget but must keep, because each
+        represents the id of an unfinished task.
 
-        A producer is about to be forgotten if it is next in line for eviction from the producer table, or was
-        last used before the log time ``before_ms``. In the second case, tasks that have ended after the
-        wall-clock time ``ended_after_ms`` count too, because their results can still be requested.
+        A producer is about to be forgotten in two cases: it is next in line for eviction from the producer
+        table, or it was last used before the log time ``before_ms``. In the second case, the producer is also
+        kept if its task ended after the wall-clock time ``ended_after_ms``, because the task's result can
+        still be requested.
         """
         producers = state.producers
         if next(reversed(producers)) != self._newest_producer_id:
@@ -138,9 +141,11 @@ def _has_ended_after(state: PartitionState, producer: ProducerState, wall_ms: in
 
 
 def _unfinished_among_oldest(state: PartitionState, count: int) -> list[int]:
-    """Return the ids of the unfinished tasks among the ``count`` producers that would be evicted first."""
-    # Most of these tasks finished long ago. Comparing their offsets with ``kept_from``, below which all
-    # queues are done, rules them out cheaply.
+    """Examine the ``count`` producers that would be evicted first, and return the ids of the producers that
+    represent an unfinished task.
+    """
+    # Most of the oldest producers represent tasks that finished long ago. Every queue has finished all tasks
+    # below the offset ``kept_from``, so a cheap comparison with that offset rules most producers out.
     kept_from = state.queues.kept_from
     if kept_from is None:
         return []

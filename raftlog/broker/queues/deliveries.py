@@ -736,7 +736,10 @@ class Deliveries:
     # -- called by the settler -------------------------------------------------------------------------------
 
     def requeue(self, worker: str, delays_ms: Mapping[int, int]) -> None:
-        """Put back the tasks that a worker has returned. ``delays_ms`` has the backoff for each offset."""
+        """Put the tasks that a worker has released back into the queue.
+
+        ``delays_ms`` maps the offset of each task to the delay before the task is delivered again.
+        """
         back = Runs()
         for offset, delay_ms in delays_ms.items():
             self._delay_redelivery(offset, delay_ms)

@@ -168,7 +168,8 @@ class QueueCompaction:
     def choose(
         self, volumes: Sequence[Volume], segments: Sequence[Segment]
     ) -> tuple[Rewrite, RemovableTasks] | None:
-        """Return the rewrite to perform now and the tasks that it removes, or None if none is due.
+        """Choose the files to rewrite without their finished tasks. Return the planned rewrite and the tasks
+        that it removes, or None if no rewrite is due.
 
         Args:
             volumes: all of the partition's volume files.
@@ -224,8 +225,9 @@ class QueueCompaction:
         parts += [self._estimate_rewrite(each, finished, counted_from) for each in segments]
         count = len(volumes)
         first = next((number for number in range(count) if self._is_due(parts[number])), count)
-        # A bundle (a group of volume files) cannot be rewritten directly. Return it alone, so that the caller
-        # expands it and plans again.
+        # The first entry that is due for a rewrite may be a bundle (a group of volume files), which cannot be
+        # rewritten directly. Return a plan that contains only the bundle. The caller then replaces the bundle
+        # with its individual files, and plans again.
         if first < count and volumes[first].is_bundle:
             return Rewrite(volumes[:first], volumes[first : first + 1], (), volumes[first + 1 :])
         end = next(

@@ -49,7 +49,9 @@ entry.
 
 
 class TaskPool(Protocol):
-    """The part of ``Deliveries`` that reacts to the outcome of a task. That class documents the members."""
+    """The methods of ``Deliveries`` that are called when a task finishes or fails. See ``Deliveries`` for
+    their documentation.
+    """
 
     @property
     def life(self) -> int: ...
@@ -95,7 +97,9 @@ class Settler:
         self._is_closed = False
         self._pending_settlement = _Settlement()
         self._start = self._queue.start
-        """The queue's start offset at the last cleanup. The pool keeps no state for tasks below it."""
+        """The queue's start offset at the time of the last cleanup. All in-memory state for tasks below this
+        offset has been discarded.
+        """
         self._tasks_being_cancelled = Runs()
         """The tasks that an open transaction is cancelling. Unlike other tasks in a transaction, they are not
         leased to the client that runs it.
@@ -108,7 +112,9 @@ class Settler:
         return staged.queues.queue(self._group)
 
     def close(self, error: RaftlogError) -> None:
-        """Stop proposing commands, and fail the outcomes that have not been proposed yet with ``error``."""
+        """Stop proposing commands. Workers whose task outcomes have not been proposed yet receive
+        ``error``.
+        """
         self._is_closed = True
         settlement, self._pending_settlement = self._pending_settlement, _Settlement()
         settlement.answer(error)
@@ -223,8 +229,9 @@ class Settler:
             self._table.move(extended.without(settlement.done), TaskState.DONE)
 
     def _begin_period_if_due(self) -> None:
-        """Append the current time to the log if the last such entry is too old, so that the end times of
-        tasks are known approximately.
+        """Append a timestamp entry to the log if the previous timestamp entry is too old.
+
+        These entries later show approximately when each task ended.
         """
         replica, wall_ms = self._replica, self._replica.host.wall_ms()
         is_supported = replica.host.feature_level >= BeginQueuePeriod.needs_level
@@ -363,8 +370,10 @@ class Settler:
         """
         queue, others = self._queue, self._table[TaskState.NO_TASK]
         candidates: Iterable[tuple[int, int]] = others
-        # Iterate over the smaller of the two sets of ranges. In a dead-letter topic, ``others`` can be huge,
-        # because each unfinished record is followed by a transaction marker.
+        # ``others`` has the ranges of offsets that are not tasks, such as transaction markers, and only the
+        # ranges next to finished tasks matter here. In a dead-letter topic, ``others`` can be huge, because a
+        # marker follows each unfinished record. If there are fewer finished ranges, iterate over those
+        # instead, and look up their neighbours in ``others``.
         if len(queue.done) < len(others):
             candidates = (
                 (others.start_of(touched), others.end_of(touched))

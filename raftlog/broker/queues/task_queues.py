@@ -985,13 +985,16 @@ class TaskQueues:
         self._drop_queues([key for key, queue in self._queues.items() if queue.is_idle], spec.topic_id)
 
     def _drop_queues(self, keys: Sequence[tuple[bytes, str]], *topic_ids: bytes) -> None:
-        """Drop these queue objects. Also drop the entries of their topics and of ``topic_ids``, if those have
-        no queues or led replicas left.
+        """Forget the queues with these keys.
+
+        Also forget the topics of those queues, and the topics in ``topic_ids``, unless a topic still has a
+        queue or a partition that this broker leads.
         """
         for key in keys:
             del self._queues[key]
-        # Queue objects hold a reference to their topic's dict of replicas. Keep even an empty dict while the
-        # topic has a queue, or that queue would not see replicas that are added later.
+        # Each queue object shares its topic's dict in ``_led_replicas``. As long as a topic has a queue, keep
+        # the dict even if it is empty. If the dict were deleted, replicas that are added later would go into
+        # a new dict, and the queue would not see them.
         with_queues = {topic_id for topic_id, _ in self._queues}
         for topic_id in {*topic_ids, *(topic_id for topic_id, _ in keys)} - with_queues:
             if not self._led_replicas.get(topic_id):

@@ -155,8 +155,10 @@ def _append_request(head: _AppendRow, frames: memoryview) -> t.AppendRequest:
 
 
 def _split_large(frames: memoryview) -> list[t.Entry]:
-    """Return the entries as views of the receive buffer if they are large and fill most of it. Otherwise copy
-    them, because a view would keep the whole buffer in memory.
+    """Split received bytes into log entries, without copying them where that is worthwhile.
+
+    If the entries are large and fill most of the receive buffer, they are returned as views of the buffer. In
+    all other cases they are copied, because even a small view keeps the whole buffer in memory.
     """
     received = frames.obj
     assert isinstance(received, _RECEIVE_BUFFERS)

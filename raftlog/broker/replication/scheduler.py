@@ -100,8 +100,8 @@ class ReplicaScheduler:
         followers: dict[Replica[Any], None] = {}
         try:
             while queued or self._responses_to_send:
-                # Thousands of replicas may be queued. Take only one batch of them, instead of copying the
-                # whole queue.
+                # Thousands of replicas may be waiting to be processed. Take at most _BATCH_SIZE of them at a
+                # time, to avoid copying the whole queue.
                 if len(queued) > _BATCH_SIZE:
                     marked = [queued.popleft() for _ in range(_BATCH_SIZE)]
                 else:
@@ -136,8 +136,9 @@ class ReplicaScheduler:
                 self._loop.call_soon(self._run)
         peers.flush()
 
-    # A replica whose step raises an exception is taken out of service, but the others in the batch must still
-    # be processed. They are flagged as queued, so nothing would queue them again if they were skipped.
+    # The methods below process a batch of replicas, and catch exceptions separately for each replica. A
+    # replica that raises is taken out of service, but the rest of the batch must still be processed. A
+    # replica that was skipped would keep its "already queued" flag, and so would never be queued again.
 
     def _send_and_persist(self, replicas: list[Replica[Any]]) -> None:
         """Send the replicas' messages, and then hand their new entries to the store."""

@@ -16,8 +16,10 @@ def wire_error(error: RaftlogError) -> WireError:
 
 
 def read_error(error: RaftlogError) -> WireError:
-    """Convert the error of a read like :func:`wire_error`. A failed read has changed nothing, so the client
-    also retries after StorageFailed.
+    """Convert the error of a failed read for sending to the client.
+
+    Unlike :func:`wire_error`, this function turns StorageFailed into Busy, so that the client retries. A
+    retry is safe, because a failed read has changed nothing.
     """
     if isinstance(error, StorageFailed):
         error = Busy(f"the broker cannot read the records now: {error.message}")

@@ -147,8 +147,9 @@ class AdminRequests:
         def done(start: Any, error: RaftlogError | None) -> None:
             respond(reply, None if error is not None else DeleteRecordsResponse(start), error)
 
-        # Resolve OFFSET_END to a number now. Otherwise tasks that arrive while the unfinished ones are being
-        # counted would be deleted without being reported.
+        # OFFSET_END means "delete all records". Convert it to a fixed offset now, so that counting the lost
+        # queue tasks and deleting the records use the same offset. If it were converted later, tasks that
+        # arrive during the count would be deleted without being reported as lost.
         start = replica.committed_offset if request.offset == OFFSET_END else request.offset
 
         async def store_losses_and_delete() -> None:

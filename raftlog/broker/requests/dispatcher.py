@@ -613,8 +613,9 @@ class RequestDispatcher:
                 for each in broker.image.brokers
                 if each != broker.broker_id
                 and broker.contacts.is_alive(each)
-                # A frozen broker keeps its connection open, so also require recent heartbeats if it is
-                # expected to send any.
+                # An open connection does not prove that another broker is alive, because a frozen process
+                # keeps its connections open. If that broker is expected to send heartbeats, also require a
+                # recent heartbeat.
                 and (broker.liveness.is_heard(each) or each not in broker.contacts.heartbeat_rates)
             ],
             read_fault=broker.store.watchdog.problem,

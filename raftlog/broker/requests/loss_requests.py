@@ -39,8 +39,8 @@ class LossRequests:
     def __init__(self, host: LossHost) -> None:
         self._host = host
         self._listed: tuple[int, tuple[Loss, ...]] = 0, ()
-        """The reports of data loss that this broker last returned to a client, with the Raft term at that
-        time.
+        """A pair of the Raft term in which this broker last listed the data-loss reports for a client, and
+        the reports that it listed.
         """
         self.handlers: dict[type[Any], Callable[[Any, memoryview, Reply], None]] = {
             StoreLossRequest: self._store,
@@ -54,8 +54,9 @@ class LossRequests:
         replica = self._host.metadata.replica
         if replica.node.role is not Role.LEADER or replica.machine.feature_level < LOSSES_LEVEL:
             return None
-        # Cache the list only once this leader has applied all entries of earlier terms. Until then, it may
-        # lack losses that the previous leader has reported.
+        # Remember which data-loss reports clients have seen, but only once this leader has applied all
+        # entries of earlier terms. Before that, its list may lack reports that the previous leader has
+        # already shown to clients.
         if replica.staged is not None:
             self._listed = replica.node.term, replica.machine.losses.entries
         return list(replica.machine.losses.entries)
@@ -73,12 +74,11 @@ class LossRequests:
         propose_changes(replica, decide, reply, Empty)
 
     def _is_unseen(self, staged: MetadataState, request: StoreLossRequest) -> bool:
-        """Return whether this loss already has a stored report that has changed since clients last listed the
-        reports.
+        """Return whether this loss is covered by a stored report whose latest update no client has seen yet.
 
-        An operator cannot have acknowledged such a report, so storing the loss again is unnecessary. That
-        matters because a pipeline may report the same finding for every batch, and each change of the
-        metadata costs work on all brokers.
+        An operator cannot have acknowledged an update that nobody has seen, so the loss need not be stored
+        again. Skipping the write matters, because a pipeline may report the same loss for every batch, and
+        each change of the metadata causes work on all brokers.
         """
         term, listed = self._listed
         known = staged.losses.find(request.cause, request.group_id)

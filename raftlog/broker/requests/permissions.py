@@ -447,8 +447,8 @@ def _filter_offsets(
     user: UserAccess, request: rpc.OffsetFetchRequest, response: rpc.OffsetFetchResponse
 ) -> rpc.OffsetFetchResponse:
     def is_shown(topic_id: bytes) -> bool:
-        # The topic has been deleted. Show its offsets only to administrators, who need them to restore the
-        # topic.
+        # A group may still have committed offsets for a topic that has been deleted. Show those offsets only
+        # to administrators, who need them to restore the topic.
         if user.image.topic_by_id(topic_id) is None:
             return user.allows(ALTER, Resource.CLUSTER)
         return user.sees_topic_id(topic_id)
@@ -729,7 +729,7 @@ PERMISSIONS: Final[dict[type[rpc.Struct], PerPartition | Needs | TrustedOnly]] =
     restores.FinishRestoreRequest: Needs(cluster(ALTER)),
     losses.StoreLossRequest: Needs(group(READ)),
     losses.AcknowledgeLossesRequest: Needs(cluster(ALTER)),
-    # Requests about restore points.
+    # The permissions needed to list and manage restore points (snapshots of the cluster in the archive).
     points.DescribePointsRequest: Needs(cluster(DESCRIBE)),
     points.TakeCutRequest: Needs(cluster(ALTER)),
     points.MarkPointRequest: Needs(cluster(ALTER)),

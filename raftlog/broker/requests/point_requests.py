@@ -1,7 +1,7 @@
 """Handles the requests that manage restore points, on the leader of the metadata group.
 
-The same broker removes old cuts (cluster snapshots), and one lock keeps it from removing a cut that it is
-marking.
+The metadata leader also removes old cuts (cluster snapshots). Both activities take the same lock, so that a
+cut cannot be removed while a request is giving it a name.
 """
 
 from __future__ import annotations
@@ -39,8 +39,8 @@ from raftlog.util.commands import UNKNOWN_CLUSTER, shell_command
 from raftlog.util.units import format_duration
 
 CUT_WAIT_S: Final = 3.0
-"""How long one request waits for a cut (cluster snapshot). A client closes a connection that is silent for
-ten seconds.
+"""How long one request waits for a cut (cluster snapshot). The wait must be short, because a client closes
+its connection after ten seconds without a response.
 """
 KEEP_MS_MAX: Final = 3650 * 86_400_000
 MARKS_MAX: Final = 10_000
@@ -106,8 +106,9 @@ class PointRequests:
             await archive.check_owner()
             await replica.confirm_leadership()
             yield archive.bucket
-            # Confirm leadership again after the write. If a new leader was elected meanwhile, it may be
-            # deleting restore points without having seen this change, so the request must fail.
+            # The caller has just changed which restore points the archive keeps. Confirm that this broker is
+            # still the metadata leader, and fail the request if it is not. A new leader may not have seen the
+            # change, and may already be deleting the affected restore points.
             await replica.confirm_leadership()
 
     async def _describe(self, request: rpc.DescribePointsRequest) -> rpc.DescribePointsResponse:
@@ -176,8 +177,8 @@ class PointRequests:
     async def _expire(self, request: rpc.ExpirePointsRequest) -> Empty:
         async with self._changing() as bucket:
             policy, newest = await read_policy(bucket), await newest_cut(bucket)
-            # Cap the time at that of the newest cluster snapshot, so that neither it nor any future snapshot
-            # is expired.
+            # The request expires all cluster snapshots from before a given time. Limit that time to the time
+            # of the newest snapshot, so that the newest snapshot and all future snapshots are kept.
             before_ms = min(request.before_ms, 0 if newest is None else newest.wall_ms)
             limit_ms = max(request.before_ms, 0 if policy.expired_below else policy.expired_before_ms)
             below = max(await first_cut_since(bucket, limit_ms), policy.expired_below)
@@ -188,8 +189,10 @@ class PointRequests:
         return Empty()
 
     def _check_no_restore_needs(self, below: int) -> None:
-        """Raise an error if an unfinished restore still needs a restore point below this number. That point
-        may have the only copy of a pipeline's state.
+        """Raise ConfigError if an unfinished restore needs a restore point with a number lower than
+        ``below``.
+
+        Such a restore point must not be expired, because it may have the only copy of a pipeline's state.
         """
         for restore in self._broker.image.restores.values():
             if not restore.is_complete and restore.cut < below:

@@ -112,7 +112,10 @@ class RestoreRequests:
             raise InvalidTopic("the topic is not being restored: another process may have finished that")
 
     def _append(self, request: RestoreBatchesRequest, payload: memoryview, reply: Reply) -> None:
-        """Append batches as they are. The topic's present rules for sizes, keys and times do not apply."""
+        """Append record batches from the archive to a topic that is being restored.
+
+        The topic's current rules for record sizes, keys and timestamps are not applied to these batches.
+        """
         replica = self._broker.replicas.find(request.topic_id, request.partition)
         self._check_incomplete(request.topic_id)
         assert isinstance(replica, PartitionReplica), "internal topics are never restored"

@@ -1,4 +1,7 @@
-"""Requests a restore point from the metadata leader, for a destructive request of either protocol."""
+"""Requests a restore point from the metadata leader before a destructive request, such as deleting a topic.
+
+Both the native protocol and the Kafka protocol use this module.
+"""
 
 from __future__ import annotations
 
@@ -16,16 +19,18 @@ from raftlog.net.rpc_points import SavePointRequest
 logger = logging.getLogger("raftlog.broker")
 
 _RESPONSE_S: Final = 1.0
-"""Extra time for the metadata leader's response to arrive, after its own wait for the restore point has timed
-out.
+"""The metadata leader waits a limited time for a restore point. The requesting broker waits this many seconds
+longer, so that the leader's response has time to arrive.
 """
 
 
 async def save_point(router: LeaderRouter, request: SavePointRequest, wanted: PointWanted) -> None:
-    """Wait for a restore point. The wait is bounded, because a deletion may be the way to free a disk.
+    """Request a restore point before a deletion, and wait until the point is saved.
+
+    The wait has a time limit, because the deletion may be urgently needed to free a full disk.
 
     Raises:
-        NoRestorePoint: No point was saved, and the client requires one.
+        NoRestorePoint: No restore point was saved, and the client requires one.
     """
     request = replace(request, wait_ms=min(wanted.wait_ms, POINT_IF_POSSIBLE.wait_ms))
     limit_s = request.wait_ms / 1000 + _RESPONSE_S
@@ -36,8 +41,9 @@ async def save_point(router: LeaderRouter, request: SavePointRequest, wanted: Po
         why = error.message if isinstance(error, RaftlogError) else "the metadata leader has not responded"
         message = f"no complete restore point could be taken before {request.action}: {why}"
         is_repeated_trim = getattr(error, "is_repeated_trim", False)
-        # Do not log repeated deletions of old records. Kafka Streams sends one every 30 seconds, which would
-        # flood the log.
+        # Repeated requests to delete a topic's old records get only one restore point an hour. Do not warn
+        # about the requests that get none. Kafka Streams sends such a request every 30 seconds, so the
+        # warnings would flood the log.
         if not is_repeated_trim:
             logger.warning("%s", message)
         if wanted.is_required:

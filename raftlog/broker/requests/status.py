@@ -26,7 +26,9 @@ from raftlog.storage.config import ReplicaSpec
 from raftlog.util.visible import redact_address
 
 _ABORT_GRACE_MS: Final = 5 * 60_000
-"""How long a coordinator may take to abort a transaction that has timed out, before that is reported."""
+"""A transaction is reported as overdue if it is still open this long after the maximum transaction timeout.
+Its coordinator should have aborted it by then.
+"""
 
 
 def broker_row(broker: Broker) -> BrokerRow:
@@ -86,8 +88,9 @@ def shown_settings(broker: Broker) -> dict[str, Any]:
 
 
 def _kafka_server(broker: Broker, broker_id: int) -> str:
-    # Brokers never announce that their Kafka port has closed, so stale addresses can survive a rolling
-    # restart that disables the port. Report no address if this broker has the port disabled.
+    # Brokers announce their Kafka addresses to each other, but never withdraw them. After a rolling restart
+    # that disables the Kafka port, the old addresses may therefore still be cached. If the port is disabled
+    # on this broker, report no Kafka address for any broker.
     return "" if broker.config.kafka_port is None else broker.leaders.kafka_server(broker_id)
 
 
@@ -104,8 +107,9 @@ def replica_row(broker: Broker, replica: Replica[Any]) -> ReplicaRow:
         if log.volumes.damaged:
             repair_note = repair_note or replica.compaction.repair_note or "a volume file is being repaired"
         start, committed, markers = replica.first_offset, replica.committed_offset, replica.markers
-        # Clients subtract both ``markers`` and ``missing`` when they count a partition's records. Records
-        # lost from volume files are included in both, so take them out of ``markers``.
+        # A client counts a partition's records by subtracting ``markers`` (offsets without a record) and
+        # ``missing`` (lost records) from the range of offsets. Records that were lost from volume files
+        # appear in both counts. Remove them from ``markers``, so that they are not subtracted twice.
         markers -= sum(end - first for first, end in log.missing_ranges(start) if first < log.start_offset)
         if replica.settings.is_compacted:
             clean_bytes, dirty_bytes = replica.compaction.clean_bytes, replica.compaction.dirty_bytes

@@ -45,8 +45,8 @@ class Archive:
         self.bytes_written = 0
         self.errors = 0
         self.held_volume_bytes = 0
-        """The size of the archived files that this broker will delete once the cluster snapshots that need
-        them have expired.
+        """The size of the archived files that only older cluster snapshots still need. This broker deletes
+        the files once those snapshots have expired.
         """
         self.chunks: Final = ChunkCache(bucket, cache_bytes)
         self.losses: Final = MissingObjects(asyncio.get_running_loop().time)

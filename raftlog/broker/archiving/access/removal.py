@@ -81,8 +81,8 @@ class UnneededObjects:
         self._archive = archive
         self._items: dict[str, _Item] = {}
         self._idle_for: tuple[int, int] | None = None
-        """The values of ``(cuts.taken, cuts.oldest)`` for which the last scan found nothing to do. No scan is
-        needed until they change.
+        """The values of ``(cuts.taken, cuts.oldest)`` at the last scan that found nothing to remove. These
+        values describe which cluster snapshots the archive keeps, so no new scan is needed until they change.
         """
 
     def note(self, unneeded_items: Mapping[str, set[int]]) -> None:
@@ -111,8 +111,9 @@ class UnneededObjects:
         """Return whether there is work to do: an unneeded item still lacks its removal marker, or can be
         removed now.
         """
-        # This method runs every second, and there may be thousands of items. Skip the scan if it found no
-        # work last time and the range of cluster snapshots in the archive is unchanged.
+        # This method runs every second, and thousands of archived files may be waiting for removal. Skip the
+        # scan of those files if the previous scan found no work, and the archive still keeps the same range
+        # of cuts (cluster snapshots).
         if self._idle_for == (cuts.taken, cuts.oldest) or cuts.taken < 0:
             return False
         if all(_unneeded_from_cut(each, cuts) > cuts.oldest for each in self._items.values()):

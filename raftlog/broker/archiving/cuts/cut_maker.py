@@ -86,8 +86,8 @@ SCAN_INTERVAL_S: Final = 600.0
 objects that no cut needs.
 """
 TAILS_PER_SCAN_INTERVAL: Final = 20_000
-"""If the archive has more log files (tails) than this, it is listed less often, so that keeping more restore
-points does not increase the rate of requests.
+"""If the archive has more than this many tails (files of log entries), the interval between scans of the
+archive grows. Keeping more restore points therefore does not increase the rate of requests to the store.
 """
 MERGE_AFTER_TAILS: Final = 100
 """Once this many new tails (files of log entries in the archive) have accumulated, the brokers merge them by
@@ -124,15 +124,20 @@ for the cut.
 
 @dataclass(eq=False, slots=True)
 class WantedPoint:
-    """A restore point that a destructive request is waiting for. Its times are those of the event loop."""
+    """A restore point that must be taken before a destructive request, such as deleting a topic, can run.
+
+    The fields that end in ``_s`` are times on the event loop's clock.
+    """
 
     action: str
     urgent_s: float
     """From this time on, the cluster snapshot omits unavailable partitions instead of waiting for them."""
     until_s: float
-    """A cluster snapshot that begins after this time is too late to count as this request's restore point."""
+    """The deadline for the restore point. A cluster snapshot that begins after this time does not count."""
     closed: bytes = b""
-    """The id of the topic that rejects writes until ``until_s`` because it is about to be deleted, if any."""
+    """The id of the topic that is about to be deleted, and that rejects writes until ``until_s``. The value
+    is empty if no topic is known to reject writes.
+    """
     cut: Cut | None = None
     """The restore point, once it is in the archive."""
 
@@ -195,8 +200,9 @@ class CutMaker:
         self._held_tail_bytes = 0
         self.last_failure = ""
         self._wanted_after = -1
-        """:meth:`take_cut` has requested a cluster snapshot from an attempt with a higher number than this,
-        so one is taken even if nothing has changed.
+        """Attempts at a cluster snapshot are numbered, and :meth:`take_cut` is waiting for an attempt with a
+        higher number than this one. Until such an attempt succeeds, a snapshot is taken even if no data has
+        changed.
         """
         self._last_success: tuple[int, Cut | None] = 0, None
         """The number of the last successful attempt at a cluster snapshot, and that snapshot."""
@@ -204,16 +210,18 @@ class CutMaker:
         self._waiting_callers = 0
         """The number of calls of :meth:`take_cut` that are in progress."""
         self._wanted_points: dict[WantedPoint, int] = {}
-        """The requested restore points, each with the number of the latest cluster snapshot attempt at the
-        time of its request.
+        """Maps each requested restore point to the number of the latest attempt at a cluster snapshot when
+        the point was requested. Only a later attempt can satisfy the request.
         """
         self._served_points: list[WantedPoint] = []
-        """The requested restore points that the current cluster snapshot attempt will satisfy, because they
-        were requested before it began.
+        """The restore points that were requested before the current attempt at a cluster snapshot began. If
+        the attempt succeeds, its snapshot serves as all of these points.
         """
         self._kept_cut = 0
-        """The number of a cluster snapshot to keep as a restore point. The next snapshot starts a new era,
-        because the last one of each era is kept.
+        """The number of an existing cluster snapshot that must be kept as a restore point.
+
+        Snapshots are grouped into series called eras, and the archive keeps the last snapshot of each era.
+        The snapshot that follows this number therefore starts a new era.
         """
         self._lost_tails: set[Tail] = set()
         """The archived log files (tails) of the newest cluster snapshot that are damaged or missing."""
@@ -259,8 +267,9 @@ class CutMaker:
 
     @property
     def held_bytes(self) -> int:
-        """This broker's share of the archived bytes that only older cluster snapshots need. Sum it over all
-        brokers for the total.
+        """The number of bytes in the archive that only older cluster snapshots still need.
+
+        Each broker counts only a part of the archive, so add up the values of all brokers to get the total.
         """
         volumes = 0 if self._host.archive is None else self._host.archive.held_volume_bytes
         return volumes + self._held_tail_bytes * self._is_responsible
@@ -274,15 +283,15 @@ class CutMaker:
 
     @property
     def attempt(self) -> int:
-        """The number of the last attempt at a cut (cluster snapshot) that has begun."""
+        """The sequence number of the most recently started attempt to take a cut (cluster snapshot)."""
         return self._attempt
 
     async def take_cut(self, after: int, wait_s: float) -> Cut | None:
         """Request a cut (cluster snapshot) and return it, or None if it takes longer than ``wait_s``.
 
         Args:
-            after: A value of :attr:`attempt`. The cut comes from a later attempt, and so has everything that
-                was acknowledged before the caller read that value.
+            after: A value that the caller has read from :attr:`attempt`. The returned cut comes from a later
+                attempt, so it contains everything that was acknowledged before the caller read the value.
         """
         self._waiting_callers += 1
         try:
@@ -299,7 +308,9 @@ class CutMaker:
             self._waiting_callers -= 1
 
     async def take_point(self, wanted: WantedPoint, until_s: float) -> None:
-        """Request a restore point, and wait until ``wanted.cut`` is set or the time is ``until_s``."""
+        """Request a restore point, and wait until it is stored in ``wanted.cut`` or the deadline ``until_s``
+        has passed.
+        """
         if wanted.cut is None:
             after = self._wanted_points.setdefault(wanted, self._attempt)
             await self.take_cut(after, until_s - self._loop.time())
@@ -310,16 +321,18 @@ class CutMaker:
         return self._last_success[0] <= self._wanted_after
 
     def keep_newest_cut(self) -> None:
-        """Keep the newest existing cluster snapshot as a restore point. This is the fallback if no new one
-        could be taken before a destructive request.
+        """Keep the newest existing cluster snapshot as a restore point.
+
+        This is the fallback for a destructive request, such as deleting a topic, if taking a new snapshot has
+        failed.
         """
         self._kept_cut = 0 if self._newest_cut is None else self._newest_cut.number
 
     async def _back_off(self, seconds: float) -> None:
-        """Sleep after a failed cluster snapshot attempt, but wake early if a caller or a producer is waiting
-        for a snapshot.
+        """Sleep before retrying a cluster snapshot that has failed.
 
-        The caller would otherwise give up before the next attempt, although the archive may work again.
+        The sleep ends early if a producer or a caller of :meth:`take_cut` is waiting for a snapshot. With the
+        full backoff, the caller would time out before the next attempt, even if the archive works again.
         """
         if not self._waiting_callers:
             with contextlib.suppress(TimeoutError):
@@ -330,9 +343,9 @@ class CutMaker:
         """Sleep for ``pause_s``, or only for ``min_pause_s`` if a client is waiting for an archive cut."""
         until_s = self._loop.time() + min_pause_s
         await asyncio.sleep(min(min_pause_s, _RETRY_S))
-        # A destructive request, such as deleting a topic, waits only a few seconds for its restore point. End
-        # the pause early for such a request, because the pause after a slow cluster snapshot can be longer
-        # than that.
+        # Stop sleeping as soon as a restore point is requested. A destructive request, such as deleting a
+        # topic, waits only a few seconds for its restore point, and the minimum pause after a slow cluster
+        # snapshot can be longer than that wait.
         while (left_s := until_s - self._loop.time()) > 0.001 and not self._is_point_awaited:  # noqa: ASYNC110
             await asyncio.sleep(min(left_s, _RETRY_S))
         with contextlib.suppress(TimeoutError):
@@ -600,9 +613,9 @@ class CutMaker:
         """
         attempt, began_s = self._attempt, self._loop.time()
         hold_ms = min(max(int(2000 * self._held_s), HOLD_MS), _HOLD_MS_MAX)
-        # Coordinators pause for the cluster snapshot, and the time limit for that pause normally doubles
-        # after each timeout. A request that is waiting for a restore point has no time for several attempts,
-        # so use the maximum at once.
+        # The coordinators pause for at most ``hold_ms`` while a cluster snapshot is taken. Normally, an
+        # attempt that exceeds this limit is retried with twice the limit. A request that is waiting for a
+        # restore point has no time for retries, so in that case use the maximum limit from the start.
         if self._is_point_awaited:
             hold_ms = _HOLD_MS_MAX
         try:
@@ -636,11 +649,11 @@ class CutMaker:
     def _check_may_omit_partitions(
         self, lacking: set[Group], since: dict[Group, float], why: str
     ) -> set[Group]:
-        """Return the unavailable partitions, after checking that the archive cut may omit their newest
-        records.
+        """Check that the cut (cluster snapshot) may be taken without the newest records of the unavailable
+        partitions, and return those partitions.
 
-        A partition may be omitted only after it has been unavailable for a long time, or if a destructive
-        request would otherwise proceed without any restore point.
+        A partition may be omitted once it has been unavailable for a long time. It may also be omitted if a
+        destructive request, such as deleting a topic, cannot wait any longer for its restore point.
 
         Args:
             lacking: The partitions that have no leader or have a damaged log.

@@ -1,8 +1,9 @@
-"""Takes the restore points that destructive requests wait for, on the leader of the metadata group.
+"""Takes a restore point before a destructive request, such as deleting a topic. This code runs on the leader
+of the metadata group.
 
-Before a topic is deleted, it is *closed*: its brokers reject new records, so that the point has every record
-that was acknowledged. A topic stays closed only while this module keeps renewing that. It therefore reopens
-by itself if the deletion fails or this broker dies.
+Before a topic is deleted, it is *closed*: its brokers reject new records, so that the restore point has every
+record that was acknowledged. Brokers keep a topic closed for only a few seconds, so this module repeats its
+request to close the topic. If the deletion fails or this broker dies, the topic reopens by itself.
 """
 
 from __future__ import annotations
@@ -24,8 +25,8 @@ _POLL_S: Final = 0.02
 _TRANSACTION_WAIT_S: Final = 1.0
 """How long the deletion of a topic waits for open transactions to end."""
 _OTHER_PARTITIONS_S: Final = 0.1
-"""A change to a topic arrives as one request for each partition. Wait this long for all of them, so that they
-can share one restore point.
+"""An operation such as deleting a topic's old records arrives as one request for each partition. The restore
+point is delayed by this many seconds, so that all of these requests can arrive and share it.
 """
 
 
@@ -35,18 +36,21 @@ class WantedPoints:
     def __init__(self, host: CutMakerHost) -> None:
         self._host = host
         self._trims: dict[bytes, WantedPoint] = {}
-        """The restore point of each topic that was trimmed within the last hour, by topic id."""
+        """For each topic whose old records were deleted within the last hour, the restore point that was
+        taken before the deletion. The keys are topic ids.
+        """
         self._gathering: dict[str, WantedPoint] = {}
-        """The restore points that are briefly delayed so that requests for other partitions can share them,
-        by action.
+        """The restore points that are briefly delayed, so that requests for other partitions can share them.
+        Each key describes the destructive action, such as "deleting records of topic 'orders'".
         """
 
     async def save(self, maker: CutMaker, request: SavePointRequest) -> None:
-        """Return once the archive has a restore point for this request.
+        """Take a restore point for this request, and wait until the point is in the archive.
 
         Raises:
-            NoRestorePoint: No point was saved in time, or it may lack records of the request's topic. The
-                detail ``is_repeated_trim`` means that nothing has failed, but no new point is due yet.
+            NoRestorePoint: No restore point was saved in time, or the point may lack records of the request's
+                topic. If the error's ``is_repeated_trim`` is set, nothing has failed: repeated deletions of a
+                topic's old records get only one restore point an hour.
         """
         now_s, topic = asyncio.get_running_loop().time(), self._host.image.topic_by_id(request.topic_id)
         wanted = WantedPoint(request.action, now_s + request.wait_ms / 2000, now_s + request.wait_ms / 1000)
@@ -71,11 +75,11 @@ class WantedPoints:
             )
 
     async def _share_with_other_partitions(self, wanted: WantedPoint) -> WantedPoint:
-        """Return one shared restore point for the requests that apply the same action to several partitions
-        at once.
+        """Return a restore point that is shared by concurrent requests for the same action on different
+        partitions.
 
-        Without sharing, the later requests would get a second restore point. It would have the same
-        description as the first, but would lack the records that the first request has already deleted.
+        Without sharing, the later requests would get a second restore point with the same description as the
+        first. That second point would lack the records that the first request has already deleted.
         """
         shared = self._gathering.setdefault(wanted.action, wanted)
         try:
@@ -86,11 +90,13 @@ class WantedPoints:
         return shared
 
     def _share_with_other_trims(self, topic_id: bytes, wanted: WantedPoint, now_s: float) -> WantedPoint:
-        """Return the pending restore point of another request that deletes this topic's old records, or else
-        ``wanted``.
+        """Return the restore point to wait for before deleting (trimming) this topic's old records.
+
+        If another trim of the topic is already waiting for a restore point, the two share that point. If not,
+        the result is ``wanted``.
 
         Raises:
-            NoRestorePoint: A trim of this topic has already taken a point within the last hour.
+            NoRestorePoint: A trim of this topic has already taken a restore point within the last hour.
         """
         hour_s = cut_retention.KEPT_MS / 1000
         self._trims = {
@@ -121,18 +127,20 @@ class WantedPoints:
             before, (ends, _) = ends, await self._close(topic)
             if self._host.image.topic_by_id(topic.topic_id) is None:
                 break  # A concurrent request has deleted the topic.
-            # The topic has grown while the cluster snapshot was taken, because a transaction ended or a new
-            # leader still accepted writes. The snapshot may lack records, so request another.
+            # If the topic's end offsets changed while the restore point was being taken, the point may lack
+            # the newest records, so request another point. Although writes are blocked, the offsets can
+            # change when a transaction ends, or when a new leader still accepts writes.
             if ends != before:
                 wanted.closed = b""
                 wanted = WantedPoint(wanted.action, wanted.urgent_s, wanted.until_s)
         if wanted.cut is None:
-            # The wait has timed out, so the topic may accept writes again. A cluster snapshot that is still
-            # being uploaded must not claim to have all its records.
+            # No restore point was taken before the deadline, so the brokers may soon accept writes to the
+            # topic again. Clear ``closed``, so that a cluster snapshot that is still being uploaded does not
+            # claim to contain all of the topic's records.
             wanted.closed = b""
-        # A periodic cluster snapshot may be taken before the topic is actually deleted. Keep the request
-        # active while the topic rejects writes, so that such a snapshot is also marked as having all its
-        # records.
+        # The topic rejects writes for a few more seconds, and a periodic cluster snapshot may be taken in
+        # that time, before the topic is deleted. Extend the deadline to cover that time, so that the periodic
+        # snapshot is also flagged as containing all of the topic's records.
         wanted.until_s = clock() + CLOSED_S - _RENEWAL_S
         return wanted
 
@@ -140,7 +148,8 @@ class WantedPoints:
         """Make the brokers reject writes to a topic for the next few seconds.
 
         Returns:
-            The end offset of each partition, or None unless all are final; and whether a transaction is open.
+            A pair. The first item has the final end offset of each partition, or is None if some partition's
+            end offset is not final yet. The second item says whether the topic has an open transaction.
         """
         host, responses = self._host, list[CloseTopicResponse]()
 

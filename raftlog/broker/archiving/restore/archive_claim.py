@@ -147,8 +147,9 @@ class ArchiveClaim:
         if new is not None:
             await self._claim(new, now_ms, take_over=False)
         if new is not None and old is not None and (keep_ms := (await read_policy_or_default(old)).keep_ms):
-            # The new archive may be empty instead of a copy of the old one, so carry over how long restore
-            # points are kept.
+            # The cluster is moving to a new archive, which may be empty instead of being a copy of the old
+            # archive. Copy the setting that says how long restore points are kept, so that the move does not
+            # reset it.
             await write_policy(new, replace(await read_policy_or_default(new), keep_ms=keep_ms))
         is_elsewhere = old is not None and (new is None or new.url != old.url)
         return Claim(command, old if is_elsewhere else None, (warning,) if warning else ())

@@ -87,9 +87,9 @@ async def restore_broker(
     before = await read_metadata(pieces)
     metadata = restored_metadata(MetadataState.restore(before.data), plan.cluster_id, plan.metadata_members)
     if cut.abandoned:
-        # The cluster is going back in time, but Kafka producers may still use ids that were assigned later.
-        # To avoid assigning those again, derive the next id from the cluster snapshot's number, which never
-        # decreases.
+        # The cluster is being restored to an older snapshot, but running Kafka producers may still use
+        # producer ids that were assigned after that snapshot. Those ids must not be assigned again. Derive
+        # the next id from ``cut.number``, because that number keeps growing even across restores.
         metadata.next_producer_id = max(metadata.next_producer_id, cut.number * PRODUCER_ID_BLOCK_MAX)
     is_copy = archive not in (None, metadata.archive)
     metadata.archive = archive or metadata.archive
@@ -280,7 +280,8 @@ async def _download_volumes(
     bundles = [each for each in volumes if each.is_bundle]
     for start in range(0, len(bundles), _CONCURRENT_BUNDLES):
         some = bundles[start : start + _CONCURRENT_BUNDLES]
-        # Let all downloads end before an error is raised, so that none outlives the restore.
+        # If one download fails, wait for the other downloads before raising the error, so that no download
+        # keeps running after the restore has failed.
         for error in await asyncio.gather(*map(download, some), return_exceptions=True):
             if error is not None:
                 raise error

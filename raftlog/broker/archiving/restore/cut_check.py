@@ -163,7 +163,9 @@ class _CutCheck:
         self._salvager: LogSalvager | None = None
         self._read_lock = asyncio.Lock()
         self._volumes: dict[str, list[ListedObject]] | None = None
-        """The objects in each partition's folder, or None if there are too many to keep them all."""
+        """Maps each partition's folder in the archive to the objects in that folder. The value is None if the
+        archive has too many objects to hold the list in memory.
+        """
         self._groups_to_archive: list[GroupToArchive] = []
         self._is_repaired = False
         self._partition_end_offsets: list[tuple[bytes, int, int]] = []
@@ -343,8 +345,10 @@ class _CutCheck:
             self._replace(group, found.contents)
 
     async def _list(self, group: Group, state: PartitionState, opened: set[Volume]) -> VolumeListing:
-        """List the partition's files in the archive. Files in bundles are only counted, unless their bundle
-        is in ``opened``.
+        """List the partition's files in the archive.
+
+        To save memory, the files that belong to a bundle (a group of volume files) are only counted. The
+        bundles in ``opened`` are the exception: their files are listed by name.
         """
         if self._volumes is None:
             return await list_volumes(
@@ -356,7 +360,9 @@ class _CutCheck:
         return listing
 
     async def _find_gone(self, listing: VolumeListing, damaged: Collection[Volume]) -> list[Volume]:
-        """Return the archived volumes that the partition needs, but that the listing lacks."""
+        """Return the volume files that the partition needs but that are missing from the archive's
+        listing.
+        """
         expected = [each for each in listing.volumes if not each.is_on_disk]
         gone = [each for each in expected if not listing.has(each)]
         for bundle in listing.opened:
@@ -375,9 +381,11 @@ class _CutCheck:
 
 
 async def _list_small_archive(bucket: Bucket) -> dict[str, list[ListedObject]] | None:
-    """Return the objects in each partition's folder, or None if the archive has too many.
+    """List the objects of all partitions, grouped by folder. Return None if they are too many to hold in
+    memory.
 
-    One listing for all partitions saves many requests if the partitions are small.
+    If the partitions are small, one listing of the whole archive takes far fewer requests than a separate
+    listing for each partition.
     """
     folders: dict[str, list[ListedObject]] = defaultdict(list)
     count = 0

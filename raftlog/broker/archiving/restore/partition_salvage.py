@@ -116,7 +116,7 @@ class PartitionSalvage:
         Args:
             damaged: The volume files that the partition's state lists but that cannot be used.
             listed: Objects in the partition's folder, including all those in the range of a damaged bundle.
-            candidates: The objects that may hold records after those which the state knows of.
+            candidates: The objects that may hold newer records than the partition's state lists.
 
         Raises:
             ArchiveUnavailable, ArchiveRefused: A request to the object store failed.
@@ -175,12 +175,15 @@ class PartitionSalvage:
     async def _extend_without_bundle(
         self, volumes: list[Volume], bundle: Volume, listed: Sequence[ListedObject]
     ) -> None:
-        """Append the volumes of a damaged bundle (a file that lists many volumes) to ``volumes``. Each
-        volume's file describes itself.
+        """Append to ``volumes`` the volume files that a damaged bundle used to list.
+
+        A bundle is an index file that describes many volume files. Each volume file also contains its own
+        description, so the list can be rebuilt from the files.
         """
         found = await self._find_volumes(listed, bundle.base_offset, bundle)
-        # Retention needs the time of each volume's last batch, which only the damaged bundle file stored. Use
-        # the newest time of the whole bundle, so that no volume expires early.
+        # Retention needs the time of each volume file's last batch, but those times were stored only in the
+        # bundle (an index of many volume files), which is damaged. Give every file the time of the newest
+        # batch in the whole bundle, so that no file expires too early.
         kept = deque(
             msgspec.structs.replace(each, is_archived=True, last_batch_ms=bundle.last_batch_ms)
             for each in found
@@ -190,9 +193,10 @@ class PartitionSalvage:
     async def _find_volumes(
         self, listed: Sequence[ListedObject], start: int, bundle: Volume | None = None
     ) -> list[Volume]:
-        """Return the usable volume files among ``listed`` from offset ``start`` on, and only those within
-        ``bundle`` if that is given. Of several that start at the same offset, the most recently written one
-        is preferred.
+        """Return the usable volume files among ``listed``, from offset ``start`` on.
+
+        If ``bundle`` is given, only the files within its range of offsets are returned. If several files
+        start at the same offset, the most recently written file is preferred.
         """
         named = [
             (name, each)
@@ -293,8 +297,10 @@ class PartitionSalvage:
 
 
 async def find_unusable(bucket: Bucket, group: Group, volumes: Sequence[Volume]) -> set[Volume]:
-    """Return those of these files that are damaged or missing in the archive. Only the files that replicas
-    copy to their disks are verified here. The others are verified when they are read.
+    """Return the files among ``volumes`` that are damaged or missing in the archive.
+
+    This function checks only the files that replicas copy to their disks. Files that stay in the archive are
+    verified later, when they are read.
 
     Raises:
         ArchiveUnavailable, ArchiveRefused: A request to the object store failed.

@@ -51,8 +51,9 @@ async def verify_point(
     Raises:
         DataNotFound, ConfigError, DamagedData: The point's cut could not be found or read.
     """
-    # List the names before the cluster snapshots. In the other order, a restore point that is created between
-    # the two listings would be reported as lost.
+    # Read the names of the restore points (marks) before listing the points themselves (cuts). In the reverse
+    # order, a point that is created and named between the two steps would appear to have a name but no data,
+    # and would be reported as lost.
     marks = await read_marks(bucket)
     numbers = {cut_number(each.name) for each in await list_cuts(bucket)}
     point, cut = await resolve_point(bucket, max(numbers, default=0) if name is None else name, now_ms)
@@ -79,8 +80,8 @@ async def verify_point(
 
 
 async def _find_losses(bucket: Bucket, cut: Cut) -> tuple[str, ...]:
-    # ``cut.missing`` lists data that an earlier restore had already lost. Clear it, so that only damage to
-    # this cluster snapshot is reported.
+    # ``cut.missing`` lists data that was lost in an earlier restore. Clear that list before the check, so
+    # that the result contains only damage to this cut (cluster snapshot) itself.
     return (await check_cut(bucket, replace(cut, missing=()), repair=False)).missing
 
 
@@ -90,8 +91,8 @@ async def _check_volumes(bucket: Bucket, cut: Cut, progress: Callable[[str], Non
 
     async def check(partition: ArchivedPartition, position: str) -> None:
         nonlocal read_bytes
-        # Skip the volume files that a restore downloads to disk, because ``check_cut`` has already verified
-        # them.
+        # Check only the volume files that stay in the archive. The other files, which a restore would
+        # download to the brokers' disks, have already been verified by ``check_cut``.
         volumes = [each for each in partition.volumes if not each.is_on_disk]
         for start in range(0, len(volumes), _CONCURRENT_VOLUMES):
             progress(f"{position}, {format_rounded_size(read_bytes)} read")
@@ -128,8 +129,9 @@ async def plan_restore(bucket: Bucket, name: PointName, now_ms: int) -> RestoreP
         changes = tuple(_changes(await _read_metadata(bucket, last), await _read_metadata(bucket, cut)))
     except DamagedData as error:
         changes = (f"the changes of topics, users and ACLs are unknown: {error.message}",)
-    # Find out whether the cluster was started again after its last saved cluster snapshot. A newer snapshot
-    # with another cluster id does not count, because an interrupted restore has written it.
+    # ``last`` is the last snapshot that the cluster saved. If the archive has a newer snapshot with the same
+    # cluster id, the cluster has been started again since then. A newer snapshot with a different cluster id
+    # was written by an interrupted restore, and does not count as a restart.
     newest = await newest_readable_cut(bucket, "", last.number) or last
     has_restarted = newest.number > last.number and newest.cluster_id == last.cluster_id
     return RestorePlan(

@@ -72,8 +72,9 @@ class Takeover:
         """
         newest, number = self._newest_cut, self._number
         verified = await check_cut(self._bucket, newest, repair=False)
-        # Find the number of the cluster snapshot that the interrupted restore requested. The stored message
-        # begins with "restore point", or with "cut" if release 1.3 wrote it.
+        # An earlier restore was interrupted. If the user had requested a particular restore point, a message
+        # in ``newest.missing`` says "restore point N was asked for" (release 1.3 wrote "cut N was asked
+        # for"). Extract the number N from that message.
         matches = (re.match(r"[a-z ]+ (\d+) was asked for", each) for each in newest.missing)
         asked = next((int(each[1]) for each in matches if each), newest.number - 1)
         if verified.missing != newest.missing or number not in (None, asked):

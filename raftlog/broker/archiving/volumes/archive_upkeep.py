@@ -143,8 +143,9 @@ class ArchiveUpkeep:
                     listings[folder].add(each)
         # A listing has no order, so a partition's files are known only when the whole listing has arrived.
         for folder, upkeep in upkeeps.items():
-            # Skip a partition whose list of archived files is damaged. Its replica is fetching a new copy,
-            # and the next scan includes it.
+            # DamagedData means that the replica's local index of its archived files is damaged. Skip the
+            # partition for now. The replica is fetching a new copy of the index, and the next scan will check
+            # the partition.
             with suppress(DamagedData):
                 await upkeep.compare(listings.pop(folder))
             await asyncio.sleep(0)
@@ -174,7 +175,9 @@ class ArchiveUpkeep:
     # -- deleted topics --------------------------------------------------------------------------------------
 
     def _is_in_removed_partition(self, name: str) -> bool:
-        """Return whether an object belongs to a partition that its topic no longer has."""
+        """Return whether an archived object belongs to a partition that was removed from a topic that still
+        exists.
+        """
         found = _PARTITION.match(name)
         if found is None:
             return False
@@ -216,8 +219,9 @@ class ArchiveUpkeep:
         ):
             return
         await self._deleted_topics.mark(cuts)
-        # Check again that each partition is still deleted. One that has been recreated since the scan uses
-        # the same folder, and cleans that folder up itself.
+        # Before removing a deleted partition's files from the archive, check that the partition has not been
+        # recreated since the scan. A recreated partition uses the same folder, and removes the old files from
+        # that folder itself.
         due = [name for name in self._deleted_topics.due(cuts) if self._is_deleted(name)]
         await self._deleted_topics.remove(name for name in due if _PARTITION.match(name))
         for name in (each for each in due if not _PARTITION.match(each)):

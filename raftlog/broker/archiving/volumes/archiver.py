@@ -184,11 +184,14 @@ class PartitionArchiving:
             middle = segments[(archived - 1) // 2]
             if await self._host.store.disk_used_fraction() > DISK_FULL_FRACTION:
                 spare = middle.last_index
-        # A replica that started from an old copy of its disk may have segments whose aborted transactions the
-        # state machine has forgotten. Drop those segments, so that reads use the archived volumes.
+        # The state machine forgets an aborted transaction once all replicas have deleted its segments. A
+        # replica that was started from an old copy of its disk may still have such segments, and could no
+        # longer filter out their aborted records. Drop those segments, so that reads use the archived volume
+        # files instead.
         forgotten = last_index_below(self._log.segments, partition.machine.aborted_from)
-        # A log with lost entries cannot be replicated beyond them. Drop the archived part that contains them,
-        # so that a new replica gets a snapshot instead.
+        # Raft cannot replicate a log past entries that are permanently lost. If the lost entries lie in the
+        # part of the log that is already archived, drop that whole part. A new replica then receives a
+        # snapshot instead of those entries.
         broken = last_index if any(part.last_index <= last_index for part in self._log.missing) else 0
         spare = max(spare, forgotten, broken, self._last_queue_compacted_index(volumes))
         self.archived_droppable_index = self.upkeep.confirmed(spare)
@@ -235,8 +238,9 @@ class PartitionArchiving:
             _UPLOADS_PER_PASS_MAX if self.is_wanted else 0
         ):  # bounded, so that other partitions get their turn
             if len(partition.check_leading().volumes) >= LISTED_VOLUMES_MAX:
-                # The partition's list of volume files is full. Newer records stay on the brokers' disks, and
-                # the cluster's snapshots still back them up.
+                # The partition's state already lists the maximum number of volume files, so stop archiving
+                # segments. The newer records stay on the brokers' disks, and are still backed up by the
+                # periodic cluster snapshots.
                 break
             if not await self._archive_segments(archive):
                 break
@@ -245,7 +249,9 @@ class PartitionArchiving:
             await self._forget_aborted()
 
     async def _forget_aborted(self) -> None:
-        """Propose to forget the aborted transactions that are no longer in any replica's segments."""
+        """Propose a command that drops old aborted transactions from the partition's state. A transaction can
+        be dropped once no replica has a segment with its records.
+        """
         partition, now_ms = self._partition, self._host.now_ms()
         aborted = partition.check_leading().aborted
         if (

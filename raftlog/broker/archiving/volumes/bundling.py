@@ -1,8 +1,9 @@
-"""Moves the descriptors of old archived volumes into bundles (:mod:`raftlog.storage.volumes.bundles`).
+"""Keeps a partition's list of archived volume files short, by replacing many old entries with one bundle.
 
-The leader writes a bundle to its own disk and to the archive, and then commits ``SetVolumes`` with the
-shorter list. The other replicas fetch the bundle before they switch to that list, as they fetch the output of
-a compaction.
+A bundle is an index file that describes many volume files (:mod:`raftlog.storage.volumes.bundles`). The
+leader writes the bundle to its own disk and to the archive, and then commits ``SetVolumes`` with the shorter
+list. The other replicas fetch the bundle before they switch to that list, just as they fetch the output of a
+compaction.
 """
 
 from __future__ import annotations
@@ -21,11 +22,11 @@ BUNDLES_LEVEL: Final = 10
 
 
 def choose_bundles(volumes: Sequence[Volume], config: StorageConfig) -> Iterator[int]:
-    """Yield the start of each run of volume files that should be replaced in the list by one bundle entry,
-    oldest first.
+    """Choose groups of consecutive volume files to replace with bundles, and yield the position of each group
+    in ``volumes``, oldest first.
 
-    Only as many are chosen as it takes to make the list short enough. The newest volume is never bundled,
-    because it says where the Raft log continues.
+    A bundle is one list entry that stands for many files. The function stops as soon as the list would be
+    short enough. The newest volume is never bundled, because it says where the Raft log continues.
     """
     size, excess, run = config.volumes_per_bundle, len(volumes) - config.volume_list_length, 0
     for position in range(len(volumes) - 1):
@@ -64,11 +65,12 @@ async def bundle_old_volumes(
                 bundles.append(bundle)
                 shorter += (*volumes[end:start], bundle)
                 end = stop
-            # Commit only if the term is unchanged, because another leader may have changed the list of
-            # volumes. Within one term, the lock excludes all changes except those of retention.
+            # Commit the shortened list of volume files only if the Raft term is unchanged. In a later term,
+            # another leader may have changed the list. Within one term, the ``changing`` lock prevents all
+            # changes to the list, except for deletions by retention.
             if bundles and partition.node.term == term:
                 await compaction.commit_volumes((*shorter, *volumes[end:]))
         finally:
-            # Clean up the new bundle files if they were not committed. ``remove`` skips files that the
-            # replica uses.
+            # Delete the newly written bundle files if the commit did not happen. The call is also safe after
+            # a successful commit, because ``remove`` skips the files that the replica is using.
             await files.remove(bundles)
