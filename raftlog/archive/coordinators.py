@@ -1,8 +1,8 @@
 """Reads the outcomes of transactions, and the offsets of groups, from a cut (cluster snapshot).
 
-A cut may fall between the commit of a transaction and its markers, so that some partitions have the marker
-and others do not. Only the coordinator's log has the outcome then. A transaction that is undecided in the
-cut counts as aborted.
+A cut may be taken after a transaction has committed, but before all of its commit markers are written. In
+that case some partitions lack the marker, and only the transaction coordinator's log says how the transaction
+ended. A transaction that is undecided in the cut counts as aborted.
 """
 
 from __future__ import annotations
@@ -33,8 +33,9 @@ class ArchivedGroup(NamedTuple):
 
 
 class ArchivedCoordinators:
-    """The state of the group and transaction coordinators in one cut (cluster snapshot), which is read on
-    first use.
+    """The state of the group and transaction coordinators in one cut (cluster snapshot).
+
+    The state is read from the archive on first use.
     """
 
     def __init__(self, cut: Cut, pieces: CutIndex, metadata: MetadataState) -> None:
@@ -45,10 +46,12 @@ class ArchivedCoordinators:
         self._lock = asyncio.Lock()
 
     async def is_committed(self, producer_id: int, epoch: int, number: int) -> bool:
-        """Return whether a transaction that lacks a marker in some partition or group has committed.
+        """Return whether the coordinator had committed this transaction at the time of the cluster snapshot.
+
+        Use this method for a transaction whose marker has not reached some partition or group.
 
         Raises:
-            DataNotFound: The cut has left out a coordinator.
+            DataNotFound: The snapshot lacks the log of a coordinator.
             DamagedData, ArchiveUnavailable, ArchiveRefused: The archive could not be read.
         """
         async with self._lock:

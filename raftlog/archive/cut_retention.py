@@ -74,7 +74,8 @@ class KeptCuts:
     Attributes:
         oldest: The number of the oldest retained cut, not counting takeover cuts, or 0 if not yet known.
         oldest_ms: The time of the oldest cut that has data, or 0 if not yet known.
-        changing: Held while cuts are being removed. Hold it to change the marks or the policy.
+        changing: A lock that is held while cuts are being removed. Hold it to change the names of restore
+            points (marks), or the policy that says how long restore points are kept.
         taken: The number of the cut with which this cluster took over the archive or first used it, or -1 if
             not yet known.
     """
@@ -89,13 +90,13 @@ class KeptCuts:
         self._listed: list[CutSummary] = []
         """The undamaged cuts (cluster snapshots) that the latest listing of the archive has found."""
         self._first_recent = 0
-        """The number of the oldest cluster snapshot that is kept for being recent, as of the latest listing
-        of the archive.
+        """The number of the oldest recent cluster snapshot, as of the latest listing of the archive. A
+        snapshot counts as recent until its successor is an hour old, and recent snapshots are always kept.
         """
         self._references: dict[str, tuple[int, int]] = {}
-        """Maps the name of each archived log file (tail) to the first and the last cut (cluster snapshot)
-        that reference it. The cuts in between reference it too, except for those that a restore has
-        abandoned.
+        """Maps the name of each tail (archived log file) to the numbers of the first and the last cut
+        (cluster snapshot) that reference the file. All cuts in between reference the file too, unless a
+        restore has discarded them.
         """
         self._unreferenced_tails: set[str] = set()
         """The archived log files (tails) that no cut referenced at the time of the last listing."""
@@ -146,8 +147,9 @@ class KeptCuts:
         stored_ms = {cut_number(each.name): each.modified_ms for each in listed}
         summaries = [known.summary for each in stored_ms if (known := self._cuts.get(each)) and known.summary]
         self._listed = with_store_times(summaries, stored_ms)
-        # The cluster snapshots just read may come from another leader, and may refer to files that were
-        # queued for deletion. Take those files off the queue.
+        # ``_garbage`` has the archived log files that are queued for deletion. The cluster snapshots that
+        # were just read may have been written by another leader, and may refer to some of those files. Take
+        # the referenced files off the queue.
         self._garbage = {name for name in self._garbage if name not in self._references}
         self.taken = self._find_takeover_cut_number()
         sizes = {each.name: each.size async for part in self._bucket.list(TAILS) for each in part}
@@ -170,9 +172,9 @@ class KeptCuts:
             await asyncio.gather(*map(read, numbers[start : start + _CONCURRENT_READS]))
 
     def _find_first_recent_cut(self, listed: Sequence[ListedObject]) -> int:
-        """Return the number of the oldest cut (cluster snapshot) that is kept simply for being recent.
+        """Return the number of the oldest cut (cluster snapshot) that is still recent.
 
-        A cut is kept until its successor is an hour old.
+        A cut is recent until its successor is an hour old. Recent cuts are always kept.
         """
         if not listed:
             return 0
@@ -203,19 +205,22 @@ class KeptCuts:
         return taken
 
     async def remove_old(self, confirm_leadership: Callable[[], Awaitable[None]] | None = None) -> None:
-        """Remove the cuts (cluster snapshots) that had expired at the last :meth:`look`, and then the
-        archived log files (tails) that no other cut references.
+        """Remove the expired cuts (cluster snapshots), and then the archived log files that only they needed.
+
+        Expiry is decided from the listing that the last call of :meth:`look` has made.
 
         Args:
-            confirm_leadership: Raises if there is a later leader, which may be marking one of these cuts.
+            confirm_leadership: Raises an error if a newer metadata leader exists. That leader may be naming
+                one of the cuts as a restore point, so nothing must be removed.
 
         Raises:
             ArchiveUnavailable, ArchiveRefused: A request to the object store failed.
             DamagedData: The policy cannot be read. Nothing was removed.
         """
         async with self.changing:
-            # Copy both values now, because a concurrent scan may advance them while this call awaits. With
-            # the newer values, this call could delete files of cluster snapshots that it has not removed.
+            # Copy these two attributes now, because a concurrent scan of the archive may update them while
+            # this method awaits. The method first removes cluster snapshots and then their files. If the
+            # second step used newer values, it could delete files of snapshots that still exist.
             listed, first_recent = self._listed, self._first_recent
             if not listed:
                 return
@@ -228,13 +233,14 @@ class KeptCuts:
             await self._remove_cuts(
                 [it.number for it in listed if it.number < first_recent and it.number not in points]
             )
-            # Remove an expired name only when its restore point goes too. The point may be kept for another
-            # reason, such as a recent restart, and users should still find it by name.
+            # A mark is a name for a restore point. Remove an expired mark only if its restore point is being
+            # removed too. The point may be kept for another reason, such as a recent restart, and users
+            # should then still be able to find it by name.
             await remove_marks(
                 self._bucket, (each for each in marks if each.expires_ms <= now_ms and each.cut not in points)
             )
-            # Brokers delete archived files that only cluster snapshots older than ``oldest`` need. Advance it
-            # only now that those snapshots have been removed.
+            # ``oldest`` tells the brokers that they may delete the archived files that only earlier cluster
+            # snapshots need. It must therefore advance only after the earlier snapshots have been removed.
             self.oldest = min([first_recent, *points])
             self.oldest_ms = next((each.wall_ms for each in usable if each.number >= self.oldest), 0)
         await self._remove_tails(sorted({*points, first_recent}), first_recent)

@@ -78,8 +78,10 @@ class CutSurvey:
                 self._ends[place] = await self._end_of_piece(*place)
             if (end := self._ends[place]) is not None:
                 ends.append(end)
-                # A piece with log entries gives the end offset. If this piece has a Raft snapshot instead,
-                # keep looking, because earlier pieces may have entries beyond that snapshot.
+                # This loop reads the archived pieces of the partition's log, newest first. A piece that has
+                # only log entries gives the final end offset, so stop. A piece with a Raft snapshot
+                # (``index`` is set) is not conclusive, because older pieces may have entries beyond that
+                # snapshot.
                 if not place[1].index:
                     break
         return max(ends)

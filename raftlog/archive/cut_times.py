@@ -1,7 +1,8 @@
-"""Determines when cuts (cluster snapshots) were taken, although a clock may have been wrong. Does no I/O.
+"""Determines when cuts (cluster snapshots) were taken, even if a clock was wrong. This module does no I/O.
 
-Each cut has two timestamps. The broker's is precise, and survives a copy of the archive. The store's is
-independent of the brokers, but a copy replaces it with the time of copying.
+Each cut has two timestamps, one from the broker and one from the object store. The broker's timestamp is
+precise, and is preserved when the archive is copied. The store's timestamp does not depend on the brokers'
+clocks, but copying the archive replaces it with the time of the copy.
 """
 
 from __future__ import annotations
@@ -12,8 +13,9 @@ from math import inf
 from typing import Final
 
 _TOLERANCE_MS: Final = 30_000
-"""How far the broker's and the object store's timestamps of a cluster snapshot may differ and still agree.
-They always differ a little, because the store's is taken after the upload.
+"""A cluster snapshot has one timestamp from the broker and one from the object store. The two count as
+agreeing if they differ by at most this much. They always differ a little, because the store takes its
+timestamp after the upload.
 """
 
 
@@ -25,25 +27,27 @@ def clocks_agree(broker_ms: int, store_ms: int) -> bool:
 
 
 def non_decreasing(times: Sequence[int]) -> list[int]:
-    """Return the timestamps with each lowered to the minimum of those after it, so that they never decrease.
+    """Return a non-decreasing copy of the timestamps, in which each is capped by all timestamps after it.
 
-    A cluster snapshot seems newer than its successor if the store's clock was ahead, or if it was rewritten
-    later.
+    The correction is needed because a cluster snapshot can have a later timestamp than its successor. That
+    happens if the object store's clock was ahead, or if the snapshot was rewritten later.
     """
     return list(accumulate(reversed(times), min))[::-1]
 
 
 def corrected_times(by_broker: Sequence[int], by_store: Sequence[int], now_ms: int | None) -> list[int]:
-    """Return the best estimate of when each cluster snapshot was taken. That is the broker's timestamp,
-    unless it contradicts both the object store's timestamp and the order of the snapshots.
+    """Return the best estimate of when each cluster snapshot was taken.
+
+    The estimate is normally the broker's timestamp. The object store's timestamp is used instead if the two
+    timestamps disagree and the broker's timestamp does not fit the order of the snapshots.
 
     Args:
         by_broker, by_store: The timestamps of the cuts, oldest cut first.
         now_ms: The caller's time, if it is known.
     """
     times, earliest_ms = list(by_broker), -inf
-    # Collects the consecutive cluster snapshots whose broker and store timestamps disagree, grouped by how
-    # far the two clocks differ.
+    # Each period lists consecutive cluster snapshots for which the broker's clock and the object store's
+    # clock disagree by about the same amount. The timestamps of one period are corrected together.
     periods: list[list[int]] = []
 
     def correct_periods(latest_ms: float) -> None:

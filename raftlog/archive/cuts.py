@@ -171,16 +171,19 @@ class Cut(msgspec.Struct, frozen=True, array_like=True):
     ``NO_ARCHIVE``.
     """
     era: int = 0
-    """The number of the first cluster snapshot in this one's *era*. An era is a series of snapshots that ends
-    when a topic is deleted, or the cluster stops or starts. Releases before 1.3 leave the value at 0.
+    """The number of the first cluster snapshot in the current *era*.
+
+    An era is a series of consecutive snapshots. A new era begins when a topic is deleted, and when the
+    cluster stops or starts. Releases before 1.3 leave the value at 0.
     """
     contents_ms: int = 0
-    """If this cluster snapshot records that a cluster took ownership of the archive, the time of the older
-    data that it refers to. Otherwise 0.
+    """The time at which the data was captured, if this cluster snapshot only refers to older data. That is
+    the case for the snapshot that a cluster writes when it takes ownership of the archive. For all other
+    snapshots, the value is 0.
     """
     abandoned: tuple[tuple[int, int], ...] = ()
-    """The (first, last) numbers of earlier cluster snapshots whose changes were discarded, because the
-    cluster was restored to a snapshot before them.
+    """The ranges of cluster snapshots that are no longer part of the cluster's history, as (first, last)
+    numbers. Restoring the cluster to an older snapshot abandons the snapshots that came after that one.
     """
     abandons_stop: bool = False
     """True if this cluster snapshot records that a cleanly stopped cluster was restored to an older
@@ -191,17 +194,17 @@ class Cut(msgspec.Struct, frozen=True, array_like=True):
     a restore point.
     """
     closed: tuple[bytes, ...] = ()
-    """The ids of the topics that were rejecting writes ahead of their deletion, so that this cluster snapshot
-    has all their records.
+    """The ids of the topics that were about to be deleted, and were already rejecting writes when this
+    cluster snapshot was taken. The snapshot therefore has all records of these topics.
     """
     origins: tuple[int, ...] = ()
-    """The numbers of the cluster snapshots from which topics were restored. Those snapshots are needed to
-    translate offsets from before the restores.
+    """The numbers of the earlier cluster snapshots from which topics have been restored. A restored topic has
+    new offsets, and the snapshot that it came from is needed to translate the old offsets.
     """
 
     def has_abandoned(self, number: int) -> bool:
-        """Return whether cluster snapshot ``number`` was discarded from this snapshot's history by a restore
-        to an earlier one.
+        """Return whether the cluster snapshot with this number is no longer part of the cluster's history,
+        because the cluster was restored to an older snapshot.
         """
         return any(first <= number <= last for first, last in self.abandoned)
 
@@ -264,7 +267,8 @@ async def newest_readable_cut(bucket: Bucket, cluster_id: str, known: int = 0) -
     result is an empty cut that belongs to ``cluster_id``.
 
     Args:
-        known: The number of a cut that the caller has seen. It saves listing all the older restore points.
+        known: The number of a cut that the caller has already seen. If it is given, the function avoids
+            listing all older cuts.
     """
     if known and (newer := await list_cuts(bucket, known)):
         with suppress(DamagedData, FileNotFoundError):
@@ -296,7 +300,8 @@ async def read_cuts(bucket: Bucket, *, with_tails: bool = True) -> dict[int, Cut
     """Return all cuts (cluster snapshots) by number, in ascending order. A damaged cut maps to None.
 
     Args:
-        with_tails: If False, each cut's list of tails is dropped, because thousands of them take much memory.
+        with_tails: If False, drop each cut's list of tails (archived log files) to save memory. There may be
+            thousands of cuts.
 
     Raises:
         ArchiveUnavailable, ArchiveRefused: A request to the object store failed.

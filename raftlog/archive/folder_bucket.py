@@ -167,7 +167,8 @@ class FolderBucket:
             return b"".join(parts)
 
     def _walk(self, folder: str, after: str) -> Iterator[ListedObject]:
-        """Yield the objects under a folder, sorted by name unless a folder has more than a page of them.
+        """Yield the objects under a folder. They are sorted by name, unless a folder has more entries than
+        fit on one page of a listing.
 
         A subfolder sorts as if its name ended in "/", as in object stores. Hidden files are skipped, because
         file systems create their own. NFS, for example, does so for a file that is removed while it is open.
@@ -199,10 +200,11 @@ class FolderBucket:
 
 
 def _scan_in_pages(path: Path) -> Iterator[tuple[str, os.DirEntry[str]]]:
-    """Yield the name and the entry of everything in a folder, with "/" after the name of a subfolder.
+    """Yield a (name, directory entry) pair for everything in a folder. A subfolder's name ends in "/".
 
-    Each page is sorted on its own. A partition's folder can have millions of files, and sorting them all
-    would take gigabytes of memory, and hold the interpreter's lock for seconds.
+    The entries are read in pages of limited size, and are sorted only within each page. A partition's folder
+    can have millions of files. Sorting all of them would take gigabytes of memory, and would hold the GIL for
+    seconds.
     """
     with contextlib.suppress(FileNotFoundError), os.scandir(path) as entries:
         while page := list(islice(entries, _LIST_PAGE_SIZE)):

@@ -172,8 +172,8 @@ async def check_archive_unused(bucket: Bucket, cluster_id: str) -> None:
 
 
 async def check_owner(bucket: Bucket, cluster_id: str, known: int = 0) -> int:
-    """Check that no other cluster has taken over the archive, and return the number of its newest cluster
-    snapshot.
+    """Check that no other cluster has taken over the archive. Return the number of the newest cluster
+    snapshot in the archive.
 
     Args:
         known: The result of an earlier call, which makes this one cheaper.

@@ -1,14 +1,17 @@
 """Computes how long each cut (cluster snapshot) is kept. This module does no I/O.
 
-Every cut is kept for an hour after its successor. Four rules keep a cut for longer, as a *restore point*:
+Every cut is kept until its successor is an hour old. Four rules keep a cut for longer, as a *restore point*:
 
-- The policy keeps the last cut of each hour, and each cut that a destructive request has waited for, and the
-  last one before a topic was deleted, the cluster stopped, or a partition had to be left out.
-- A mark keeps its cut until the mark expires.
-- The cut from which a topic was restored stays as long as the earlier points, and as long as the marks from
-  before that restore. A rewind to one of those needs the cut to translate its offsets.
-- A start keeps the cuts that were unexpired when the cluster stopped, for a *grace period*. A cut that had
-  already expired by then gets none, so a cluster that is restarted every day still removes its old cuts.
+- The archive's retention policy keeps the last cut of each hour, and each cut that was taken for a
+  destructive request. It also keeps the last cut before a topic was deleted, before the cluster stopped, and
+  before an unavailable partition had to be left out.
+- A mark (a name for a cut) keeps its cut until the mark expires.
+- If a topic was restored from a cut, that cut is kept as long as the restore points that precede it, and as
+  long as the marks from before the restore. Rewinding a group to one of those points needs the cut, to
+  translate the group's offsets.
+- When the cluster starts, the cuts that had not expired when it stopped are kept for a *grace period*. Cuts
+  that had already expired get no grace period, so a cluster that is restarted every day still removes its old
+  cuts.
 """
 
 from __future__ import annotations
@@ -22,8 +25,8 @@ from raftlog.archive.cuts import TAKEOVER, Cut
 from raftlog.archive.point_settings import Mark, Policy
 
 GRACE_HOURS: Final = 24
-"""For how many hours after a cluster has started it keeps the cluster snapshots from before its stop. An
-archive that keeps no restore points uses one hour instead, so that deleted data is erased promptly.
+"""After a restart, the cluster snapshots from before the stop are kept for this many hours. If the archive
+keeps no restore points, the period is only one hour, so that deleted data is erased promptly.
 """
 _SILENCE_HOURS: Final = 1 / 6
 """If a cut (cluster snapshot) is overdue by more than this many hours, assume that the cluster was down and
@@ -39,23 +42,25 @@ class CutSummary(NamedTuple):
     time_ms: int
     """The timestamp from which this cluster snapshot's age is measured. See :func:`with_store_times`."""
     period: tuple[str, int, bool]
-    """The cluster's id, its era (which changes when a topic is deleted), and whether partitions were left
-    out. When this value changes, the last cluster snapshot before the change is kept as a restore point.
+    """A tuple of the cluster's id, the era (a number that changes when a topic is deleted), and whether
+    unavailable partitions were left out. If two consecutive cluster snapshots differ in this value, the
+    earlier snapshot is kept as a restore point.
     """
     next_s: int
     is_takeover: bool
     goes_back: bool
     """True if this cluster snapshot was written when the cluster was restored to an older snapshot."""
     is_requested: bool
-    """True if the cluster snapshot was taken for a destructive request, such as deleting a topic, just before
-    it ran.
+    """True if the cluster snapshot was taken as a backup just before a destructive request, such as deleting
+    a topic.
     """
     origins: tuple[int, ...]
 
     @classmethod
     def of(cls, cut: Cut) -> CutSummary:
-        """Summarize a cut (cluster snapshot), using the broker's timestamp. :func:`with_store_times` corrects
-        that later.
+        """Summarize a cut (cluster snapshot).
+
+        ``time_ms`` is set to the broker's timestamp, which :func:`with_store_times` can correct later.
         """
         period = cut.cluster_id, cut.era, bool(cut.left_out)
         goes_back = cut.has_abandoned(cut.number - 1)
@@ -75,8 +80,9 @@ class CutSummary(NamedTuple):
 def with_store_times(cuts: Sequence[CutSummary], stored_ms: Mapping[int, int]) -> list[CutSummary]:
     """Return the cuts (cluster snapshots) with ``time_ms`` corrected by the object store's timestamps.
 
-    A cut counts as old only if both the brokers' clock and the store's clock say so. The last cut stands for
-    the present time, and gets the earlier of its two timestamps, so that one fast clock expires nothing.
+    A cut counts as old only if both the brokers' clock and the store's clock say so. The time of the last cut
+    is used as the current time. That cut gets the earlier of its two timestamps, so that a single clock that
+    runs ahead cannot make any cut expire.
 
     Args:
         stored_ms: The store's timestamp of each cut, by number.
@@ -112,8 +118,9 @@ def point_expiries(
         keep(mark.cut, mark.expires_ms)
     marked = expiries.copy()
     has_points = bool(policy.keep_ms or expiries)
-    # For each restart of the cluster that the loop has passed, this list has the time of the stop, and the
-    # time until which cluster snapshots from before that stop are still kept.
+    # After a restart of the cluster, the snapshots from before the stop are kept for a grace period. The loop
+    # below adds a (time of the stop, end of the grace period) pair to this list for each restart whose grace
+    # period is not over yet.
     graces: list[tuple[int, int]] = []
     for following, cut in pairwise(reversed(cuts)):
         is_same_hour = cut.wall_ms // hour_ms == following.wall_ms // hour_ms
@@ -123,9 +130,10 @@ def point_expiries(
             end_ms = following.time_ms + hour_ms * (GRACE_HOURS if has_points or following.goes_back else 1)
             if end_ms > cuts[-1].time_ms:
                 graces.append((cut.time_ms, end_ms))
-                # ``following`` is the first cluster snapshot after a restart. Keep it for the whole grace
-                # period, or a new metadata leader would not see the restart, and would expire the older
-                # snapshots too early.
+                # After a restart, the older cluster snapshots are kept for a grace period. ``following`` is
+                # the first snapshot after the restart, and the only evidence of it, so keep that snapshot for
+                # the whole period too. Without it, a new metadata leader would not notice the restart, and
+                # would expire the older snapshots too early.
                 keep(following.number, end_ms)
         usual_ms = max(expiries.get(cut.number, 0), cut.time_ms + hour_ms)
         for stop_ms, end_ms in graces:
@@ -140,16 +148,18 @@ def point_expiries(
 def _origin_expiries(
     cuts: Sequence[CutSummary], expiries: Mapping[int, int], marked: Mapping[int, int]
 ) -> dict[int, int]:
-    """Return how long to keep each cut (cluster snapshot) from which a topic was restored, by cut number.
+    """Return the expiry time of each cut (cluster snapshot) from which a topic was restored, by cut number.
 
-    A rewind to an earlier restore point needs such a cut to translate its offsets into the restored topic.
+    A restored topic has new offsets. When a group is rewound to an earlier restore point, the cut that the
+    topic came from is needed to translate the group's old offsets.
     """
     found: dict[int, int] = {}
     earlier_until: dict[int, int] = {}
     points_until_ms = marks_until_ms = 0
     for cut in cuts:
-        # An origin is a cluster snapshot from which a topic was restored. Many later snapshots list it, but
-        # only the first of them shows when the restore happened, so only that one sets the expiry.
+        # ``cut.origins`` has the numbers of the cluster snapshots from which topics were restored. The same
+        # origin is repeated in many later snapshots, but only its first appearance shows when the restore
+        # happened. ``setdefault`` therefore sets the origin's expiry only the first time.
         for origin in cut.origins:
             found.setdefault(origin, max(earlier_until.get(origin, 0), marks_until_ms))
         earlier_until[cut.number] = points_until_ms

@@ -26,17 +26,17 @@ from raftlog.util.commands import UNKNOWN_CLUSTER, shell_command
 POINTS: Final = "points"
 POLICY: Final = f"{POINTS}/policy"
 POINTS_LEVEL: Final = 10
-"""The feature level that restore points need. At a lower level, the metadata leader may run an older release,
-which would delete them.
+"""The lowest feature level at which restore points can be used. At a lower level, the metadata leader might
+run an older release, which would delete the restore points.
 """
 BEFORE_RESTORE: Final = "before-restore"
-"""The prefix of the name that a restore gives to the cluster snapshot it replaces, as in
-"before-restore-42".
+"""Before the cluster is restored, its newest snapshot is given a name with this prefix, such as
+"before-restore-42", so that the restore can be undone.
 """
 NAME_CHARS_MAX: Final = 150
 MARK_KEPT_MS: Final = 86_400_000
-"""The minimum default lifetime of a restore point's name. If the archive keeps its restore points for longer,
-names last that long too.
+"""By default, the name of a restore point expires after this time. If the archive keeps its restore points
+for longer, the default is that longer time instead.
 """
 _MAGIC: Final = b"RLOGKEEP"
 _VERSION: Final = 1
@@ -102,7 +102,7 @@ def check_name(name: object) -> None:
 
 
 async def read_policy(bucket: Bucket) -> Policy:
-    """Return the archive's policy, or the default if none has been set.
+    """Return the policy that says how long the archive keeps restore points, or the default if none is set.
 
     Raises:
         DamagedData, ArchiveUnavailable, ArchiveRefused: The policy could not be read.
@@ -121,9 +121,11 @@ async def read_policy(bucket: Bucket) -> Policy:
 
 
 async def read_policy_or_default(bucket: Bucket) -> Policy:
-    """Return the archive's policy, or the default if it is damaged.
+    """Return the archive's retention policy for restore points, or the default policy if the stored one is
+    damaged.
 
-    A damaged policy must not prevent a restore. Never use the result to decide what to delete.
+    The fallback exists because a damaged policy must not prevent a restore. Never use the result to decide
+    what to delete.
     """
     try:
         return await read_policy(bucket)
@@ -132,13 +134,14 @@ async def read_policy_or_default(bucket: Bucket) -> Policy:
 
 
 async def write_policy(bucket: Bucket, policy: Policy) -> None:
-    """Replace the archive's policy."""
+    """Store a new policy that says how long the archive keeps its restore points."""
     await bucket.put(POLICY, encode_checked(_MAGIC, _VERSION, msgspec.msgpack.encode(policy)))
 
 
 async def read_marks(bucket: Bucket) -> list[Mark]:
-    """Return all marks (names of restore points), sorted. A name appears twice if its renewal was
-    interrupted.
+    """Return all marks (names of restore points), sorted.
+
+    A name can appear twice, if an update of its mark was interrupted before the old mark was removed.
     """
     found = [_MARK.fullmatch(each.name) async for page in bucket.list(POINTS) for each in page]
     return sorted(Mark(each[1], int(each[2]), int(each[3])) for each in found if each)
@@ -150,8 +153,9 @@ async def write_mark(bucket: Bucket, mark: Mark) -> None:
 
 
 async def write_mark_for(bucket: Bucket, name: str, cut: int, now_ms: int, keep_ms: int) -> Mark:
-    """Store a name for a restore point that expires after ``keep_ms``, and return it. If the object store's
-    clock disagrees with ``now_ms``, the expiry is computed from the store's clock.
+    """Store a mark (a name for a restore point) that expires after ``keep_ms``, and return the mark.
+
+    If the object store's clock disagrees with ``now_ms``, the expiry is computed from the store's clock.
     """
     mark = Mark(name, cut, now_ms + keep_ms)
     await write_mark(bucket, mark)

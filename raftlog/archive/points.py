@@ -1,8 +1,8 @@
-"""Lists an archive's restore points, and finds the cut (cluster snapshot) that a user means.
+"""Lists an archive's restore points, and finds the cut (cluster snapshot) for a given name, number or time.
 
-These functions only read, so they work beside a running cluster as well as for a stopped one. All of them
-raise ArchiveUnavailable or ArchiveRefused if a request to the store fails, and DataNotFound if the archive
-has no cluster.
+These functions only read, so they work whether the cluster is running or stopped. All of them raise
+ArchiveUnavailable or ArchiveRefused if a request to the store fails, and DataNotFound if the archive has no
+cluster.
 """
 
 from __future__ import annotations
@@ -58,8 +58,9 @@ async def list_points(
     """Return the archive's cuts (cluster snapshots), oldest first.
 
     Args:
-        topic: Return only the cuts that have a topic of this name, with its id and end offsets. A cut that is
-            too damaged to tell is included, in the state "damaged".
+        topic: Return only the cuts that have a topic of this name, together with the topic's id and end
+            offsets. If a cut is so damaged that its topics are unknown, it is included with the state
+            "damaged".
         progress: Called with a description of how many cuts have been read.
     """
     catalogue = await _Catalogue.read(bucket)
@@ -129,16 +130,19 @@ async def last_point_with(bucket: Bucket, topic: str, *, other_than: bytes = b""
 
 
 async def last_cuts_with(bucket: Bucket, topic: str, first: int) -> dict[bytes, Cut]:
-    """Find every topic that has had this name since cluster snapshot number ``first``. Return the last
-    snapshot that contains each of them, by topic id, oldest first.
+    """Return the last cut (cluster snapshot) of each topic that has had this name, by topic id, oldest first.
+
+    A name can belong to several topic ids over time, if the topic is deleted and recreated. Only the cuts
+    from number ``first`` on are searched.
     """
     catalogue = await _Catalogue.read(bucket)
     return dict([each[:2] async for each in catalogue.last_cuts_with(topic, first)][::-1])
 
 
 async def first_cut_since(bucket: Bucket, time_ms: int) -> int:
-    """Return the number from which cluster snapshots were taken at or after ``time_ms``. If all snapshots are
-    older, return the number of the newest.
+    """Return the lowest snapshot number that lies after all cluster snapshots from before ``time_ms``.
+
+    If all snapshots are from before that time, return the number of the newest snapshot.
     """
     catalogue = await _Catalogue.read(bucket)
     earlier = await catalogue.numbers_until(time_ms - 1)
@@ -146,8 +150,10 @@ async def first_cut_since(bucket: Bucket, time_ms: int) -> int:
 
 
 async def mark_before_restore(bucket: Bucket, now_ms: int) -> None:
-    """Give a name to the newest cluster snapshot, so that the restore which replaces it can be undone. Call
-    this after taking ownership of the archive, and before any broker starts.
+    """Give the newest cluster snapshot the name "before-restore-N", so that the upcoming restore can be
+    undone.
+
+    Call this function after taking ownership of the archive, and before any broker starts.
     """
     catalogue = await _Catalogue.read(bucket)
     if cut := await catalogue.last_saved():
@@ -197,8 +203,9 @@ class _Catalogue:
         return found
 
     async def walk(self, numbers: Sequence[int]) -> AsyncIterator[tuple[int, Cut | None]]:
-        """Yield each of these cuts (cluster snapshots) that still exists, with its number. A damaged cut is
-        None.
+        """Read the cuts (cluster snapshots) with these numbers, and yield a (number, cut) pair for each.
+
+        The cut is None if it is damaged. Cuts that no longer exist are skipped.
         """
 
         async def read(number: int) -> list[tuple[int, Cut | None]]:
@@ -209,8 +216,8 @@ class _Catalogue:
             except FileNotFoundError:
                 return []
 
-        # Many callers stop after the first cluster snapshot, so read only one at first, and then double the
-        # number of concurrent reads.
+        # Many callers need only the first cluster snapshot. To avoid wasted requests, read a single snapshot
+        # at first, and then double the number of concurrent reads in each round.
         start, count = 0, 1
         while some := numbers[start : start + count]:
             for found in await asyncio.gather(*map(read, some)):
@@ -261,17 +268,19 @@ class _Catalogue:
         return None
 
     async def last_cuts_with(self, topic: str, first: int = 0) -> AsyncIterator[tuple[bytes, Cut, bool]]:
-        """Find every topic that has had this name, newest first. Yield its id, the newest cut (cluster
-        snapshot) that contains it, and whether that cut is the last one that ever did.
+        """Yield a tuple for each topic that has had this name, newest topic first.
 
-        The third value is False if a later cut with that topic has expired or is damaged.
+        The tuple has the topic's id, the newest available cut (cluster snapshot) that contains the topic, and
+        a flag. The flag is True if no later cut ever contained the topic. It is False if a later cut with the
+        topic has expired or is damaged.
         """
         checked, seen, era_ends = None, set[bytes](), {self.numbers[-1]}
         async for _, cut in self.walk([each for each in reversed(self.numbers) if each >= first]):
             if cut is not None:
                 era_ends |= {cut.number - 1, cut.era - 1}
-            # An era is a series of cluster snapshots during which no topic is deleted. Its newest snapshot
-            # therefore has all of its topics, and the older ones can be skipped.
+            # An era is a series of cluster snapshots during which no topic was deleted. The newest snapshot
+            # of an era therefore contains every topic of that era. This loop goes from newest to oldest, so
+            # it checks one snapshot of each era and skips the rest.
             if cut is None or not self.offers(cut) or (cut.era and checked == (cut.cluster_id, cut.era)):
                 continue
             checked = cut.cluster_id, cut.era
@@ -287,9 +296,10 @@ class _Catalogue:
         numbers = {each.cut for each in self._marks if each.name == name}
         if name == BEFORE_RESTORE:
             numbers = {each.cut for each in self._marks if each.name == f"{name}-{each.cut}"}
-            # An interrupted restore has already named the newest cluster snapshot "before-restore-N". Prefer
-            # an older name, or repeating a restore to "before-restore" would select the very state that the
-            # user wants to leave.
+            # The plain name "before-restore" selects the state from before the latest restore. If a restore
+            # to that name was interrupted, it has already named the newest snapshot "before-restore-N".
+            # Ignore that snapshot if there is an older candidate. Without this rule, repeating the command
+            # would restore the very state that the user wants to leave.
             if last := await self.last_saved():
                 numbers = numbers - {last.number} or numbers
         if not numbers:
@@ -327,8 +337,9 @@ class _Catalogue:
 
     async def numbers_until(self, time_ms: int) -> list[int]:
         """Return the numbers of the cuts (cluster snapshots) at or before a time, newest first."""
-        # Binary search by creation time. A cluster snapshot that records a restore holds older data, but its
-        # creation time is still the right one to use, because the cluster had that data from then on.
+        # Do a binary search on the time at which each cluster snapshot was created. A snapshot that was
+        # written by a restore holds data from an earlier time. Its creation time is still the right key,
+        # because the restored data was the cluster's current data from that moment on.
         low, high = 0, len(self.numbers)
         while low < high:
             middle = (low + high) // 2
@@ -357,8 +368,10 @@ class _Catalogue:
         return {each.number: max(each.time_ms + hour_ms, longer.get(each.number, 0)) for each in cuts}
 
     async def describe_one(self, cut: Cut, topic: str | None = None) -> Point:
-        """Describe one cluster snapshot. Its expiry is only a lower bound, because the exact value would
-        require reading all later snapshots instead of just the next.
+        """Return the description of one cut (cluster snapshot) as a restore point.
+
+        The expiry in the result is only a lower bound. Computing the exact expiry would require reading all
+        later cuts, and this method reads only the next cut.
         """
         following = await self._first_readable(self.numbers[self.numbers.index(cut.number) + 1 :])
         expiries = self.expiries([CutSummary.of(each) for each in (cut, following) if each is not None])

@@ -19,8 +19,8 @@ from raftlog.record.subset import keep_records
 from raftlog.record.types import Record
 
 _SEARCHED_OFFSETS: Final = 64
-"""The search for a key's last record first reads this many offsets at the partition's end, and then widens by
-this factor each time.
+"""The search for the last record with a given key first reads this many offsets at the end of the partition.
+Each further step reads a range that is larger by this same factor.
 """
 
 
@@ -31,14 +31,14 @@ class Batch(NamedTuple):
     data: Buffer
 
     def count_below(self, offset: int) -> int:
-        """Return how many of the batch's records have a lower offset."""
+        """Return the number of records in the batch whose offset is lower than ``offset``."""
         header = self.header
         if header.has_gaps and header.base_offset < offset < header.next_offset:
             return bisect_left(decode_batch(self.data, "", 0), offset, key=lambda record: record.offset)
         return min(max(offset - header.base_offset, 0), header.record_count)
 
     def without_first(self, count: int) -> Batch:
-        """Return the batch without its first records. At least one record must remain."""
+        """Return the batch without its first ``count`` records. At least one record must remain."""
         if not count:
             return self
         data = keep_records(self.data, self.header, (1 << self.header.record_count) - (1 << count))
@@ -48,7 +48,9 @@ class Batch(NamedTuple):
 async def read_batches(
     bucket: Bucket, partition: ArchivedPartition, start: int = 0, end: int | None = None
 ) -> AsyncGenerator[Batch, None]:
-    """Yield the batches of committed records from offset ``start``. The last may reach beyond ``end``.
+    """Yield the batches of committed records from offset ``start`` to offset ``end``.
+
+    The last batch may contain records beyond ``end``.
 
     Raises:
         DamagedData, ArchiveUnavailable, ArchiveRefused: The archive could not be read.
@@ -77,8 +79,10 @@ async def read_batches(
 async def _read_frames(
     bucket: Bucket, partition: ArchivedPartition, start: int, end: int
 ) -> AsyncIterator[tuple[Buffer, int]]:
-    """Yield chunks of verified log entries, each with the first offset to use from it, because archived files
-    may overlap.
+    """Yield (chunk of verified log entries, first offset) pairs.
+
+    Archived files may overlap, so the caller must ignore the records in a chunk that precede its first
+    offset.
     """
     volumes = partition.volumes
     try:
@@ -110,7 +114,10 @@ async def read_records(bucket: Bucket, partition: ArchivedPartition, start: int 
 
 
 async def last_record_with(bucket: Bucket, partition: ArchivedPartition, key: bytes) -> Record | None:
-    """Return the last committed record with this key, which is expected near the end, or None."""
+    """Return the last committed record with this key, or None if there is none.
+
+    The search starts at the end of the partition, so it is fast if the record is recent.
+    """
     found, end, count = None, partition.end, _SEARCHED_OFFSETS
     while found is None and end > partition.start:
         async for batch in read_batches(bucket, partition, end - count, end):
@@ -123,8 +130,9 @@ async def last_record_with(bucket: Bucket, partition: ArchivedPartition, key: by
 async def count_below(bucket: Bucket, partition: ArchivedPartition, offsets: Iterable[int]) -> dict[int, int]:
     """Return the number of committed records below each of these offsets.
 
-    That number is the corresponding offset in a copy of the partition. A volume is read only if one of the
-    offsets, or the start of the partition, lies inside it.
+    When the partition is copied into a new topic, each count is the offset in the copy that corresponds to
+    the original offset. A volume file is read only if one of the offsets, or the start of the partition, lies
+    inside the file.
     """
     waiting, found, total = sorted(set(offsets), reverse=True), dict[int, int](), 0
     ranges: list[tuple[int, int, int | None]] = [
@@ -148,7 +156,10 @@ async def count_below(bucket: Bucket, partition: ArchivedPartition, offsets: Ite
 
 
 async def offset_after(bucket: Bucket, partition: ArchivedPartition, count: int) -> int:
-    """Return the offset that follows this many committed records. This inverts :func:`count_below`."""
+    """Return the offset reached after skipping the partition's first ``count`` committed records.
+
+    This function is the inverse of :func:`count_below`.
+    """
     ends = await count_below(bucket, partition, (each.end_offset for each in partition.volumes))
     start, passed = max((each for each in ends.items() if each[1] <= count), default=(0, 0))
     async with aclosing(read_batches(bucket, partition, start)) as batches:

@@ -50,7 +50,9 @@ async def was_taken_back(bucket: Bucket, cluster_id: str) -> bool:
 
 
 async def _read_takeovers(bucket: Bucket, cluster_id: str) -> list[Cut]:
-    """Return the cluster snapshots which record that the next cluster took this cluster's archive over."""
+    """Return the cuts (cluster snapshots) that another cluster wrote when it took over the archive from the
+    cluster ``cluster_id``.
+    """
     cuts = [cut for cut in (await read_cuts(bucket, with_tails=False)).values() if cut is not None]
     own = max((cut.number for cut in cuts if cut.cluster_id == cluster_id), default=0)
     later = [cut for cut in cuts if cut.number > own]

@@ -68,13 +68,13 @@ class ArchivedPartition:
     newest: NewestRecords | None = None
     """The records after the last volume file, or None if there are none, as after a clean shutdown."""
     queues: Mapping[str, Sequence[tuple[int, int]]] = field(default_factory=dict)
-    """The groups that read the partition as a task queue, each with its ranges of finished offsets."""
+    """Maps each group that reads the partition as a task queue to the offset ranges of its finished tasks."""
     removed_tombstones_end: int = 0
     """The offset after the newest tombstone that compaction has removed."""
     discards_results: bool = False
-    """Whether one of the queues has ``results="none"``."""
+    """Whether any task queue on this partition discards the results of its tasks (``results="none"``)."""
     schedules: tuple[str, ...] = ()
-    """The names of the partition's schedules."""
+    """The names of the schedules (repeating tasks) that are stored in the partition."""
 
     @property
     def size(self) -> int:
@@ -84,7 +84,9 @@ class ArchivedPartition:
 
     @property
     def undecided_from(self) -> int:
-        """The lowest offset of a record that may have been committed after the cut (cluster snapshot)."""
+        """The first offset of the oldest transaction that was still undecided in the cut (cluster snapshot),
+        or ``end`` if there is none. Records from this offset on may have been committed after the cut.
+        """
         aborted = () if self.newest is None else self.newest.aborted
         return min((first for _, first, marker in aborted if marker == self.end), default=self.end)
 
@@ -98,7 +100,8 @@ class ArchivedTopics:
     Args:
         pieces: An index that says where each partition's log entries are in the archive.
         metadata: The cluster's metadata as of the cut.
-        is_final: Whether the cut's open transactions are ended, because no later read continues from it.
+        is_final: True if no later read will continue from this cut. Transactions that are open in the cut are
+            then treated as committed or aborted, instead of being left for the later read.
     """
 
     def __init__(
@@ -149,11 +152,11 @@ class ArchivedTopics:
 
     @property
     def topics(self) -> Mapping[str, Topic]:
-        """All topics by name, including internal and incomplete ones."""
+        """All topics by name, including internal topics and topics that were still being restored."""
         return self._metadata.topics
 
     def origin_of(self, topic_id: bytes) -> Restore | None:
-        """Return where a topic was restored from, or None if it is an original."""
+        """Return where a topic was restored from, or None if the topic was not created by a restore."""
         return self._metadata.restores.get(topic_id)
 
     def topic(self, name: str) -> Topic:
@@ -189,9 +192,10 @@ class ArchivedTopics:
         """Read a partition's state, and return its offset range and where its records are stored.
 
         Args:
-            isolation: With "read_committed", the partition ends where its first open transaction begins.
-                If a cut was chosen, it instead has all records that were committed at that cut. With another
-                isolation, it also includes aborted records that have not yet been moved to a volume file.
+            isolation: With "read_committed", the partition normally ends where its first open transaction
+                begins. If the caller of :meth:`read` chose a particular cut (cluster snapshot), the partition
+                instead has all records that were committed at that cut. With any other isolation level, the
+                partition also includes aborted records that have not yet been moved to a volume file.
 
         Raises:
             DamagedData, ArchiveUnavailable, ArchiveRefused: The archive could not be read.
@@ -245,7 +249,10 @@ class ArchivedTopics:
         return tuple(aborted)
 
     async def _state_of(self, topic_id: bytes, index: int) -> PartitionState:
-        """Replay a partition's archived log, which may be far larger than this process's memory."""
+        """Rebuild a partition's state by replaying its archived log.
+
+        The log is read in parts, because it may be far larger than this process's memory.
+        """
         state, crc = PartitionState(), None
         for tail, piece in [each for each in self._pieces.chain((topic_id, index)) if each[1].length][-1:]:
             data = await self._bucket.read(tail.name, piece.position, piece.length)
@@ -269,7 +276,8 @@ class ArchivedTopics:
 
 
 async def read_range(bucket: Bucket, place: ObjectRange) -> AsyncIterator[Buffer]:
-    """Yield the verified log frames in a range of an archived log file (tail), in parts of whole frames.
+    """Read a byte range of an archived log file, and yield it in chunks. Each chunk consists of complete,
+    verified log entries.
 
     Raises:
         FileNotFoundError, DamagedData, ArchiveUnavailable, ArchiveRefused: The file could not be read.

@@ -1,9 +1,10 @@
-"""Finds out which of a partition's volumes the archive has, in bounded memory.
+"""Finds out which of a partition's volume files the archive has, using a bounded amount of memory.
 
-A partition can have millions of objects, and a listing may return them in any order. :class:`VolumeListing`
-therefore keeps only a count and a total size for the objects within each bundle
-(:mod:`raftlog.storage.volumes.bundles`). If these differ from the bundle's own figures, the bundle is
-*suspect*, and a second listing keeps its objects by name.
+A partition can have millions of objects, and a listing may return them in any order. Most of the objects
+belong to a bundle, which is a group of volume files (:mod:`raftlog.storage.volumes.bundles`). For each
+bundle, :class:`VolumeListing` keeps only the number and the total size of the objects that it finds. If these
+figures differ from the expected ones, the bundle is *suspect*, and a second listing collects the names of its
+objects.
 """
 
 from __future__ import annotations
@@ -21,23 +22,25 @@ from raftlog.archive.volumes import base_offset_in_name, volume_name, volumes_fo
 from raftlog.record.volume import Volume
 
 DAMAGED: Final = ".damaged"
-"""The suffix of an empty marker object, which a reader creates next to a volume file that it has found
-damaged.
+"""When a reader finds damage in an archived volume file, it reports the damage by creating an empty object.
+The object's name is the file's name plus this suffix.
 """
 UNNEEDED: Final = ".unneeded-"
-"""Appears in the name of an empty marker object, before the number of the first cluster snapshot that no
-longer needs the marked file.
+"""An archived file is marked for removal by an empty object named ``<file>.unneeded-<number>``. The number is
+that of the first cluster snapshot that no longer needs the file.
 """
 BELOW: Final = "below-"
-"""A marker named "below-<offset>" applies to all volume files below that offset, instead of to one file."""
+"""The prefix of a removal marker that covers many files. A marker is an empty object in the archive, and one
+that is named "below-<offset>" marks all volume files below that offset as unneeded.
+"""
 _BELOW_MARKER: Final = re.compile(f".*/{BELOW}([0-9a-f]{{16}}){re.escape(UNNEEDED)}([0-9a-f]{{16}})")
 SUSPECT_BUNDLES_MAX: Final = 64
-"""The maximum number of bundles (groups of volume files) with a wrong file count or size that one listing
-examines file by file.
+"""If the archive has the wrong number or total size of files for a bundle (a group of volume files), the
+bundle's files are checked one by one. One listing does this for at most this many bundles.
 """
 EXPIRED_VOLUMES_MAX: Final = 20_000
-"""The maximum number of volumes below the log start offset that one listing keeps. If retention has expired
-more at once, they are removed in several rounds.
+"""The maximum number of expired volume files (files below the log start offset) that one listing holds in
+memory. If more files have expired, they are removed in several rounds.
 """
 _CONCURRENT_READS: Final = 16
 
@@ -75,14 +78,16 @@ class VolumeListing:
         self._counts, self._sizes = Counter[int](), Counter[int]()
         self._objects: dict[str, ListedObject] = {}
         self._expired: dict[int, list[ListedObject]] = {}
-        """The objects that precede the first listed volume, by their base offset."""
+        """The archived objects that retention has expired, grouped by base offset. An object has expired if
+        it precedes the partition's first volume file.
+        """
         self._first_offset = volumes[0].base_offset if volumes else log_start
         self._ignored_from = self._first_offset
         self.expired_bytes = 0
         self.range_markers: list[tuple[int, int, str]] = []
 
     def add(self, listed: ListedObject) -> None:
-        """Take note of an object in the partition's folder."""
+        """Add an object that was found in the partition's folder to this listing."""
         offset = base_offset_in_name(listed.name)
         if offset is None:
             if marker := _BELOW_MARKER.fullmatch(listed.name):
@@ -104,8 +109,9 @@ class VolumeListing:
             self._objects[listed.name] = listed
 
     def _add_expired(self, offset: int, listed: ListedObject) -> None:
-        # Limit the list by base offset and not by object, so that a volume file and its removal markers,
-        # which share an offset, are kept or dropped together.
+        # Only a limited number of expired files is held in memory. A volume file and the empty objects that
+        # mark it for removal have the same base offset. Apply the limit to offsets instead of to single
+        # objects, so that a file is never separated from its markers.
         if offset < self._ignored_from:
             self._expired.setdefault(offset, []).append(listed)
         if len(self._expired) > EXPIRED_VOLUMES_MAX:
@@ -123,7 +129,7 @@ class VolumeListing:
 
     @property
     def lowest_offset(self) -> int:
-        """The base offset of the first object, whether or not it has expired."""
+        """The lowest base offset of any object in the listing, including the expired objects."""
         return min(self._expired, default=self._first_offset)
 
     @property
@@ -132,8 +138,10 @@ class VolumeListing:
         return self._ignored_from < self._first_offset
 
     def has(self, volume: Volume) -> bool:
-        """Return whether the archive has this volume file at its full size. For a file within a bundle, the
-        listing must have been told to open that bundle.
+        """Return whether the archive has this volume file at its full size.
+
+        If the file belongs to a bundle (a group of volume files), the result is valid only if the bundle is
+        in ``opened``, because the files of other bundles are merely counted.
         """
         listed = self._objects.get(volume_name(*self.group, volume))
         return listed is not None and listed.size == volume.length
@@ -162,15 +170,16 @@ async def list_volumes(
     *,
     with_markers: bool = True,
 ) -> VolumeListing:
-    """List a partition's files in the archive. If a bundle (a group of volume files) has the wrong count or
-    size, list them again to find out which files are affected.
+    """List a partition's files in the archive.
 
-    The newest suspect bundles are preferred, because brokers are most likely to still have their records. See
+    The files of a bundle (a group of volume files) are at first only counted. If their number or total size
+    is wrong, the folder is listed again to find out which files are affected. If too many bundles are wrong,
+    the newest are examined, because brokers are most likely to still have their records. See
     :class:`VolumeListing` for the other arguments.
 
     Args:
-        with_markers: If False, ignore the removal markers. The volumes of an old restore point may all have
-            one, which would make every bundle suspect.
+        with_markers: If False, ignore the empty objects that mark files for removal. Every file of an old
+            restore point may have such a marker, which would make the count of every bundle wrong.
 
     Raises:
         ArchiveUnavailable, ArchiveRefused: A request to the object store failed.
@@ -192,9 +201,10 @@ async def list_volumes(
 
 
 async def find_absent(bucket: Bucket, group: tuple[bytes, int], volumes: Sequence[Volume]) -> list[Volume]:
-    """Return those of these volumes that are missing from the archive, truncated, or marked as damaged.
+    """Return the files among ``volumes`` that are missing from the archive, truncated, or marked as damaged.
 
-    This takes two small requests for each volume. Unlike a listing, it costs no more in a large folder.
+    The check takes two small requests for each file. Unlike the cost of a listing, this cost does not grow
+    with the size of the partition's folder.
 
     Raises:
         ArchiveUnavailable, ArchiveRefused: A request to the object store failed.

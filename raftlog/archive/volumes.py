@@ -71,7 +71,9 @@ def parse_volume_name(name: str) -> tuple[int, bytes] | None:
 
 
 def base_offset_in_name(name: str) -> int | None:
-    """Return the base offset from the object name of a volume or of its marker, or None for another name."""
+    """Extract the base offset from the name of an archived volume file, or of a marker object that belongs to
+    such a file. Return None for any other name.
+    """
     found = _NAME.match(name, name.rfind("/") + 1)
     return None if found is None else int(found[1], 16)
 
@@ -95,8 +97,9 @@ async def read_bundle(bucket: Bucket, topic_id: bytes, partition: int, bundle: V
 async def unbundle_all(
     bucket: Bucket, topic_id: bytes, partition: int, entries: Sequence[Volume], log_start: int
 ) -> tuple[Volume, ...]:
-    """Expand a partition's list of volume files and bundles into individual files, omitting those that
-    retention has deleted.
+    """Return a partition's individual volume files, by replacing each bundle in ``entries`` with its files.
+
+    A bundle is one entry that stands for many volume files. Files that retention has deleted are omitted.
 
     Raises the same errors as :func:`read_bundle`.
     """
