@@ -91,12 +91,12 @@ class StorageConfig:
     volume_index_interval_bytes: int = 32 << 10
     """The distance in bytes between entries of a volume file's sparse index."""
     volumes_per_bundle: int = 250
-    """The number of archived volumes that are described by one bundle (``volumes/bundles (files that each
-    list many volumes).py``).
+    """The number of archived volume files in one bundle. A bundle is an index file that replaces many entries
+    in a partition's list of volumes (``volumes/bundles.py``).
     """
     volume_list_length: int = 1000
-    """When a partition lists more volume files than this, old entries are combined into bundles to shorten
-    the list.
+    """The target length of a partition's list of volume files. When the list grows longer, groups of old
+    entries are each replaced with a single entry, called a bundle.
     """
     compaction_keys_bytes: int = 256 << 20
     """The memory budget for the keys in one pass of a compaction, at 24 bytes per key. More keys require

@@ -89,7 +89,7 @@ class Disk(Protocol):
 
     @property
     def watchdog(self) -> DiskWatchdog:
-        """Reports operations that are overdue."""
+        """The object that detects and reports disk operations that take too long."""
 
     async def open(self, path: str, *, create: bool = False, allocate: int = 0) -> DiskFile:
         """Open a file for reading and writing.

@@ -1,7 +1,7 @@
-"""Detects reads that hang, and waits out shortages of file descriptors or memory.
+"""Detects disk reads that hang, and retries disk operations that fail for lack of file descriptors or memory.
 
-Both look the same from outside: the broker is alive, but its consumers get nothing. The broker therefore
-hands its leaderships over while either lasts.
+Both problems have the same symptom: the broker is alive, but its consumers receive no records. While either
+problem lasts, the broker therefore transfers the leadership of its partitions to other brokers.
 """
 
 from __future__ import annotations
@@ -39,10 +39,12 @@ class DiskWatchdog:
         self.problem = ""
         self.on_change: Callable[[], None] = lambda: None
         self._in_flight: dict[object, tuple[int, str]] = {}
-        """The tick at which each operation began, and its description, oldest first."""
+        """A (start time, description) pair for each disk operation in flight, oldest first. The start time is
+        a value of ``_ticks``, which counts seconds.
+        """
         self._ticks = 0
-        """Elapsed seconds, counted by a timer instead of read from the clock. With the clock, every read
-        would seem to hang after the process was paused.
+        """Elapsed seconds, counted by a timer instead of being read from a clock. A clock keeps running while
+        the process is paused, so after a pause every read in flight would seem to have hung.
         """
         self._is_ticking = False
 

@@ -183,8 +183,9 @@ class LogTail:
 
     def find_time(self, timestamp_ms: int) -> Entry | None:
         """Return the first batch with a timestamp of at least ``timestamp_ms``, or None."""
-        # ``times`` holds the running maximum of the timestamps, including those before these entries. The
-        # binary search therefore gives only the first candidate, and the loop checks each batch.
+        # ``times`` has the running maximum of the batch timestamps, and that maximum includes older batches
+        # that are no longer in memory. The binary search can therefore stop too early. Start at its result,
+        # and check each batch's own timestamp from there.
         for slot in range(bisect_left(self.times, timestamp_ms), len(self.entries)):
             entry = self.entries[slot]
             if entry.kind == BATCH and batch_fields(entry.frame)[1] >= timestamp_ms:

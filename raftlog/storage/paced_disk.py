@@ -1,4 +1,6 @@
-"""A read-only Disk for scrubbing, which bypasses the page cache and limits the rate of reads."""
+"""A read-only Disk for the background check of all files (scrubbing). It bypasses the page cache, and limits
+the rate of reads.
+"""
 
 from __future__ import annotations
 
@@ -9,9 +11,13 @@ from typing import Final
 from raftlog.storage.disk import Disk
 
 READ_BYTES: Final = 256 << 10
-"""The size of a read. Its data is verified on the event loop, while producers may be waiting."""
+"""The size of one read during scrubbing. It is small, because the data is verified on the event loop, and
+producers have to wait in the meantime.
+"""
 _READ_COST_MIN: Final = 16 << 10
-"""A smaller read counts as this many bytes, so that the rate also limits the number of operations."""
+"""For the rate limit, every read counts as at least this many bytes. The limit on bytes per second thus also
+limits the number of reads per second.
+"""
 
 
 class PacedDisk:
@@ -24,8 +30,9 @@ class PacedDisk:
         self._disk = disk
 
     async def open(self, path: str) -> _PacedFile:
-        """Return a file object that opens the file only during each read, so that it never keeps a deleted
-        file's space allocated.
+        """Return a file object that opens the underlying file only for the duration of each read.
+
+        A file that stayed open would keep its disk space allocated even after it was deleted.
         """
         return _PacedFile(self, path)
 
@@ -38,7 +45,7 @@ class PacedDisk:
         return data
 
     async def read_file(self, path: str) -> bytes:
-        """Read a whole file in one step, because it may be replaced at any time."""
+        """Read a whole file with a single read. With several reads, the file could be replaced in between."""
         while True:
             size = await self.file_size(path)
             data = await self.read(path, 0, size + 1)
@@ -55,4 +62,4 @@ class _PacedFile:
         return await self.disk.read(self.path, position, size)
 
     def close(self) -> None:
-        """Do nothing, because each read opens the file."""
+        """Do nothing. Each read opens and closes the file itself, so there is nothing to close."""

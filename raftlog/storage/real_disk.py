@@ -190,8 +190,8 @@ class RealDisk:
         self._commits_in_thread = 0
         """The number of journal (WAL) writes that the writer thread has not finished yet."""
         self._average_write_s = [0.0, 0.0]
-        """The moving average of the device's time for short journal (WAL) writes: first unsynced ones, then
-        synced ones.
+        """Two moving averages of how long the device takes for a short journal (WAL) write. The first is for
+        writes without a sync, and the second for writes with a sync.
         """
         self._cpu_wait = CpuWait()
         self._awaiting_write_back: list[_Commit] = []
@@ -216,13 +216,16 @@ class RealDisk:
         return await self.watchdog.retry_shortages(lambda: loop.run_in_executor(self._pool, function, *args))
 
     async def run_read(self, files: list[RealFile], function: Callable[..., T], *args: object) -> T:
-        """Run ``function``, which reads these files, in a thread and under the watchdog."""
+        """Run ``function``, which reads these files, in a thread. The watchdog reports the read if
+        it hangs.
+        """
 
         async def attempt() -> T:
             future = _start_in_thread(self._read_pool, files, function, *args)
             end = self.watchdog.begin(HUNG_READ)
-            # Stop the watchdog's timer only when the thread finishes. A cancelled caller does not end a read
-            # that hangs.
+            # The watchdog must track this read until its thread finishes, and not just until the caller stops
+            # waiting. If the caller is cancelled, a read that hangs is still hanging, and must still be
+            # reported.
             future.add_done_callback(lambda _: end())
             return await shield(future)
 
@@ -232,8 +235,8 @@ class RealDisk:
         return self._closed
 
     async def open(self, path: str, *, create: bool = False, allocate: int = 0) -> DiskFile:
-        # Opening an existing file reads its inode, which can hang on a failing disk, so run it like a read,
-        # under the watchdog.
+        # Opening an existing file reads its inode, which can hang on a failing disk. Run the call through
+        # ``run_read``, so that the disk watchdog reports such a hang.
         run = self._run if create else partial(self.run_read, [])
         return RealFile(self, path, await run(system_calls.open_file, self.root, path, create, allocate))
 
@@ -328,7 +331,9 @@ class RealDisk:
         await self._change([_as_real_file(file)], lambda fds: system_calls.truncate(fds[0], file.path, size))
 
     async def _change(self, files: list[RealFile], change: Callable[[list[int]], None]) -> None:
-        """Call ``change`` in a thread, with the files' descriptors for background writes."""
+        """Run ``change`` in a thread, and pass it the file descriptors that these files use for background
+        writes.
+        """
 
         async def attempt() -> None:
             fds = [file.writer(_WritePath.BACKGROUND) for file in files]
@@ -409,8 +414,8 @@ class RealDisk:
             await self._run(self._writer.join)
         for pool in (self._sync_pool, self._pool):
             await asyncio.get_running_loop().run_in_executor(None, pool.shutdown)
-        # Do not wait for a read that hangs. It cannot modify any file, and waiting would keep the data
-        # directory locked.
+        # If the watchdog reports a problem, a read may be hanging, so do not wait for the reader threads to
+        # exit. A read cannot modify any file, and waiting for it would keep the data directory locked.
         stop_reading = partial(self._read_pool.shutdown, wait=not self.watchdog.problem)
         await asyncio.get_running_loop().run_in_executor(None, stop_reading)
         if self._lock_fd >= 0:
@@ -492,8 +497,11 @@ def _serve_commits(
 def _start_in_thread(
     pool: ThreadPoolExecutor, files: list[RealFile], function: Callable[..., T], *args: object
 ) -> asyncio.Future[T]:
-    """Start ``function``, which uses these files, in a thread. The caller must shield the future: the files
-    have to stay open while the thread uses them, even if the caller is cancelled."""
+    """Start ``function`` in a thread, and keep these files open until the returned future is done.
+
+    The caller must shield the future from cancellation. Cancelling the future would release the files while
+    the thread is still using them.
+    """
     for file in files:
         file.acquire()
     future = asyncio.get_running_loop().run_in_executor(pool, function, *args)

@@ -50,7 +50,9 @@ if TYPE_CHECKING:
     from raftlog.storage.store import BrokerStore
 
 _NO_DIRECT_WRITES: Final = 1 << 62
-"""A threshold for direct writes to segments that no entry reaches."""
+"""Entries above a size threshold are written directly to their segment file instead of to the journal (WAL).
+This threshold is so high that it turns direct writes off.
+"""
 _base_index = attrgetter("base_index")
 _base_offset = attrgetter("base_offset")
 
@@ -140,7 +142,9 @@ class ReplicaLog:
         self.snapshots: list[int] = []
         """The indexes of the durable snapshots, in ascending order."""
         self.pruned_snapshot_index = 0
-        """The superseded snapshots below this index have been removed, so they need no further check."""
+        """Superseded snapshots below this log index have already been removed, so the next cleanup need not
+        examine the snapshots below it.
+        """
         self.bytes_since_snapshot = 0
         """The total size of the entries applied since the newest snapshot."""
         self.pending_snapshots: dict[int, LogSnapshot] = {}
@@ -314,7 +318,9 @@ class ReplicaLog:
 
     @property
     def directly_written(self) -> Container[int]:
-        """The indexes of the entries that have a :meth:`direct_location`."""
+        """The log indexes of the large entries that are written directly to their segment files. See
+        :meth:`direct_location`.
+        """
         return self._direct_write_locations
 
     def set_direct_location(self, index: int, place: FrameLocation) -> None:
@@ -322,8 +328,10 @@ class ReplicaLog:
         self._direct_write_locations[index] = place
 
     def _append_entries(self, entries: Sequence[Entry], direct_bytes: int) -> dict[int, Segment] | None:
-        """Append entries to the log in memory. Return the segments of those with at least ``direct_bytes``,
-        which are written directly to their segment files.
+        """Append entries to the log in memory.
+
+        Entries of at least ``direct_bytes`` bytes are to be written directly to their segment files. The
+        result maps the index of each such entry to its segment, and is None if there are no such entries.
         """
         direct: dict[int, Segment] | None = None
         segment, tail = self.segments[-1], self.tail
@@ -433,7 +441,9 @@ class ReplicaLog:
         return self.segments[bisect_right(self.segments, index, key=_base_index) - 1]
 
     def last_index_in_segment_of(self, index: int) -> int:
-        """Return the index of the last entry, flushed or not, in the segment to which ``index`` belongs."""
+        """Find the segment that contains log index ``index``, and return the index of that segment's last
+        entry. Entries that are not flushed yet count too.
+        """
         following = bisect_right(self.segments, index, key=_base_index)
         return self.segments[following].base_index - 1 if following < len(self.segments) else self.last_index
 
@@ -534,8 +544,9 @@ class ReplicaLog:
         """Return the offset ranges [first, end) of the permanently lost records at or above offset
         ``start``.
         """
-        # Entries lost from a segment do not count where volume files cover their offsets, because reads use
-        # those files, which may have been written before the damage.
+        # Records that are lost from a segment may still exist in a volume file that was written before the
+        # damage, and reads then use that file. Count a segment's lost records only from the offset at which
+        # the volume files end.
         lost = [
             (each.base_offset, each.end_offset)
             for each in self.volumes.listed
@@ -550,7 +561,9 @@ class ReplicaLog:
         return [part for part in self._missing if part.base_index >= self.first_index]
 
     def collect_missing(self) -> None:
-        """Update :attr:`missing`. Call this after ``Segment.missing`` has changed."""
+        """Rebuild the log's list of lost ranges (:attr:`missing`) from its segments. Call this whenever the
+        ``missing`` attribute of a segment has changed.
+        """
         self._missing = [part for segment in self.segments for part in segment.missing]
 
     def term_before(self, offset: int) -> int | None:
@@ -563,10 +576,11 @@ class ReplicaLog:
         return terms[0][1] if len(terms) == 1 else None
 
     async def find_time(self, timestamp_ms: int, limit_index: int, log_start: int = 0) -> int | None:
-        """Return the base offset of the first batch up to ``limit_index`` whose greatest timestamp is at
-        least ``timestamp_ms``, or None if there is none.
+        """Return the base offset of the first batch that has a timestamp of at least ``timestamp_ms``, or
+        None if there is no such batch.
 
-        Volumes that end at or below the offset ``log_start`` are skipped, because they may be gone.
+        Only the entries up to the log index ``limit_index`` are searched. Volume files that end at or below
+        the offset ``log_start`` are skipped, because retention may have deleted them.
         """
         # A search for NO_TIMESTAMP itself would match every segment, even one without batches.
         timestamp_ms = max(timestamp_ms, NO_TIMESTAMP + 1)
@@ -588,8 +602,8 @@ class ReplicaLog:
                         raise
                     # The segment was removed during the read, so search again.
                     return await self.find_time(timestamp_ms, limit_index, log_start)
-        # No segment has a matching batch, because retention has deleted the one that did. Search the entries
-        # in memory instead.
+        # An older batch with a late enough timestamp once existed, but no segment contains it, so retention
+        # must have deleted it. The only remaining candidates are the newest entries, which are in memory.
         return self._find_time_in_tail(timestamp_ms, limit_index)
 
     def _find_time_in_tail(self, timestamp_ms: int, limit_index: int) -> int | None:
@@ -651,8 +665,9 @@ class ReplicaLog:
             return True
         active = self.segments[-1]
         if applied.index >= active.base_index and active.append_position < active.limit:
-            # Fast path: the entry is in the active segment, which is not full, so it cannot be a segment's
-            # last entry.
+            # Fast path: a snapshot would be due if the applied entry were the last entry of a segment. That
+            # is impossible here, because the entry is in the newest segment, and that segment is not full
+            # yet.
             return False
         return self.is_segment_end(applied.index)
 

@@ -57,12 +57,17 @@ _MAGIC: Final = b"RLOGSCRB"
 _VERSION: Final = 1
 
 _Place: TypeAlias = tuple[int, int, int]
-"""A file's position in the order of scrubbing: its replica id, its kind, and its log index or offset."""
+"""The sort key that determines the order in which files are scrubbed: (replica id, kind of file, the file's
+log index or offset).
+"""
 _SEGMENT, _INDEX, _SNAPSHOT, _VOLUME, _VOLUME_LIST = range(5)
 
 
 class _Progress(msgspec.Struct, array_like=True):
-    """The content of the file ``SCRUB``. The times are wall-clock times, which outlast a restart."""
+    """The progress of scrubbing, as stored in the file ``SCRUB``.
+
+    The times are wall-clock times, so that they remain valid after a restart.
+    """
 
     began_ms: int
     """When the latest scrub of the disk began."""
@@ -88,7 +93,7 @@ class Scrubber:
 
     Args:
         wall_ms: Returns the wall-clock time.
-        rewrite_identity: Writes the identity file again, whose content only the broker has.
+        rewrite_identity: Writes the identity file again if it is damaged. Only the broker knows its content.
     """
 
     def __init__(
@@ -122,8 +127,9 @@ class Scrubber:
         while True:
             await asyncio.sleep(IDLE_S)
             now_ms, progress = self._wall_ms(), self._progress
-            # Start a new pass when the interval has elapsed. Also start one if the last pass seems to lie in
-            # the future, because a wrong clock must not postpone scrubbing.
+            # Start a new scrub of the disk once INTERVAL_S has passed since the previous scrub began. Also
+            # start a new scrub if the previous start time lies in the future. That means that the clock was
+            # wrong, and a wrong clock must not postpone scrubbing.
             if progress.checked is None and not 0 <= now_ms - progress.began_ms < INTERVAL_S * 1000:
                 self._progress = _Progress(now_ms, min(progress.finished_ms, now_ms))
             if self._progress.checked is not None:
@@ -167,8 +173,9 @@ class Scrubber:
                 await self._repair(file)
 
     async def _repair(self, file: _File) -> None:
-        # Drop the file from the page cache first. The cache may still have the undamaged bytes, and the
-        # repair would then find nothing to fix.
+        # The scrubber has found damage on the device, but the page cache may still hold an undamaged copy of
+        # the file. Drop the file from the cache, or the repair would read the cached copy and find nothing to
+        # fix.
         with suppress(OSError):
             await self._disk.drop_cache(file.path)
         try:

@@ -272,7 +272,9 @@ class BrokerStore:
 
     @property
     def should_hand_over(self) -> bool:
-        """True if other brokers should lead, because this one cannot write to its disk or read from it."""
+        """True if this broker should transfer its leaderships to other brokers, because it cannot write to
+        its disk or cannot read from it.
+        """
         return self.fault is not None or bool(self.watchdog.problem)
 
     @property
@@ -402,16 +404,20 @@ class BrokerStore:
 
     @property
     def journal_files(self) -> dict[int, range]:
-        """The positions of the synced records in each journal (WAL) file, by its sequence number."""
+        """Maps the sequence number of each journal (WAL) file to the range of journal positions that its
+        synced records occupy.
+        """
         files = self._journal.files.on_disk
         ends = [*(file.base for file in files[1:]), self.synced_position]
         return {file.sequence: range(file.base, end) for file, end in zip(files, ends, strict=False)}
 
     async def replace_journal_file(self, sequence: int) -> None:
-        """Make a damaged journal (WAL) file unnecessary, so that it is removed.
+        """Save everything that is still needed from a damaged journal (WAL) file, so that the file can be
+        removed.
 
-        Everything that is still needed from the file is also in memory. The journal starts a new file, and
-        the flusher moves committed entries to their segments and has the others copied to that file.
+        All entries that are still needed from the file are also in memory. The journal starts a new file. The
+        flusher then writes the committed entries to their segments, and the uncommitted entries are copied to
+        the new journal file.
         """
         self._journal.files.damaged_sequence = sequence
         await self._journal.checkpoint(())
@@ -618,8 +624,9 @@ class BrokerStore:
         return 0
 
     async def _remove_files(self, log: ReplicaLog, segments: list[Segment], snapshots: list[int]) -> None:
-        # After a snapshot has been installed, the new first segment may have the same path as an old one.
-        # That file must not be deleted.
+        # When a Raft snapshot is installed, the log starts over with a new first segment, which may have the
+        # same path as one of the old segments that are removed here. Do not delete that file, because the log
+        # is using it.
         used = log.segments[0].path
         for segment in segments:
             self._reader.close_segment(segment)

@@ -34,8 +34,8 @@ _READ_CHUNK: Final = 1 << 30
 """The size limit for one read call. Linux transfers at most 2 GiB per call."""
 _SHORTAGES: Final = (errno.EMFILE, errno.ENFILE, errno.ENOMEM)
 _OVERWRITE_LOCK: Final = threading.Lock()
-"""Serializes the overwriting of unreadable pages. Otherwise one thread could write filler over data that
-another has just written to the same page.
+"""Lets only one thread at a time overwrite unreadable disk pages with filler bytes. Without the lock, one
+thread could write filler over data that another thread has just written to the same page.
 """
 
 
@@ -111,8 +111,9 @@ def write_all(
 
 def _overwrite_unreadable(fd: int, path: str, start: int, end: int) -> None:
     def write_page(position: int, page: bytes) -> None:
-        # Drop the file's cached pages first. A failed read may have left a multi-page unit (a folio) in the
-        # cache, and the kernel would try to read it again before writing one of its pages.
+        # The page to overwrite is unreadable on the device. An earlier failed read may have left it in the
+        # page cache, as part of a multi-page unit (a folio). The kernel would try to read that whole unit
+        # before writing the page, and would fail again. Drop the file's cached pages to prevent that.
         portable_calls.drop_pages(fd)
         _pwritev(fd, [page], position)
 
@@ -240,8 +241,9 @@ def _make_folder(root: Path, folder: Path) -> None:
     if folder.is_dir():
         return
     _make_folder(root, folder.parent)
-    # Open the parent before creating the folder. If opening failed after ``mkdir``, a retry would see that
-    # the folder exists, and would never sync the parent.
+    # The parent folder must be synced after ``mkdir``, so open it beforehand. Opening can fail for lack of
+    # file descriptors. If that happened after ``mkdir``, the retry would find that the folder exists, and
+    # would return without ever syncing the parent.
     with _opened(folder.parent) as parent:
         folder.mkdir(mode=FOLDER_MODE, exist_ok=True)
         _sync_open_folder(parent, folder.parent)
@@ -290,8 +292,8 @@ def open_file(root: Path, path: str, create: bool, allocate: int) -> int:
 
 def truncate(fd: int, path: str, size: int) -> None:
     with _storage_errors(path):
-        # Truncating makes the kernel read the new last page in order to zero its end, so first overwrite that
-        # page if it is unreadable.
+        # To truncate a file, the kernel reads what will be the last page, and zeroes the end of that page.
+        # The truncation would fail if that page is unreadable on the device, so overwrite such a page first.
         _overwrite_unreadable(fd, path, size, size)
         os.ftruncate(fd, size)
         try:
@@ -355,8 +357,9 @@ def rename(root: Path, old: str, new: str) -> None:
     with _storage_errors(old):
         _make_folder(root, (root / new).parent)
         source, target = (root / old).parent, (root / new).parent
-        # Open the folders before renaming. Opening can fail for lack of descriptors, and the caller's retry
-        # would then no longer find the old name.
+        # Both folders must be synced after the rename, so open them beforehand. Opening can fail for lack of
+        # file descriptors, in which case the whole call is retried. If the rename had already happened, the
+        # retry would fail, because the old name would no longer exist.
         with _opened(source) as source_fd, _opened(target) as target_fd:
             os.replace(root / old, root / new)
             _sync_open_folder(target_fd, target)

@@ -17,8 +17,8 @@ from typing import Final, TypeAlias
 
 PAGE_BYTES: Final = mmap.PAGESIZE
 _FILLER: Final = b"unreadable page " * (PAGE_BYTES // 16)
-"""The bytes that stand in for an unreadable page. Zeros would look like unwritten space, or might even pass a
-checksum.
+"""The bytes that a read returns in place of an unreadable disk page. They are not zeros, because zeros would
+look like unwritten space, and might even pass a checksum.
 """
 _ERRNOS: Final = (errno.EIO, errno.ENODATA, errno.EILSEQ, errno.EBADMSG, getattr(errno, "EUCLEAN", errno.EIO))
 """The error codes that mean unreadable data: EIO, and Linux's codes for a medium error, a failed integrity
@@ -26,7 +26,9 @@ check and a corrupt file system.
 """
 
 ReadAt: TypeAlias = Callable[[int, int], bytes]
-"""Takes a position and a size, and returns fewer bytes only at the end of the file."""
+"""A function that reads from a file, given a position and a size. It returns fewer bytes than requested only
+at the end of the file.
+"""
 
 
 class _PartlyUnreadable(bytes):
@@ -77,7 +79,8 @@ def overwrite_unreadable(
     that begins or ends in an unreadable page would therefore fail forever. Writing the whole page needs no
     read, and makes the device replace the bad sector.
 
-    Other files are left alone. In the journal (WAL), stored filler could later pass for a torn write.
+    Files other than segments are not changed. In the journal (WAL), recovery could later mistake stored
+    filler for a write that a crash has interrupted.
     """
     if path.endswith(".seg"):
         for page in range(start - start % PAGE_BYTES, end, PAGE_BYTES):

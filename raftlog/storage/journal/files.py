@@ -59,8 +59,8 @@ class JournalFiles:
         self._spare: JournalFile | None = None
         """An obsolete journal file that is kept to be reused as the next one, or None if there is none."""
         self.damaged_sequence = 0
-        """The sequence number of the newest file in which damage was found. The files up to this one are
-        released as soon as possible, and are not reused.
+        """The sequence number of the newest journal file in which damage was found. That file and all older
+        files are deleted as soon as possible, instead of being reused.
         """
         self._file_names_lock = asyncio.Lock()
         self._checkpoint_indexes = {replica_id: log.flushed_index for replica_id, log in logs.items()}
@@ -80,7 +80,9 @@ class JournalFiles:
 
     @property
     def on_disk(self) -> list[JournalFile]:
-        """All files that the next start would read, oldest first. This includes the spare one."""
+        """All journal files that recovery would read after a restart, oldest first. This includes the
+        obsolete file that is kept for reuse.
+        """
         return [*self._files] if self._spare is None else [self._spare, *self._files]
 
     @property

@@ -234,9 +234,10 @@ class Journal:
         self._logs_to_copy.pop(replica_id, None)
 
     def copy_from_oldest_file(self) -> None:
-        """If there are too many journal files, or one is damaged, make the oldest one removable.
+        """Make the oldest journal (WAL) file removable, if there are too many files or a file is damaged.
 
-        The uncommitted entries for which that file is still needed are copied to the newest file.
+        The oldest file may hold the only durable copy of some uncommitted entries. Those entries are copied
+        to the newest file.
         """
         if not self._files.must_release_oldest or self.failed is not None:
             return
@@ -515,10 +516,10 @@ class Journal:
     # -- writing ---------------------------------------------------------------------------------------------
 
     async def _write_in_steps(self, file: JournalFile, part: Write, write: JournalWrite, now: float) -> None:
-        """Perform a journal write that needs several steps.
+        """Perform a journal (WAL) write that cannot be done with a single disk operation.
 
-        This is the case if a large entry opens a new segment, if the sync must also cover earlier writes, or
-        if the first attempt lacked disk space, a file descriptor or memory.
+        There are three such cases: a large entry needs a new segment file to be opened, the sync must also
+        cover earlier writes, or the first attempt failed for lack of disk space, file descriptors or memory.
         """
         parts: list[Write] = []
 

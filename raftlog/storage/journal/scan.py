@@ -89,7 +89,7 @@ class ScannedFile:
 
     @property
     def ends_at_unreadable_page(self) -> bool:
-        """Whether an unreadable page may be the reason why there are no more valid records."""
+        """Whether the file's valid records may end only because the disk could not read the next page."""
         if not self.header_valid:
             return bool(unreadable_ranges(self.data))
         has_begun = record_begins(self.data, self.size, self.end)
@@ -199,7 +199,7 @@ async def scan_journal(
 
 
 async def check_journal_file(disk: Disk, sequence: int, positions: range, read_bytes: int) -> None:
-    """Verify a file of a running journal, reading ``read_bytes`` at a time.
+    """Verify a file of the journal (WAL) while the broker is running, reading ``read_bytes`` at a time.
 
     Args:
         positions: The journal positions of the file's synced records.
@@ -223,8 +223,8 @@ async def check_journal_file(disk: Disk, sequence: int, positions: range, read_b
                 raise DamagedData(
                     f"{file.path}: the record at byte {at} is corrupt", path=file.path, position=at
                 )
-            # If the buffer held no complete record, the first record may be larger than the buffer, so read
-            # twice as much next time.
+            # If this read did not yield a single complete record, the next record may be larger than the read
+            # size. In that case, read twice as many bytes next time.
             wanted = read_bytes if position > start else 2 * wanted
     finally:
         file.close()

@@ -240,12 +240,18 @@ class DamageRegistry:
             log.collect_missing()
 
     def is_committed(self, broken: BrokenLog) -> bool:
-        """Return whether the damage is among the entries that the journal's checkpoint covers."""
+        """Return whether the damaged entries are known to be committed.
+
+        That is the case if the replica is running, or if the entries precede its checkpoint in the journal
+        (WAL).
+        """
         damaged = self.unrecovered.get(broken.segment.spec.replica_id)
         return damaged is None or broken.segment.last_index < damaged.checkpoint.index
 
     async def find_damaged_ranges(self, broken: BrokenLog) -> list[DamagedRange]:
-        """Return the ranges that :meth:`skip_lost_entries` would skip.
+        """Return the ranges of the damaged segment that have no valid entries.
+
+        These are the ranges that :meth:`skip_lost_entries` would skip.
 
         Raises:
             FileNotFoundError: The replica or the segment has been removed.

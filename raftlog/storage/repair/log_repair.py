@@ -188,8 +188,9 @@ class _Writer:
                 writes.append(Write(file, 0, (self._segment.header.encode(),)))
             await self._disk.write(writes)
             end = self._position + self._buffered_bytes
-            # If the file's last page was unreadable, the write has replaced the whole page and extended the
-            # file. Truncate the excess.
+            # An unreadable disk page can only be overwritten as a whole. If the file's last page was
+            # unreadable, the write above has therefore extended the file to the end of that page. Truncate
+            # the file to its correct size.
             if is_segment_end and await self._disk.file_size(file.path) > end:
                 await self._disk.truncate(file, end)
         finally:

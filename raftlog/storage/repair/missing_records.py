@@ -61,7 +61,11 @@ class _Missing(msgspec.Struct, frozen=True, array_like=True):
 
 
 async def read_missing(disk: Disk) -> dict[int, tuple[MissingRecords, ...]]:
-    """Read the ``MISSING`` file, or raise FileNotFoundError or DamagedData."""
+    """Read the ``MISSING`` file, which lists the permanently lost records of each replica.
+
+    Raises:
+        FileNotFoundError, DamagedData: The file does not exist, or is damaged.
+    """
     data = await disk.read_file(MISSING_PATH)
     return decode_checked_as(_Missing, _MAGIC, _VERSION, data, MISSING_PATH).replicas
 
@@ -103,7 +107,7 @@ class DamagedRange(NamedTuple):
     """A range of a segment without valid entries."""
 
     lost: MissingRecords
-    """What is lost unless another copy is found."""
+    """The records in this range, which are lost unless an intact copy is found elsewhere."""
     prev_crc: int
     """The CRC of the entry before the range."""
     end: int
@@ -113,7 +117,8 @@ class DamagedRange(NamedTuple):
 async def find_damaged_ranges(
     disk: Disk, segment: Segment, checkpoint: Checkpoint | None
 ) -> list[DamagedRange]:
-    """Return the ranges that would have to be skipped in a segment, and repair its header if necessary.
+    """Return the ranges of a segment that have no valid entries. Also repair the segment's header if
+    necessary.
 
     Args:
         checkpoint: The checkpoint of a log that could not be recovered, or None if the log is running.
@@ -121,8 +126,9 @@ async def find_damaged_ranges(
     if checkpoint is None:
         end = _SegmentEnd.of(segment)
     else:
-        # Give the scan an explicit end position. Without one, it would take the first damaged entry for the
-        # end of the segment.
+        # The segment's size is unknown, because its log could not be recovered. Pass an end position that is
+        # larger than any segment. Without an end position, the scan would mistake the first damaged entry for
+        # the end of the segment.
         end = replace(await _find_end(disk, segment, checkpoint), position=_BEYOND_ANY_SEGMENT)
     found = await _scan_for_lost_ranges(disk, segment, end)
     assert found.index is not None
@@ -144,8 +150,9 @@ async def skip_lost_in_running_segment(disk: Disk, segment: Segment) -> tuple[Mi
     if segment.index is not None:
         _extend_index(found.index, segment.index, end.position)  # The segment may have grown during the scan.
     segment.index, segment.missing = found.index, found.missing
-    # Write the index file even if the segment is still active. Without it, recovery after a restart would
-    # scan the segment, and stop at the damage.
+    # Write the segment's index file now, even if the segment is still being appended to. Without an index
+    # file, recovery after a restart would have to scan the segment, and the scan would stop at the damaged
+    # range.
     await write_index(disk, segment.index_path, segment.summary(), found.index)
     return found.missing
 
@@ -214,8 +221,9 @@ async def _scan_for_lost_ranges(disk: Disk, segment: Segment, end: _SegmentEnd) 
             await disk.write([Write(file, 0, (head,))])
         found.header_written = True
         known = {end.index: end.crc} | await _indexed_crcs(disk, segment)
-        # Also take checksums from the index in memory, because the index file of an active segment lacks the
-        # newest entries.
+        # ``known`` has the expected checksums of log entries, so far mostly from the segment's index file.
+        # Add the checksums from the index in memory, because the file lacks the newest entries if the segment
+        # is still being appended to.
         if segment.index is not None:
             known |= _crcs_in(segment.index)
         while True:

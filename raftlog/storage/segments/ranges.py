@@ -17,10 +17,10 @@ _NO_TOTALS = RunningTotals(0, 0, NO_TIMESTAMP, 0)
 
 
 def count_sealed(segments: Sequence[Segment]) -> int:
-    """Return how many segments are sealed, up to the first one that is not."""
+    """Return the number of consecutive sealed segments at the start of the log."""
     count = len(segments)
-    # This call caches ``totals`` on the leading sealed segments and on no others, which the loop below relies
-    # on.
+    # This call is made for its side effect: it sets ``totals`` on the sealed segments at the start of the
+    # log, and on no other segments. The loop below then uses ``totals`` to find the last of those segments.
     _totals_through(segments, count - 1)
     while count and segments[count - 1].totals is None:
         count -= 1
@@ -39,23 +39,26 @@ def count_up_to_index(segments: Sequence[Segment], index: int) -> int:
 
 def count_older(segments: Sequence[Segment], time_ms: int) -> int:
     """Return how many sealed segments have only batches from before the log time ``time_ms``."""
-    # Search the running maximum of the times. The segments' own times are not sorted, because a segment
-    # without batches has the time 0.
+    # A binary search needs sorted keys. The segments' last batch times are not sorted, because a segment
+    # without batches has the time 0. Search the running maximum of those times instead.
     slots = range(count_sealed(segments))
     return bisect_left(slots, time_ms, key=lambda slot: _totals_through(segments, slot).last_batch_ms)
 
 
 def count_beyond_size(segments: Sequence[Segment], kept_bytes: int) -> int:
-    """Return how many sealed segments can be removed so that the others still hold ``kept_bytes``."""
+    """Return how many of the oldest sealed segments can be removed while the log keeps at least
+    ``kept_bytes`` bytes.
+    """
     spare_bytes = sum_bytes(segments) - kept_bytes
     counts = range(1, count_sealed(segments) + 1)
     return bisect_right(counts, spare_bytes, key=lambda count: sum_bytes(segments, 0, count))
 
 
 def count_before_timestamp(segments: Sequence[Segment], timestamp_ms: int) -> int:
-    """Return how many of the oldest segments a search for a record timestamp can skip.
+    """Return how many of the oldest segments have only records from before ``timestamp_ms``. A search for
+    that timestamp can skip these segments.
 
-    The count may be too low if a segment that has been removed had a record with such a timestamp.
+    The count may be too low if a segment that has since been deleted had a record at or after that timestamp.
     """
     slots = range(len(segments))
     return bisect_left(slots, timestamp_ms, key=lambda slot: _totals_through(segments, slot).max_timestamp)
@@ -80,8 +83,9 @@ def sum_markers(segments: Sequence[Segment], end: int | None = None) -> int:
 
 
 def _totals_through(segments: Sequence[Segment], slot: int) -> RunningTotals:
-    """Return the running totals up to and including ``segments[slot]``. They may also count segments that
-    retention has since removed.
+    """Return the running totals over all segments up to and including ``segments[slot]``.
+
+    The totals may also include older segments that retention has since removed.
     """
     known = slot
     while known >= 0 and segments[known].totals is None:

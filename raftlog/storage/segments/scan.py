@@ -22,7 +22,8 @@ _SCAN_BYTES = 4 << 20
 ANY_FRAME: Final = re.compile(
     rb"(?s)(?=[\x00-\x07].{11}[\x00-%c]%c\x00{4}.{4}\x00\x00)" % (max(FrameKind), FRAME_VERSION)
 )
-"""Matches a plausible entry header, to find entries behind damage:
+"""Matches bytes that look like the header of a log entry. It is used to find the next entry after a damaged
+range. The pattern checks these fields:
 length < 2^27 | crc | prev_crc | kind | version | term < 2^32 | index < 2^48.
 """
 

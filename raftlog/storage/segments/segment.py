@@ -148,7 +148,10 @@ class Checkpoint(msgspec.Struct, frozen=True):
 
 
 class RunningTotals(NamedTuple):
-    """Totals over a segment and all earlier ones, which :mod:`raftlog.storage.segments.ranges` caches."""
+    """Cumulative statistics for one segment and all earlier segments of its log.
+
+    :mod:`raftlog.storage.segments.ranges` computes and caches these statistics.
+    """
 
     bytes: int
     markers: int
@@ -215,8 +218,8 @@ class Segment:
         self.sealed = False
         """True once the segment is full and synced, and its index file has been written."""
         self.totals: RunningTotals | None = None
-        """The running totals up to this segment. They are None until it and all earlier segments are
-        sealed.
+        """Cached cumulative statistics, such as the size, of this segment and all earlier segments. The value
+        is None at least until all of these segments are sealed.
         """
         # The fields below describe only the entries that have been written to the file and synced.
         self.index: SparseIndex | None = SparseIndex()

@@ -1,17 +1,18 @@
 """Bundles keep a partition's list of volumes short, however many volumes the archive has.
 
-The list is copied into every snapshot and cut, so a long one would make each new volume expensive. The leader
-therefore moves the descriptors of old archived volumes into a small immutable file, a *bundle*, and a single
-entry takes their place::
+The list is copied into every Raft snapshot and every cut (cluster snapshot in the archive), so a long list
+would make each new volume expensive. The leader therefore moves the descriptors of old archived volumes into
+a small immutable file, a *bundle*, and a single list entry takes their place::
 
     list      [ bundle │ bundle │ bundle │ volume │ volume │ volume ]
                            │
     its file        [ volume │ volume │ … ]
 
-That entry is a :class:`Volume` too, which sums up the bundled volumes. Code that only needs to know which
-offsets are covered can therefore treat both kinds alike. Bundles are not nested, and never contain a volume
-that is on the disks or lost. Retention does not rewrite a bundle, so the partition's first bundle may still
-name volumes below the log start offset, which no longer exist.
+The bundle's entry is a :class:`Volume` too, and its fields summarize the bundled volumes. Code that only
+needs to know which offsets are covered can therefore treat bundles and volumes alike. Bundles are not nested.
+They never contain a volume that replicas keep on disk, or a placeholder for lost records. Retention does not
+rewrite a bundle, so the partition's first bundle may still name volumes below the log start offset, which no
+longer exist.
 
 Every replica has the bundles on its disk, and the archive has a copy. A bundle is named like a volume.
 """
@@ -37,19 +38,23 @@ _END_OFFSET: Final = attrgetter("end_offset")
 
 
 class BundleContent(msgspec.Struct, frozen=True, array_like=True):
-    """The body of a bundle's file."""
+    """The content of a bundle, which is an index file that describes many archived volume files."""
 
     term: int
     index: int
-    """The leader's log index when it created this bundle. With ``term``, it makes the file's name unique, so
-    that deleting an unused bundle never deletes a later one with the same volumes.
+    """The leader's Raft log index when it created the bundle.
+
+    The bundle's file name is a hash of its content, so ``term`` and ``index`` give two bundles of the same
+    volumes different names. Deleting an unused bundle can therefore never delete a later bundle.
     """
     volumes: tuple[Volume, ...]
 
 
 def encode_bundle(volumes: Sequence[Volume], term: int, index: int) -> tuple[Volume, bytes]:
-    """Return the list entry and the file content of a bundle (a file that lists many volumes) of these
-    consecutive archived volumes.
+    """Build a bundle, which is an index file that describes these consecutive archived volumes.
+
+    Returns:
+        The entry that replaces the volumes in the partition's list, and the content of the bundle's file.
     """
     body = msgspec.msgpack.encode(BundleContent(term, index, tuple(volumes)))
     data = encode_checked(_MAGIC, _VERSION, body)
@@ -82,7 +87,9 @@ def decode_bundle(bundle: Volume, data: Buffer, path: str) -> tuple[Volume, ...]
 
 
 def position_of(volumes: Sequence[Volume], offset: int) -> int:
-    """Return the position of the first entry that ends after ``offset``, or the length of the list."""
+    """Return the index in ``volumes`` of the first volume that ends after ``offset``, or ``len(volumes)`` if
+    there is none.
+    """
     return bisect_right(volumes, offset, key=_END_OFFSET)
 
 

@@ -116,8 +116,8 @@ async def compact(
         keep_all_versions: If True, keep all records of each key, and not only the newest.
         finished: The offsets of finished tasks to remove. They still supersede older records with the same
             key.
-        on_tombstones_removed: Called with the offset after the newest tombstone that the new volumes lack
-            because it has expired, if there is one.
+        on_tombstones_removed: Called if the compaction has removed expired tombstones. The argument is the
+            offset after the newest of them.
 
     Returns:
         The volumes that replace ``volumes``, synced and under their final names. They end where ``segments``
@@ -273,10 +273,12 @@ class _Compaction:
         self._kept_records = BitSet()
         self._tombstones = BitSet()
         self._last_expired_tombstone = -1
-        """The number of the newest tombstone that is removed because it has expired, or -1."""
+        """The position, among all input records, of the newest expired tombstone that this compaction
+        removes. The value is -1 if no tombstone has expired.
+        """
         self.removed_tombstones_end = 0
-        """The offset after the newest expired tombstone that this compaction removes. It is set once the
-        records have been copied.
+        """The offset after the newest expired tombstone that this compaction removes. The value is known only
+        after the retained records have been copied to the new files.
         """
         self._result: _Result = []
         self._end_offset = self._inputs[0].base_offset if self._inputs else 0
@@ -526,8 +528,9 @@ def _offset_after(batch: _Batch, position: int) -> int:
     try:
         offsets = [offset for offset, _ in keys_of(batch.frame[FRAME_HEADER_BYTES:], batch.header)]
     except CorruptBatch:
-        # ``keys_of`` may reject a batch that compaction's more lenient parser has accepted. Use the batch's
-        # end as an upper bound then.
+        # ``keys_of`` is stricter than the parser that compaction uses, so it may reject a batch that
+        # compaction has accepted. The record's exact offset is then unknown. Return the end of the batch,
+        # which is an upper bound.
         return batch.header.next_offset
     return offsets[position] + 1
 

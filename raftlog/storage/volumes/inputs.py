@@ -58,7 +58,9 @@ class SealedSegment(msgspec.Struct, frozen=True, array_like=True):
 
     @classmethod
     async def parts_of(cls, disk: Disk, segment: Segment) -> list[SealedSegment]:
-        """Describe a segment's flushed entries, split into several parts if it has lost ranges.
+        """Describe a segment's flushed entries as a list of contiguous parts.
+
+        There is a single part, unless some ranges of the segment are permanently lost.
 
         Raises:
             DamagedData: The segment's index is needed, but is damaged or missing.

@@ -69,8 +69,8 @@ class NewestKeys:
     def add(self, keys: list[tuple[bytes, int]]) -> None:
         """Add (key, record number) pairs, which must be in log order.
 
-        An expired tombstone has the complement of its number (``~number``). If it is the newest record of its
-        key, no record with that key is kept.
+        For an expired tombstone, pass the bitwise complement of its number (``~number``). If such a tombstone
+        is the newest record of its key, no record with that key is kept.
         """
         pack, buckets, first, end = _ENTRY.pack, self._buckets, self._first, self.end
         for key, number in keys:
@@ -109,7 +109,7 @@ class NewestKeys:
         """Add the newest record of each key to ``kept``, unless that record is an expired tombstone.
 
         Returns:
-            The highest number of such a tombstone, or -1 if there is none.
+            The highest record number among those expired tombstones, or -1 if there are none.
         """
         last_expired = -1
         for bucket in range(self._first, self.end):

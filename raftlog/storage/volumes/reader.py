@@ -91,8 +91,8 @@ class VolumeReader:
         """Called with the replica id and the volume when damage is found in a volume file in the archive."""
         self._open_volumes: OrderedDict[str, OpenVolume] = OrderedDict()
         self._bundles: OrderedDict[bytes, tuple[Volume, ...]] = OrderedDict()
-        """The volumes of the most recently used bundles (files that each list many volumes), by the SHA-256
-        of the bundle.
+        """A cache of recently read bundles, which are index files that each describe many volumes. It maps a
+        bundle's SHA-256 to its volumes.
         """
 
     def try_read_bundle(self, bundle: Volume) -> tuple[Volume, ...] | None:

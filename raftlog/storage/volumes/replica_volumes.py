@@ -80,7 +80,9 @@ class ReplicaVolumes:
         self._reader = reader
         self._replace_lock = asyncio.Lock()
         self._may_have_leftovers = True
-        """False if no file was fetched since the folder was last cleaned up."""
+        """Whether the replica's folder may contain unused volume files. The value is False if no file has
+        been downloaded since the last cleanup.
+        """
 
     @property
     def end_offset(self) -> int:
@@ -115,8 +117,10 @@ class ReplicaVolumes:
     # -- bundles ---------------------------------------------------------------------------------------------
 
     async def unbundle(self, entry: Volume, start: int = 0) -> Sequence[Volume]:
-        """Expand an entry of the volume list, which may be a bundle of many files, into its volume files that
-        end after ``start``.
+        """Return the volume files that one list entry stands for, omitting those that end at or before the
+        offset ``start``.
+
+        The entry is either a single volume file, or a bundle (an index of many volume files).
 
         Raises:
             DamagedData: The entry is a bundle, and this replica has no intact copy of it at present.
@@ -127,18 +131,24 @@ class ReplicaVolumes:
         return volumes[position_of(volumes, start) :]
 
     async def walk(self, entries: Sequence[Volume], start: int) -> AsyncGenerator[Volume, None]:
-        """Yield the volumes of a list that end after ``start``. Raises what :meth:`unbundle` raises."""
+        """Yield the volume files in ``entries`` that end after the offset ``start``.
+
+        Each bundle (an index of many volume files) is replaced with its files. Raises the same errors as
+        :meth:`unbundle`.
+        """
         for entry in entries[position_of(entries, start) :]:
             if entry.is_bundle:
-                # Yield to the event loop. Reading a cached bundle file never blocks, and there may be
-                # thousands of them.
+                # Let other tasks run. There may be thousands of bundles (index files), and reading a cached
+                # bundle never suspends, so this loop could otherwise block the event loop for a long time.
                 await asyncio.sleep(0)
             for volume in await self.unbundle(entry, start):
                 yield volume
 
     def try_find(self, entries: Sequence[Volume], offset: int) -> Volume | None:
-        """Return the volume of a list that covers ``offset``, or None if there is none, or if it is in a
-        bundle that is not in memory.
+        """Return the volume file in ``entries`` that covers ``offset``, without reading from the disk.
+
+        The result is None if no file covers the offset. It is also None if the file is described in a bundle
+        (an index of many volume files) that is not cached in memory.
         """
         entry = entry_at(entries, offset)
         if entry is not None and entry.is_bundle:
@@ -210,10 +220,9 @@ class ReplicaVolumes:
         return None
 
     def next_volume(self, offset: int) -> Volume | None:
-        """Return the volume file or bundle to prefetch for a reader at this offset, or None if there is
-        nothing to prefetch yet.
+        """Return the volume file or bundle (index of volume files) to prefetch for a reader at this offset.
 
-        The next one is returned once the reader is more than halfway through the current volume.
+        The result is None until the reader is more than halfway through its current volume file.
         """
         present = self.try_find(self.listed, offset)
         if present is None or 2 * offset <= present.base_offset + present.end_offset:
@@ -263,17 +272,21 @@ class ReplicaVolumes:
         return not volume.is_on_disk or await has_volume(self._disk, self._spec.replica_id, volume)
 
     async def find_lacking(self, volumes: Sequence[Volume]) -> list[Volume]:
-        """Return those of these volume files that the replica has to fetch before it can switch to them."""
-        # Assume that the archived entries already in the list are present, because checking them all would
-        # get slower as the partition ages. If a file is missing, the next read reports it as damaged.
+        """Return the files among ``volumes`` that this replica lacks, and must download before it can use
+        that list of volumes.
+        """
+        # Do not check the archived files that the replica is already using, unless they are known to be
+        # damaged. Their number grows as the partition ages, so checking them would get ever slower. If such a
+        # file is missing, the next read of it reports the damage.
         unchecked = set(volumes).difference(each for each in self.listed if each.is_archived)
         unchecked |= self.damaged.intersection(volumes)
         in_order = sorted(unchecked, key=lambda each: each.base_offset)
         return [each for each in in_order if not await self.has(each)]
 
     async def store_bundle(self, bundle: Volume, data: bytes) -> None:
-        """Write the file of a new bundle (a file that lists many volumes), in preparation for
-        :meth:`replace`.
+        """Write a new bundle (an index of many volume files) to the disk.
+
+        The replica starts to use the bundle only when it is passed to :meth:`replace`.
         """
         await self._disk.replace_file(volume_path(self._spec.replica_id, bundle), data)
 
@@ -320,8 +333,9 @@ class ReplicaVolumes:
             listed = entry_at(self.listed, volume.base_offset)
             if listed != volume:
                 self._reader.close_volume(replica_id, volume)
-                # Keep the file if the current list still refers to it, in an entry that differs only in its
-                # flags.
+                # The replica's current list may have an entry for the same file (the same SHA-256) that
+                # differs from ``volume`` only in its flags. In that case the file is still in use, and must
+                # not be deleted.
                 is_read = listed is not None and listed.is_on_disk and listed.sha256 == volume.sha256
                 if volume.is_on_disk and not is_read:
                     await self._disk.remove(volume_path(replica_id, volume))
@@ -337,8 +351,9 @@ class ReplicaVolumes:
             # intact files.
             return
         if not self._may_have_leftovers and all(each.is_archived for each in self.listed):
-            # There can be no leftover files, so skip listing the folder, which is slow if it has many
-            # segments.
+            # No volume file has been downloaded since the last cleanup, and all volumes are archived, so
+            # there are no unused files to remove. Skip listing the replica's folder, which is slow if it has
+            # many segments.
             return
         self._may_have_leftovers = bool(wanted)
         replica_id = self._spec.replica_id

@@ -79,14 +79,16 @@ async def restore_volume(disk: Disk, spec: ReplicaSpec, volume: Volume, sources:
 async def read_remains(
     disk: Disk, spec: ReplicaSpec, volume: Volume, sources: Sequence[ReadPart]
 ) -> AsyncIterator[Buffer | int]:
-    """Yield the log entries of a damaged volume file that are intact on any replica. For each range that is
-    lost everywhere, yield its end offset.
+    """Yield what can still be read of a damaged volume file, in order, using the copies on all replicas.
+
+    A log entry that is intact in any copy is yielded as bytes. A range that is damaged in every copy is
+    yielded as an integer, which is the end offset of the range.
     """
     read_here: ReadPart = partial(read_volume_chunk, disk, spec.replica_id, volume)
     everywhere = [_Source(read) for read in (read_here, *sources)]
     index = await _find_index(spec, volume, everywhere)
-    # If no replica has an intact index of this file, its block boundaries are unknown, so treat the whole
-    # file as one damaged block.
+    # The volume file's index says where its blocks begin. If no replica has an intact index, treat the whole
+    # file as a single damaged block.
     positions = [HEADER_BYTES, volume.length] if index is None else [*index.positions, index.end]
     offsets = [*([volume.base_offset] if index is None else index.offsets), volume.end_offset]
     slot = 0
@@ -104,8 +106,11 @@ async def read_remains(
 
 
 async def _search_block(copies: Sequence[Buffer], offset: int, end: int) -> AsyncIterator[Buffer | int]:
-    """Yield the entries with valid checksums from a block that is damaged in all copies, like
-    :func:`read_remains`. The block covers the offsets from ``offset`` to ``end``.
+    """Search a block of a volume file that is damaged in all copies, and yield the entries with valid
+    checksums.
+
+    The block covers the offsets from ``offset`` to ``end``. For a range without valid entries, the function
+    yields the range's end offset, as :func:`read_remains` does.
     """
     position = 0
     while offset < end:
@@ -155,8 +160,10 @@ class _Source:
 
 
 async def _restore_bundle(disk: Disk, spec: ReplicaSpec, bundle: Volume, sources: Sequence[_Source]) -> bool:
-    """Copy a bundle (a file that lists many volumes) from the first source that has it intact. A bundle is
-    small, so it is not split.
+    """Copy a bundle (an index of many volume files) from the first source that has an intact copy. Return
+    whether a source had one.
+
+    A bundle is small, so it is copied in one piece.
     """
     for source in sources:
         data = await source.read(0, bundle.length)

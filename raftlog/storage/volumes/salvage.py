@@ -28,11 +28,12 @@ async def salvage_volume(
     sources: Sequence[ReadPart],
     now_ms: int,
 ) -> list[Volume]:
-    """Write the volumes that replace a damaged one, and return them.
+    """Write new volume files to replace a file that is damaged in every copy, and return the new files.
 
     Args:
-        sources: Read the other copies. A source must raise an error if it cannot be read right now.
-        now_ms: The log time, from which retention counts for lost records whose age is unknown.
+        sources: Functions that read the other copies of the file. A source must raise an error if it cannot
+            be read right now.
+        now_ms: The current log time. If the age of lost records is unknown, retention counts from this time.
     """
     path = f"{replica_folder(spec.replica_id)}/salvage{UNFINISHED_SUFFIX}"
     made: list[Volume] = []
@@ -41,8 +42,8 @@ async def salvage_volume(
     async def finish(time_ms: int, *, is_lost: bool) -> None:
         nonlocal writer
         if not writer.is_empty:
-            # Give every salvaged part the last Raft index of the original volume file, because the log has
-            # already been deleted up to that entry.
+            # The damaged volume file is split into several new files. Give each of them the original file's
+            # last Raft index, term and CRC, because the Raft log has already been deleted up to that entry.
             part = await writer.finish(volume.last_index, volume.last_term, volume.last_crc)
             made.append(msgspec.structs.replace(part, last_batch_ms=time_ms, is_lost=is_lost))
             await disk.rename(path, volume_path(spec.replica_id, part))
@@ -76,11 +77,12 @@ async def salvage_volume(
 
 
 def _count_tombstones(frame: Buffer, header: BatchHeader) -> int:
-    # Imported here, because the codec is slow to import, and brokers rarely need it.
+    # The record codec is imported inside this function, because the import is slow and brokers rarely need
+    # it.
     from raftlog.record.codec import decode_keys
 
     try:
         records = decode_keys(frame[FRAME_HEADER_BYTES:], header)
-    except CorruptBatch:  # Count no tombstones in a malformed batch, to match how compaction counts them.
+    except CorruptBatch:  # Like compaction, treat a malformed batch as having no tombstones.
         return 0
     return sum(key is not None and is_tombstone for key, is_tombstone in records)

@@ -20,8 +20,8 @@ from raftlog.storage.segments.segment import replica_folder
 _MAGIC: Final = b"RLOGVOLS"
 _VERSION: Final = 1
 _BUNDLES_VERSION: Final = 2
-"""The format version for a volume list with bundle entries. Older releases reject it, instead of mistaking
-bundles for volume files.
+"""The file format version for a list of volumes that contains bundles (entries that stand for many volume
+files). Older releases reject this version, so they cannot mistake a bundle for a volume file.
 """
 
 
