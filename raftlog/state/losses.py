@@ -13,7 +13,8 @@ from raftlog.record.losses import OTHER_GROUPS, Loss
 from raftlog.util.commands import UNKNOWN_CLUSTER, shell_command
 
 LOSSES_MAX: Final = 1_000
-"""The maximum number of separate loss reports. Beyond it, further groups share one report for each cause.
+"""The maximum number of separate reports of lost data. Once the limit is reached, the losses of any further
+consumer groups are combined into one report for each cause.
 
 The limit is part of the state machine, so changing it needs a new feature level.
 """
@@ -27,8 +28,8 @@ class Losses(NamedTuple):
     next_number: int = 1
 
     def find(self, cause: str, group: str) -> Loss | None:
-        """Return the existing report to which a loss with this cause and group is added, or None if a new
-        report is needed.
+        """Return the report that counts this group's losses with this cause, or None if there is no such
+        report yet.
         """
         by_group = {each.group: each for each in self.entries if each.cause == cause}
         if group not in by_group and len(self.entries) >= LOSSES_MAX:
@@ -36,7 +37,9 @@ class Losses(NamedTuple):
         return by_group.get(group)
 
     def added(self, cause: str, group: str, count: int, wall_ms: int) -> Losses:
-        """Return a copy that also counts this loss."""
+        """Return a copy of the reports, in which ``count`` has been added to the report for this cause and
+        group. The report is created if necessary.
+        """
         if (known := self.find(cause, group)) is not None:
             grown = replace(known, total=min(known.total + count, TOTAL_MAX))
             return self._replace(entries=tuple(grown if each is known else each for each in self.entries))
@@ -45,13 +48,15 @@ class Losses(NamedTuple):
         return Losses((*self.entries, new), self.next_number + 1)
 
     def check_seen(self, seen: dict[int, int]) -> ConfigError | None:
-        """Validate an acknowledgement, which maps report numbers to counts. Return an error if it names a
-        report or a count that never existed.
+        """Validate an operator's acknowledgement of data-loss reports.
+
+        ``seen`` maps the number of each report to the count that the operator has seen. The result is an
+        error if such a report or count has never existed, and otherwise None.
         """
         totals = {each.number: each.total for each in self.entries}
         for number, total in seen.items():
-            # Accept the number of a loss that is no longer listed. It has already been acknowledged, and
-            # doing so again is harmless.
+            # A report that once existed but is missing from ``totals`` has already been acknowledged and
+            # removed. Accept its number with any count, because acknowledging a report twice is harmless.
             if not (0 < number < self.next_number and 0 < total <= totals.get(number, TOTAL_MAX)):
                 return ConfigError(
                     f"there is no loss with the id {number}-{total}",
@@ -61,8 +66,10 @@ class Losses(NamedTuple):
         return None
 
     def acknowledged(self, seen: dict[int, int]) -> Losses:
-        """Return a copy with these reports acknowledged up to the given counts. A report that has grown
-        beyond its count remains.
+        """Return a copy of the data-loss reports without those that an operator has fully acknowledged.
+
+        ``seen`` maps the number of each report to the count that the operator has seen. A report remains if
+        its total has since grown beyond that count.
         """
         marked = (
             replace(each, acknowledged=max(each.acknowledged, seen.get(each.number, 0)))

@@ -251,7 +251,9 @@ class MetadataState:
         """The revision and the opaque declaration of each deployment, by name."""
         self.losses = Losses()
         self.restores: dict[bytes, Restore] = {}
-        """The origin of each existing topic that was copied from the archive, by topic id."""
+        """Maps the id of each existing topic that was restored from the archive to a record of where it was
+        restored from.
+        """
 
     # -- look up ---------------------------------------------------------------------------------------------
 
@@ -284,7 +286,9 @@ class MetadataState:
         return topic.partitions[index]
 
     def restores_by_name(self) -> dict[str, Restore]:
-        """Return the origin of each topic that was copied from the archive, or is being copied."""
+        """Return where each restored topic came from, by topic name. Topics that are still being restored are
+        included.
+        """
         return {self._topics_by_id[topic_id].name: each for topic_id, each in self.restores.items()}
 
     def is_restoring(self, topic_id: bytes) -> bool:
@@ -292,7 +296,10 @@ class MetadataState:
         return topic_id in self.restores and not self.restores[topic_id].is_complete
 
     def check_complete(self, topic_id: bytes) -> None:
-        """Raise Busy if a topic's restore has not finished. Clients of all kinds retry after that error."""
+        """Raise Busy if the topic is still being restored from the archive.
+
+        Both native and Kafka clients retry after a Busy error.
+        """
         if self.is_restoring(topic_id):
             raise Busy(
                 f"topic {self._topics_by_id[topic_id].name!r} is incomplete until its restore has finished; "

@@ -339,10 +339,12 @@ class AcknowledgeLosses(CommandStruct, frozen=True):
 
 
 class BeginRestore(CommandStruct, frozen=True):
-    """Create the topics for a restore, and delete those that they replace. Clients cannot use the new ones
-    until :class:`FinishRestore`.
+    """Create the topics that are about to be restored from the archive, and delete the topics that they
+    replace.
 
-    This is one command, so that a worker never finds its state topic missing and creates an empty one.
+    Clients cannot use the new topics until :class:`FinishRestore`. Deletion and creation are a single
+    command, so that a pipeline's worker can never find its state topic missing in between, and create an
+    empty one.
     """
 
     type = 28

@@ -95,7 +95,9 @@ _SCHEDULES_SNAPSHOT_VERSION: Final = 6
 _QUEUE_DETAILS_SNAPSHOT_VERSION: Final = 7
 """The snapshot version that adds the settings and lives of task queues, which need feature level 8."""
 _REMOVED_TOMBSTONES_SNAPSHOT_VERSION: Final = 8
-"""The snapshot version that adds the fields of feature level 10."""
+"""The version of the partition's snapshot format that adds the fields of feature level 10, such as the
+progress of compaction.
+"""
 
 
 class SetLogStart(CommandStruct, frozen=True):
@@ -192,24 +194,28 @@ class AddVolumes(CommandStruct, frozen=True):
 
 
 class NoteCompaction(CommandStruct, frozen=True):
-    """Record how far compaction has come, so that readers can tell whether they have missed a deletion.
+    """Record the progress of compaction, so that readers can tell whether they have missed a tombstone.
 
-    The command is committed before any replica switches to the new volumes. Neither offset ever decreases.
+    The command is committed before any replica switches to the newly compacted files. The two offsets in the
+    command never decrease.
     """
 
     type = 23
     needs_level = 10
     end_offset: int
-    """The offset below which compaction has removed the values that tombstones delete."""
+    """The offset up to which the log has been compacted. Below it, the values that tombstones delete have
+    been removed.
+    """
     removed_tombstones_end: int
     """The offset after the newest tombstone that compaction has removed, or 0 if it has removed none."""
 
 
 class ForgetAborted(CommandStruct, frozen=True):
-    """Forget the aborted transactions below ``offset``, where every replica reads from archived volumes.
+    """Drop the aborted transactions below ``offset`` from the partition's state.
 
-    Volumes contain no aborted records. Unlike :class:`VolumesOnly`, this says nothing about compaction. The
-    offset never decreases.
+    Below that offset, every replica reads from archived volume files, which contain no aborted records.
+    Unlike :class:`VolumesOnly`, this command does not imply that the records have been compacted. The offset
+    never decreases.
     """
 
     type = 24
@@ -392,7 +398,7 @@ class PartitionState:
         ``expired_ms``, only the newest is kept.
         """
         self.compacted: NoteCompaction | None = None
-        """How far compaction has come, or None if no leader has recorded that."""
+        """The progress of compaction in this partition, or None if no leader has recorded it yet."""
 
     # -- look up ---------------------------------------------------------------------------------------------
 
@@ -640,7 +646,8 @@ class PartitionState:
         at least as far as the current volumes, but not beyond the last stable offset.
 
         Args:
-            after: The last of the current volumes, if the files are to be appended to those.
+            after: If the new files are to be appended to the current volumes, a tuple with the last current
+                volume.
         """
         volumes = after + volumes
         ends = [volume.end_offset for volume in volumes]
@@ -719,8 +726,8 @@ class PartitionState:
             self.applied_index = entry.index
 
     def _apply_batch(self, entry: Entry) -> int:
-        # This hot path runs for every batch on each replica, and twice on the leader, so helper functions are
-        # inlined.
+        # This method runs for every batch on each replica, and twice on the leader. For speed, it inlines the
+        # code of several helper functions instead of calling them.
         header = BatchHeader(*unpack_batch_header(entry.frame, FRAME_HEADER_BYTES))
         base_offset, producer_id = self.next_offset, header.producer_id
         if header.base_offset != base_offset or header.leader_epoch != entry.term:
@@ -744,8 +751,8 @@ class PartitionState:
             if known is None:
                 self._evict_producer()
             else:
-                # Delete and reinsert the producer, which moves it to the end of the dict, where it is evicted
-                # last.
+                # Producers are evicted from the front of the dict. Delete this producer, so that the
+                # assignment below reinserts it at the end, and it is evicted last.
                 del self.producers[producer_id]
             self.producers[producer_id] = record_batch(known, header, base_offset, entry.leader_time_ms)
             if header.attributes & TRANSACTIONAL and producer_id not in self.open:

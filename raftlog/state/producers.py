@@ -109,7 +109,7 @@ class ProducerState(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     @property
     def first_offset(self) -> int:
-        """The base offset of the oldest remembered batch."""
+        """The base offset of the oldest batch that is remembered for detecting this producer's duplicates."""
         offset: int = _BATCH.unpack_from(self.window)[2]
         return offset
 

@@ -156,7 +156,9 @@ class DeleteQueue(CommandStruct, frozen=True):
 
 Command: TypeAlias = OpenQueue | ConfigureQueue | SettleTasks | StageTasks | DeleteQueue | BeginQueuePeriod
 QueuePeriods: TypeAlias = tuple[tuple[str, tuple[PeriodRow, ...]], ...]
-"""The form in which a snapshot stores when tasks have ended, by group. This needs feature level 10."""
+"""The approximate end times of each queue's tasks, as a Raft snapshot stores them: one (group, time periods)
+pair for each queue. Storing them needs feature level 10.
+"""
 
 
 class QueueRow(msgspec.Struct, frozen=True, array_like=True):
@@ -374,7 +376,9 @@ class PartitionQueues:
         self.outbox = Outbox()
         self.next_life = 0
         self._markers: list[int] = []
-        """The offsets of recent transaction markers. Only :meth:`unfinished_below` uses them."""
+        """The offsets of recent transaction markers. :meth:`unfinished_below` needs them, so that it does not
+        count markers as unfinished tasks.
+        """
 
     def __bool__(self) -> bool:
         return bool(self.by_group)
@@ -392,8 +396,10 @@ class PartitionQueues:
         return min((queue.start for queue in self.by_group.values() if queue.keeps), default=None)
 
     def deletable_below(self, expired_below: int) -> int:
-        """Return the offset below which retention may delete records, given that those below
-        ``expired_below`` have expired. Unfinished tasks may hold it back.
+        """Return the offset below which retention may delete records.
+
+        The records below ``expired_below`` have expired. The result is lower than that offset if a queue
+        still needs some of those records as unfinished tasks.
         """
         kept_from = self.kept_from
         return expired_below if kept_from is None else min(expired_below, kept_from)
@@ -516,8 +522,9 @@ class PartitionQueues:
         all_tasks.update(added)
         queue = self.by_group[command.group]
         queue.staged.update(added)
-        # Record the tasks' end time now instead of when the transaction commits. Their results are written
-        # now, so retention counts from this time.
+        # These tasks are being finished in a transaction. Record their end time now, and not when the
+        # transaction commits. The end time is used to tell whether retention may have deleted a task's
+        # result, and the results are written now.
         queue.ends.note(added, queue.start, queue.done)
         tasks[command.group] = all_tasks.packed()
         start_ms = known.start_ms if known is not None else time_ms
@@ -598,11 +605,15 @@ class PartitionQueues:
         )
 
     def periods(self) -> QueuePeriods:
-        """Return the snapshot form of the times at which tasks have ended."""
+        """Return the approximate end times of each queue's tasks, in the form in which a Raft snapshot stores
+        them.
+        """
         return tuple((group, queue.ends.rows()) for group, queue in self.by_group.items() if queue.ends)
 
     def restore_periods(self, periods: QueuePeriods) -> None:
-        """Restore what :meth:`periods` returned."""
+        """Load the end times of each queue's tasks from a Raft snapshot. This is the inverse of
+        :meth:`periods`.
+        """
         for group, rows in periods:
             self.by_group[group].ends = TaskEnds(rows)
 

@@ -1,11 +1,13 @@
 """Remembers roughly when a queue's tasks have ended, for as long as their results are kept.
 
-A task that succeeds without a result leaves no record in the results topic. The lack of a record proves the
-success only while retention cannot have deleted one, which depends on when the task ended.
+A task that succeeds without a result leaves no record in the results topic. A missing record therefore means
+success, but only if retention cannot have deleted the record yet. To decide that, one must know when the task
+ended.
 
-The leader divides the time into *periods*. Before it ends tasks, it begins a new period if the current one is
-over. A period lists the tasks that existed at its beginning and ended during it. Newer tasks are left out,
-because their own timestamps say just as much.
+The leader divides time into *periods*. Before it ends tasks, it begins a new period if the current period is
+over. A period lists the tasks that already existed when it began, and that ended during it. Tasks that were
+added during the period are left out, because their own timestamps are an equally good estimate of when they
+ended.
 """
 
 from __future__ import annotations
@@ -21,12 +23,12 @@ from raftlog.state.command import CommandStruct
 PERIOD_MS: Final = 15 * 60_000
 """The end times of tasks are recorded in periods of this length, which is therefore their precision."""
 PERIODS_MAX: Final = 97
-"""How many periods of task end times a queue keeps, which is enough for a day. All replicas must use the same
-value.
+"""A queue records when its tasks ended in 15-minute periods, and keeps this many periods, which is enough for
+a day. All replicas must use the same value.
 """
 RANGES_MAX: Final = 2_000
-"""The maximum number of offset ranges of ended tasks that are recorded for one period. All replicas must use
-the same value.
+"""The tasks that ended during one time period are stored as ranges of offsets, and a period holds at most
+this many ranges. All replicas must use the same value.
 """
 
 
@@ -37,8 +39,8 @@ class BeginQueuePeriod(CommandStruct, frozen=True):
     needs_level = 10
     group: str
     wall_ms: int
-    """The leader's wall-clock time. The log's own clock would not be comparable with that of the results
-    topic, which may be ahead.
+    """The leader's wall-clock time. The value is later compared with times in the queue's results topic. This
+    log's own clock is unsuitable for that, because the results topic's clock may be ahead of it.
     """
     end_offset: int
     """The offset after the partition's last record."""
@@ -75,7 +77,9 @@ class TaskEnds:
         return isinstance(other, TaskEnds) and self._periods == other._periods
 
     def needs_new_period(self, wall_ms: int) -> bool:
-        """Return whether the leader must log a BeginQueuePeriod command before it ends tasks at this time."""
+        """Return whether the current time period for recording task ends is over, or none has begun. If so,
+        the leader must log a BeginQueuePeriod command before it ends more tasks.
+        """
         return not self._periods or abs(wall_ms - self._periods[-1].wall_ms) >= PERIOD_MS
 
     def begin_period(self, command: BeginQueuePeriod) -> None:
@@ -112,5 +116,5 @@ class TaskEnds:
         return copied
 
     def rows(self) -> tuple[PeriodRow, ...]:
-        """Return the periods in their snapshot form."""
+        """Return the recorded time periods in the form in which a Raft snapshot stores them."""
         return tuple(PeriodRow(each.wall_ms, each.end_offset, each.tasks.packed()) for each in self._periods)

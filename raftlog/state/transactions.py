@@ -265,7 +265,9 @@ class TransactionsState:
     def __init__(self) -> None:
         self.applied_index = 0
         self.transactions: dict[str, Transaction] = {}
-        """The state of each id, least recently changed first, so that expiry need not visit all of them."""
+        """Maps each transactional id to its state. The dict is ordered by last change, oldest first, so that
+        the search for expired ids can stop early.
+        """
         self.ongoing: dict[str, Transaction] = {}
         """The entries of ``transactions`` that have an open transaction."""
 
@@ -375,8 +377,9 @@ class TransactionsState:
         state = decode_snapshot(data, _Snapshot, _SNAPSHOT_VERSION)
         restored = cls()
         restored.applied_index = state.applied_index
-        # Expiry needs the transactional ids ordered by last use, but the snapshots of earlier releases have
-        # them in order of creation.
+        # ``transactions`` must be ordered by last use, because the search for expired ids relies on that
+        # order. Sort the entries here, because the snapshots of earlier releases store them in order of
+        # creation.
         for transaction in sorted(state.transactions, key=lambda each: each.update_ms):
             restored._put(transaction)
         return restored
