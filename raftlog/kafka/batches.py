@@ -1,8 +1,9 @@
 """Extracts record batches from encoded log entries (frames) for Kafka clients, up to the size limit of a
 response.
 
-Batches without records, which offset gaps and compaction leave behind, are never sent. segmentio/kafka-go
-panics at two of them in a row, and returns to the start of the partition if a response has nothing else.
+Offset gaps and compaction leave batches without records in the log. Such batches are never sent to Kafka
+clients. The Go client segmentio/kafka-go panics if it receives two empty batches in a row, and rewinds to the
+start of the partition if a response has only empty batches.
 """
 
 from __future__ import annotations
@@ -114,10 +115,11 @@ class FetchedBatches:
         return True
 
     def mark_end(self) -> None:
-        """Add a no-op transaction marker at the partition's last offset, if only batches without records
-        remain before it.
+        """Add a no-op transaction marker at the partition's last offset, if the rest of the partition has
+        only batches without records.
 
-        Without one, the client's position would never reach the end offset, which many programs wait for.
+        Empty batches are never sent. Without the marker, the client's position would never reach the end
+        offset, and many programs wait until it does.
         """
         if not self.found and (self._at_least_one or self.bytes_left >= CONTROL_BATCH_BYTES):
             self.found.append(stamped(_NO_OP_MARKER, self.next_offset - 1, self._leader_epoch))

@@ -146,8 +146,8 @@ class KafkaConnection(asyncio.BufferedProtocol):
         self._is_blocked = False
         """True while a Produce request has a batch that cannot be appended yet."""
         self._timer: asyncio.TimerHandle | None = None
-        """One timer for the deadlines of all Produce requests. It is not cancelled when the request that set
-        it completes.
+        """A single timer that enforces the deadlines of all Produce requests on this connection. The timer
+        keeps running even if the request for which it was set completes in time.
         """
         self._timer_at = math.inf
         self._inbox = thread_inbox()
@@ -438,8 +438,10 @@ class KafkaConnection(asyncio.BufferedProtocol):
             self._drop_waiting_calls()
 
     def _answer_produces(self) -> None:
-        """Send the responses of finished Produce requests in order, and set the timer for the first
-        unfinished one. Later requests need no timer yet, because their responses must wait for that one.
+        """Send the responses of the finished Produce requests, in request order.
+
+        Also set the timeout timer for the first unfinished request. Later requests need no timer yet, because
+        their responses cannot be sent before the response to that request.
         """
         is_timed = self._quotas.is_set
         if is_timed:
@@ -449,8 +451,9 @@ class KafkaConnection(asyncio.BufferedProtocol):
             if produce is None:
                 continue
             if not produce.is_finished:
-                # Set the timer only for a request that is waiting for replication. One that is still
-                # appending its batches checks its deadline itself.
+                # Set the timeout timer only if the Produce request has appended all its batches, and is
+                # waiting for replication. A request that is still appending its batches checks its own
+                # deadline.
                 if produce.is_appended and produce.deadline < self._timer_at:
                     self._set_timer(produce.deadline)
                 break
@@ -606,13 +609,15 @@ class KafkaConnection(asyncio.BufferedProtocol):
         self._partial = None
         self.count_buffered()
         self._budget.forget(self)
-        # A client with acks=0 may disconnect right after sending, and its produce requests must still be
-        # appended. If they are queued behind a blocked request, keep them for now.
+        # A client with acks=0 may disconnect right after sending, and its Produce requests must still be
+        # appended. If the current request is blocked because its batch cannot be appended yet, such requests
+        # may be queued behind it. Drop the queued requests only if nothing is blocked.
         if not self._is_blocked:
             self._drop_waiting_calls()
         self._session.end()
-        # Keep the timer while requests are unfinished, even though the connection is closed. They count
-        # against the broker's memory limit until they complete or time out.
+        # The connection is closed, but the requests that have already started count against the broker's
+        # memory limit until they complete or time out. Cancel the timeout timer only if there are no such
+        # requests.
         if not self._started_calls:
             self._cancel_timer()
 

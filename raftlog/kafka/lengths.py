@@ -210,16 +210,17 @@ def _field_lines(
 
 
 def raise_too_many_elements() -> NoReturn:
-    """Reject a request that has more than ELEMENTS_MAX elements."""
+    """Raise ProtocolError for a request whose arrays have more than ELEMENTS_MAX elements in total."""
     raise ProtocolError(f"a request must have at most {ELEMENTS_MAX} elements in all of its arrays together")
 
 
 def skip_tags(
     tags: dict[int, Step], data: memoryview, position: int, end: int, unknown: UnknownTags | None
 ) -> int:
-    """Skip the tagged fields whose count is at ``position``, and return the position after them.
+    """Skip a section of tagged fields in a Kafka request, and return the position after the section.
 
-    ``tags`` has the function that skips each known field. The other fields are added to ``unknown``.
+    The section begins at ``position`` with the number of fields. ``tags`` maps each known tag to the function
+    that skips its field. Fields with other tags are added to ``unknown``.
 
     Raises:
         IndexError: a field is invalid or truncated, or there are too many.

@@ -81,8 +81,8 @@ block the event loop.
 class PendingProduce:
     """A Produce request that has not been answered yet.
 
-    A task and a timer for each request would cost more than appending a small batch does. A request therefore
-    uses callbacks, and its connection watches the deadline.
+    Creating an asyncio task and a timer for each request would cost more than appending a small batch. This
+    class therefore uses callbacks, and the connection enforces the deadline.
 
     Args:
         permits: the connection's permits, which the caller has just refreshed.
@@ -142,7 +142,8 @@ class PendingProduce:
     def append_batches(self) -> bool:
         """Append or reject the remaining batches in order, and return whether all have been handled.
 
-        After False, await :meth:`append_remaining_batches`.
+        If the result is False, the next batch has to wait, and the caller must await
+        :meth:`append_remaining_batches`.
         """
         batches = self._request.batches
         while self._next < len(batches) and self._bug is None:
@@ -183,10 +184,13 @@ class PendingProduce:
             self._bug = bug
 
     def response(self) -> bytes | None:
-        """Return the response's body, or None with ``acks=0``. A batch without an outcome has timed out.
+        """Return the body of the Produce response, or None if the request has ``acks=0``.
+
+        A batch that has neither succeeded nor failed yet is reported as timed out.
 
         Raises:
-            RaftlogError: a batch was rejected, and the client expects no response that could say so.
+            RaftlogError: a batch was rejected, but with ``acks=0`` there is no response to report the error
+                in.
         """
         if self._bug is not None:
             raise self._bug
@@ -205,8 +209,9 @@ class PendingProduce:
         topic_id = self._permits.topic_ids.get(topic.key)
         replica = None if topic_id is None else session.replicas.by_partition.get((topic_id, batch.partition))
         if type(replica) is not PartitionReplica:
-            # Remember a failed permission check for the topic's other partitions, so that the audit log gets
-            # only one entry.
+            # If the client may not write to this topic, store the error on the topic. The request's other
+            # partitions of the topic then reuse the error instead of repeating the check, so the audit log
+            # gets only one entry.
             topic.denial = topic.denial or self._permits.check_topic(topic)
             if topic.denial is not None:
                 raise topic.denial
@@ -223,8 +228,9 @@ class PendingProduce:
                     f"zstd needs Produce version {_HAS_ZSTD} or newer, got {request.version}"
                 )
             if len(records) > replica.batch_bytes_max:
-                # If the topic's maximum batch size was lowered, enforce the new limit immediately. The
-                # replica would accept the old limit for a while, but only for raftlog's own producers.
+                # The batch exceeds the topic's current size limit, so ``check_batch`` raises RecordTooLarge.
+                # This cannot be left to the replica: after the limit is lowered, the replica accepts the old
+                # limit for a while, and that grace period is meant only for raftlog's own producers.
                 check_batch(records, replica.batch_bytes_max)
             # The topic's settings may change while a large batch is being decoded.
             batch.has_keys = replica.needs_keys

@@ -1,7 +1,8 @@
 """Decodes Produce requests of all supported versions.
 
-Other requests are decoded by ``kio``. With small batches, its objects and the check of lengths that it needs
-would cost more than validating and appending the batch. A request has this layout::
+All other requests are decoded by the ``kio`` library. For a Produce request with small batches, creating
+kio's objects and checking the lengths beforehand would cost more than validating and appending the batches. A
+request has this layout::
 
     transactional id | acks | timeout | topics: [ name or id | partitions: [ index | records ] ]
 
@@ -46,8 +47,8 @@ class ProduceTopic(msgspec.Struct):
     batch_count: int
     denial: RaftlogError | None = None
 
-    # The following properties imitate the fields of the kio library's request classes, so that helpers
-    # written for those classes also accept this one.
+    # The properties below have the same names as the fields of a topic in a request that the ``kio`` library
+    # has decoded. Helper functions that were written for kio's objects therefore also accept this class.
 
     @property
     def name(self) -> str | None:
@@ -59,7 +60,7 @@ class ProduceTopic(msgspec.Struct):
 
 
 class ProduceBatch(msgspec.Struct):
-    """The batch for one partition in a Produce request, and how far serving it has come.
+    """The batch for one partition in a Produce request, together with the state of its processing.
 
     Attributes:
         records: the batch as the client sent it.
@@ -102,8 +103,9 @@ def decode_produce(version: int, body: memoryview) -> ProduceRequest:
     Raises:
         ProtocolError: the bytes are not a valid request of this version, or it has too many elements.
     """
-    # For speed, this function has few bounds checks. In a truncated request, a slice just comes out short,
-    # and a later read or the final check of the position fails. One-byte lengths are decoded inline.
+    # For speed, this function omits most bounds checks, and decodes one-byte lengths inline. A truncated
+    # request is still detected: a slice beyond the end is merely too short, but then a later read fails, or
+    # the final check of the position does.
     is_flexible = version >= FLEXIBLE_VERSION
     topics: list[ProduceTopic] = []
     batches: list[ProduceBatch] = []

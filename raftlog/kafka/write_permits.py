@@ -1,8 +1,8 @@
 """Caches a Kafka connection's write permissions, because producers send to the same topics again and again.
 
-Everything that is remembered follows from the applied metadata and the client's login, and is forgotten as
-soon as either changes. Denials are not remembered, so that each one is audited. Leaders are not remembered
-either: the replica is looked up for each batch, and checks by itself that it leads.
+The cached permissions depend on the applied metadata and on the client's login, so the cache is cleared
+whenever either changes. Denials are not cached, so that each denial reaches the audit log. Leadership is not
+cached either: the replica is looked up for each batch, and checks by itself that it is the leader.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ from raftlog.security.users import Client
 
 
 class WritePermits:
-    """The topics and the transactional id that one connection's client has been allowed to use.
+    """A cache of the topics and the transactional id that one connection's client may write to.
 
-    Call :meth:`refresh` first, in the same step of the event loop.
+    Call :meth:`refresh` before using the cache, without yielding to the event loop in between.
 
     Attributes:
         topic_ids: maps a topic's name or id, as requests give it, to its id. It contains only topics that
-            exist and are open, so a client cannot make it grow beyond their number.
+            exist and accept writes, so a client cannot make it grow beyond the number of topics.
         transactional_id: the transactional id that the client was last allowed to use, or None.
     """
 
@@ -51,14 +51,17 @@ class WritePermits:
         return self._may_produce
 
     def check_transactional_id(self, name: str) -> PermissionDenied | None:
-        """Return the error if the client may not use this transactional id, and otherwise remember it."""
+        """Check that the client may use this transactional id. Return the error if it may not, or cache the
+        permission and return None.
+        """
         denial = self._session.refusal(Operation.WRITE, Resource.TRANSACTIONAL_ID, name)
         if denial is None:
             self.transactional_id = name
         return denial
 
     def check_topic(self, topic: ProduceTopic) -> PermissionDenied | None:
-        """Return the error if the client may not write to the topic, and otherwise remember the topic.
+        """Check that the client may write to the topic. Return the error if it may not, or cache the
+        permission and return None.
 
         Raises:
             UnknownTopic: the client is allowed, but the topic is not in this broker's metadata.
