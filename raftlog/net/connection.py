@@ -57,7 +57,8 @@ class RpcConnection(FrameStream):
         peer: The server's identity, as authenticated by the handshake.
         rpc_version: The RPC version that was negotiated in the handshake.
         has_sent_work: Becomes True whenever a request that produces or consumes is sent. The owner resets it.
-        cluster_name: The name to fill in where the server's errors suggest a command. A client sets it.
+        cluster_name: The cluster's name, which a client sets. If an error from the server suggests a
+            ``raftlog`` command, this name is inserted into the command.
     """
 
     __slots__ = (

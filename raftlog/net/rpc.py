@@ -46,14 +46,20 @@ class Empty(Struct, frozen=True):
 
 
 class PointWanted(Struct, frozen=True):
-    """Says how a request that deletes something waits for a restore point, if the cluster has an archive."""
+    """The options for the restore point (a backup in the archive) that is taken before a request deletes
+    something. They have no effect if the cluster has no archive.
+    """
 
     wait_ms: int = 6000
-    """The longest wait. With 0, no restore point is taken. The default is also the maximum."""
+    """How long the request waits for its restore point. With 0, no restore point is taken. Values above the
+    default are treated as the default.
+    """
     is_required: bool = False
     """If True and the wait ends without a restore point, the request fails with NoRestorePoint."""
     is_always_new: bool = False
-    """If True, deleting records takes a restore point even if the topic was trimmed within the last hour."""
+    """If True, every deletion of a topic's old records takes a new restore point. By default, such deletions
+    take at most one restore point an hour for each topic.
+    """
 
 
 NO_POINT: Final = PointWanted(0)
@@ -161,8 +167,8 @@ class RemovedTombstones(Struct, frozen=True):
     end: int
     """The offset after the newest tombstone that compaction has removed, or 0 if it has removed none."""
     unneeded_below: int
-    """A reader that starts now needs no tombstone below this offset, because no replica serves the values
-    that those tombstones delete.
+    """A reader that starts now does not need the tombstones below this offset. Compaction has already removed
+    the values that those tombstones delete, so the reader can never see the values.
     """
 
 
@@ -184,8 +190,8 @@ class FetchedPartition(Struct, frozen=True):
     that overlaps the returned records. The reader must skip that producer's batches between the two offsets.
     """
     tombstones: RemovedTombstones | None = None
-    """What compaction has removed. The value is None if the requested offset is beyond the compacted records,
-    or if the broker runs release 1.2 or older.
+    """Says up to which offset compaction has removed tombstones. The value is None if the requested offset is
+    beyond the compacted records, or if the broker runs release 1.2 or older.
     """
 
 
@@ -587,13 +593,19 @@ class ReplicaRow(Struct, frozen=True):
     forgets_task_ids: bool = False
     """True if this replica leads a partition that has to forget the ids of finished tasks early."""
     listed_volumes: int = 0
-    """The number of entries in the partition's list of volumes. A bundle of volumes is one entry."""
+    """The number of entries in the partition's list of volume files. A bundle (a group of many volume files)
+    counts as one entry.
+    """
     has_overdue_transaction: bool = False
-    """True if this replica leads a partition in which a transaction has outlasted every timeout."""
+    """True if this replica is the leader, and its partition has a transaction that has been open for much
+    longer than the maximum transaction timeout.
+    """
 
 
 class FormerDataRow(Struct, frozen=True):
-    """The records that only the disks of an earlier cluster have. See ``FormerDataDescription``."""
+    """Describes records that an earlier cluster has left on its disks, and that the current cluster lacks.
+    See ``FormerDataDescription``.
+    """
 
     cluster_id: str
     folders: list[str]
@@ -677,8 +689,8 @@ class BrokerStatusResponse(Struct, frozen=True):
     mixed_partitioners: list[str] = []
     """The topics whose producers send the same key to different partitions."""
     losses: list[Loss] | None = None
-    """The unacknowledged reports of lost or skipped data. Only the metadata leader sends them, from feature
-    level 10.
+    """The unacknowledged reports of lost or skipped data. The value is None unless this broker is the
+    metadata leader and the cluster's feature level is at least 10.
     """
     client_certificates: list[tuple[str, int, bool]] = []
     """The certificates that clients have recently presented, as (user, expiry time, whether a connection
@@ -687,13 +699,15 @@ class BrokerStatusResponse(Struct, frozen=True):
     former_data: list[FormerDataRow] = []
     """The data of earlier clusters that is still on the nodes' disks, as the controller last reported it."""
     restoring: dict[str, str] = {}
-    """The topics whose restore has not finished, each with the command that finishes it."""
+    """Maps each topic that is still being restored to the shell command that finishes its restore."""
     archive_held_bytes: int = 0
-    """This broker's share of the bytes in the archive that only restore points still need."""
+    """The number of bytes in the archive that are kept only because restore points need them. Each broker
+    counts a part of the archive, so the total is the sum over all brokers.
+    """
     archive_oldest_time_ms: int = 0
     """The time of the oldest restore point. Only the leader of the metadata reports it."""
     removed_folders: list[RemovedFolderRow] = []
-    """The folders of removed brokers, as the controller last reported them."""
+    """The data folders that removed brokers have left on the nodes, as the controller last reported them."""
     alive_brokers: list[int] = []
     """The ids of the other brokers that this one knows to be running."""
     read_fault: str = ""
@@ -810,8 +824,8 @@ class OffsetCommitRequest(Request[Empty], frozen=True):
     tell such a stale commit from a deliberate rewind.
     """
     point: PointWanted = NO_POINT
-    """Whether to take a restore point before the commit. This is requested only when a group's offsets are
-    reset.
+    """Whether to take a restore point before committing the offsets. Clients request a restore point only
+    when they reset a group's offsets.
     """
 
     api = 41
@@ -1037,7 +1051,9 @@ class BrokerHeartbeat(Struct, frozen=True):
 
     retired: list[int] = []
     full: bool = False
-    """True if the sender's device is full or has trouble reading, so that another replica should lead."""
+    """True if the sending broker's disk is full or has trouble reading, so that the broker should not lead
+    any partition.
+    """
     sent_ms: int = 0
     """The time, on the sender's clock, up to which the sender has sent all messages that were due.
 

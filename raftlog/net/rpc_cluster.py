@@ -183,7 +183,9 @@ class ReportRequest(Request[ReportResponse], frozen=True):
     removed_folders: list[RemovedFolderRow] = msgspec.field(default_factory=list)
     """The folders that removed brokers have left on the nodes. The broker reports them to clients."""
     gone_brokers: list[int] = msgspec.field(default_factory=list)
-    """The ids of the brokers whose data is known to be lost, so that no repair needs to wait for them."""
+    """The ids of the brokers whose data is known to be lost. The repair of a damaged replica does not wait
+    for these brokers to return.
+    """
 
     api = 24
     response = ReportResponse

@@ -9,7 +9,9 @@ from raftlog.net.rpc import Empty, Request
 
 
 class StoreLossRequest(Request[Empty], frozen=True):
-    """Reports lost or skipped data. A retried request is counted twice, so the stored count is an upper
+    """Reports that a group has lost or skipped data.
+
+    The request is not idempotent. A retry may be counted a second time, so the stored count is an upper
     bound.
     """
 
@@ -25,8 +27,8 @@ class AcknowledgeLossesRequest(Request[Empty], frozen=True):
     """Acknowledges reports of lost or skipped data. Repeating the request changes nothing."""
 
     seen: dict[int, int]
-    """Maps the number of each loss report to the count that the operator has seen. Anything beyond that count
-    stays unacknowledged.
+    """Maps the number of each data-loss report to the count of losses that the operator has seen in it.
+    Losses that were added to the report afterwards stay unacknowledged.
     """
 
     api = 161

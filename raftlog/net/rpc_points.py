@@ -1,4 +1,4 @@
-"""RPCs that manage the archive's restore points. They go to the leader of the metadata, and may be repeated.
+"""RPCs that manage the archive's restore points. They go to the metadata leader, and are safe to retry.
 
 A *cut* is a snapshot of the cluster in the archive. Brokers of release 1.2 reject these requests with
 IncompatibleVersion.
@@ -18,10 +18,10 @@ class DescribePointsResponse(Struct, frozen=True):
 
 
 class DescribePointsRequest(Request[DescribePointsResponse], frozen=True):
-    """Requests how long the archive keeps restore points, and their names."""
+    """Requests the names of the restore points, and how long the archive keeps restore points."""
 
     only_url: bool = False
-    """If True, the broker does not read the archive, and leaves the other fields of the response empty."""
+    """If True, the response has only the archive's URL. The broker then does not need to read the archive."""
 
     api = 90
     response = DescribePointsResponse
@@ -31,7 +31,9 @@ class TakeCutResponse(Struct, frozen=True):
     cut: int
     """The number of the cut (cluster snapshot), or 0 if it is not in the archive yet."""
     left_out: list[str]
-    """The partitions, such as "orders[3]", whose newest records the cut (cluster snapshot) lacks."""
+    """The partitions, such as "orders[3]", that were unavailable. The cut (cluster snapshot) lacks their
+    newest records.
+    """
     ticket: tuple[int, int]
     failure: str
     """Why the last attempt at a cut (cluster snapshot) has failed, or an empty string."""
@@ -43,8 +45,8 @@ class TakeCutRequest(Request[TakeCutResponse], frozen=True):
     """
 
     ticket: tuple[int, int] = (0, 0)
-    """The ticket from the previous response. With it, the broker keeps waiting for the same cluster snapshot
-    instead of starting another.
+    """If the previous request returned before its cluster snapshot was ready, the ``ticket`` from that
+    response. The broker then keeps waiting for the same snapshot instead of starting another.
     """
 
     api = 91
@@ -96,16 +98,21 @@ class ExpirePointsRequest(Request[Empty], frozen=True):
 
 
 class SavePointRequest(Request[Empty], frozen=True):
-    """Requests a restore point before a destructive request. Only brokers send this, from release 1.4 on."""
+    """Requests a restore point before a destructive operation, such as deleting a topic.
+
+    Only brokers send this request, and only from release 1.4 on.
+    """
 
     action: str
     """What is about to happen, such as "deleting topic 'orders'"."""
     topic_id: bytes = b""
     """If set, the restore point counts as complete only if it has all partitions of this topic."""
     closes: bool = False
-    """Whether the topic is about to be deleted, and must therefore reject writes after the restore point."""
+    """True if the topic is about to be deleted. The topic must then reject writes, so that no record arrives
+    after the restore point is taken.
+    """
     is_hourly: bool = False
-    """If True, take at most one restore point an hour for requests of this kind on this topic."""
+    """If True, all requests that set this flag for the same topic take at most one restore point an hour."""
     wait_ms: int = 0
 
     api = 96
@@ -114,13 +121,18 @@ class SavePointRequest(Request[Empty], frozen=True):
 
 class CloseTopicResponse(Struct, frozen=True):
     ends: dict[int, int]
-    """The end offset of each partition that the broker leads, unless batches are still in flight there."""
+    """The end offset of each partition that the broker leads. A partition that still has batches in flight is
+    omitted, because its end offset is not final.
+    """
     has_transactions: bool
     """Whether a transaction is open in one of the partitions that the broker leads."""
 
 
 class CloseTopicRequest(Request[CloseTopicResponse], frozen=True):
-    """Makes a broker reject a topic's records for a few seconds. The metadata leader sends this."""
+    """Makes a broker reject writes to a topic for a few seconds.
+
+    The metadata leader sends this request before the topic is deleted.
+    """
 
     topic_id: bytes
 

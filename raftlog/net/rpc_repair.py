@@ -12,7 +12,9 @@ from raftlog.net.rpc import Request, Struct
 from raftlog.record.volume import Volume
 
 WAITS_FOR_BROKERS: Final = "waits for brokers that are down and may have them"
-"""A part of ``ReplicaRow.fault``, by which the health check recognises a repair that needs an operator."""
+"""A phrase in the error message of a replica whose repair is waiting for brokers that are down. The health
+check searches ``ReplicaRow.fault`` for this phrase, to detect that the repair needs an operator.
+"""
 
 
 class LogFramesResponse(Struct, frozen=True):
@@ -74,7 +76,10 @@ class SegmentBytesResponse(Struct, frozen=True):
 
 
 class SegmentBytesRequest(Request[SegmentBytesResponse], frozen=True):
-    """Requests a chunk of a segment file, to salvage entries from a range that is intact on no replica."""
+    """Requests a chunk of a segment file, which may be partly damaged.
+
+    A replica uses this request to collect the intact entries of a range that no single replica has in full.
+    """
 
     replica_id: int
     base_index: int

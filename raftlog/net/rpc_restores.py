@@ -17,7 +17,7 @@ RESTORED_BATCHES_MAX: Final = 256
 
 class RestoresResponse(Struct, frozen=True):
     restores: dict[str, Restore]
-    """The origin of each restored topic, by name."""
+    """Maps the name of each restored topic to a record of where it was restored from."""
     version: int
     """The version of the metadata."""
 
@@ -30,7 +30,9 @@ class DescribeRestoresRequest(Request[RestoresResponse], frozen=True):
 
 
 class BeginRestoreRequest(Request[RestoresResponse], frozen=True):
-    """Deletes the topics with the ids ``replaced``, and creates incomplete topics, all in one step."""
+    """Begins a restore. In one atomic step, it deletes the topics whose ids are in ``replaced``, and creates
+    ``topics``. Clients cannot use the new topics until the restore has finished.
+    """
 
     topics: list[tuple[CreateTopicRequest, Restore]]
     replaced: list[bytes]
@@ -44,9 +46,11 @@ class RestoreBatchesResponse(Struct, frozen=True):
 
 
 class RestoreBatchesRequest(Request[RestoreBatchesResponse], frozen=True):
-    """Appends the batches in the payload to a partition of an incomplete topic, and returns its end.
+    """Appends the batches in the payload to a partition that is being restored, and returns the partition's
+    end offset.
 
-    A batch is appended only if its base offset is the end of the partition, so none is appended twice.
+    A batch is appended only if its base offset equals the partition's end offset, so a retry creates no
+    duplicates.
     """
 
     topic_id: bytes
@@ -77,7 +81,7 @@ class RestoreOffsetsRequest(Request[Empty], frozen=True):
 
 
 class FinishRestoreRequest(Request[RestoresResponse], frozen=True):
-    """Opens restored topics to their readers and writers, all in one step."""
+    """Finishes a restore, by making all of the restored topics available to clients in one atomic step."""
 
     topic_ids: list[bytes]
 
