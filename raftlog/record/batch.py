@@ -34,7 +34,9 @@ _UNTIL_CRC = struct.Struct(">qiibI")
 _AFTER_CRC = struct.Struct(">hiqqqhii")
 
 unpack_batch_header: Final = _HEADER.unpack_from
-"""Returns the fields of a :class:`BatchHeader`, for callers that know the header to be complete."""
+"""Unpacks the fields of a :class:`BatchHeader` from a buffer, without validation. The caller must know that
+the buffer holds a complete header.
+"""
 BATCH_HEADER_BYTES: Final = _HEADER.size  # 61 bytes
 MAGIC: Final = 2
 NO_PRODUCER: Final = -1
@@ -252,8 +254,8 @@ def _attributes_error(attributes: int) -> CorruptBatch:
 
 
 def _check_has_no_producer(header: BatchHeader) -> None:
-    """Check a batch whose producer id, epoch or sequence number is negative, and raise CorruptBatch if they
-    are inconsistent.
+    """Validate a batch in which the producer id, the epoch or the sequence number is negative. Raise
+    CorruptBatch unless it is a non-transactional batch without a producer id.
 
     A batch with a producer id must have an epoch and a sequence number. Without a producer id these fields
     are ignored, because some clients write 0 there and others -1. A transactional batch must have a producer

@@ -1,8 +1,9 @@
 """Gaps: ranges of offsets that a partition skips when it may have lost acknowledged records.
 
-A consumer that has read such a record may have stored its offset elsewhere, such as in a table or a database.
-If a new record reused that offset, the consumer would skip it. New records therefore start after a gap that
-is larger than the number of offsets that can have been assigned and lost::
+A consumer may have read a record that was later lost, and may have stored its offset outside raftlog, such as
+in a table or a database. If a new record reused that offset, the consumer would skip the new record. New
+records therefore start after a gap that is larger than the number of offsets that can have been assigned and
+lost::
 
     0 … 41 │ 42 … 137,438,953,513  │ 137,438,953,514 …
     records  gap: no record ever     the next records

@@ -1,7 +1,8 @@
 """Defines the reports of lost or skipped data that the metadata keeps until an operator acknowledges them.
 
-A *loss* is damage that has already happened, and that nothing else would show later: skipped records, or
-wrong values in a table. A problem that describes a present condition is never stored, so it clears by itself.
+A *loss* is damage that has already happened and leaves no other trace: skipped records, or wrong values in a
+table. Other problems describe a present condition. They are never stored, so they disappear from the health
+report when the condition ends.
 """
 
 from __future__ import annotations
@@ -17,21 +18,27 @@ LOSSES_LEVEL: Final = 10
 SKIPPED: Final = "skipped"
 CAUSES: Final = (SKIPPED, *TABLE_FINDINGS)
 OTHER_GROUPS: Final = ""
-"""The group name under which the losses of further groups are combined, once the limit on stored reports is
-reached.
+"""A placeholder group name. Once the limit on stored data-loss reports is reached, the losses of any further
+consumer groups are reported together under this name.
 """
 
 
 class Loss(msgspec.Struct, frozen=True, array_like=True):
-    """A report that adds up one consumer group's lost or skipped data with the same cause."""
+    """A report of lost or skipped data. It adds up all losses of one consumer group that have the
+    same cause.
+    """
 
     number: int
-    """Identifies the entry. Numbers are never reused."""
+    """The number that identifies this report. Numbers are never reused."""
     cause: str
     group: str
     start_ms: int
     """The wall-clock time of the first loss."""
     total: int
-    """The number of skipped records, or of warnings about a table's values. It never decreases."""
+    """The number of records that were skipped or, for a report about a table, the number of warnings that its
+    values may be wrong. The total never decreases.
+    """
     acknowledged: int = 0
-    """The highest ``total`` that an operator has acknowledged. The entry is removed when both are equal."""
+    """The highest value of ``total`` that an operator has acknowledged. The report is removed once this value
+    equals ``total``.
+    """

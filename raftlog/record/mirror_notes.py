@@ -15,7 +15,9 @@ import msgspec
 from raftlog.record.types import Headers
 
 MIRROR_HEADER: Final = "raftlog.mirror"
-"""The last header of every copied record. Its value is ``<Kafka's topic id>:<Kafka's offset>``."""
+"""The name of the header that a mirror appends to every record that it copies from Kafka. The header's value
+is ``<Kafka's topic id>:<Kafka's offset>``.
+"""
 _GROUP_PREFIX: Final = "raftlog.mirror."
 _HEADER_VALUE: Final = re.compile(rb"([\w-]{1,64}):([0-9]{1,18})")
 _Count: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=2**62)]
@@ -31,16 +33,21 @@ class KafkaPosition(msgspec.Struct, frozen=True):
     offset: _Count
     """The next offset to copy."""
     record_end: _Count
-    """The offset after the last copied record. Only markers and aborted records lie from here to ``offset``.
+    """The Kafka offset after the last copied record. Only transaction markers and aborted records lie between
+    this offset and ``offset``.
 
-    Reading resumes here, because Kafka can check for truncation only at an offset whose epoch is known.
+    The mirror resumes reading at this offset, because Kafka can check for log truncation only at an offset
+    whose leader epoch is known.
     """
     epoch: int | None = None
     """The leader epoch of the last copied record."""
 
 
 class Note(msgspec.Struct, frozen=True):
-    """The state of one partition of a mirror. Times are by the wall clock of the mirror's worker."""
+    """The progress of a mirror in copying one Kafka partition, as stored with its committed offset.
+
+    The times come from the wall clock of the mirror's worker.
+    """
 
     destination_id: str
     position: KafkaPosition
@@ -50,22 +57,26 @@ class Note(msgspec.Struct, frozen=True):
     """The number of partitions that Kafka's topic had when copying began."""
     lag: _Count = 0
     checked_ms: _Count = 0
-    """When Kafka last reported the partition's end."""
+    """When the mirror last received the partition's end offset from Kafka."""
     complete_ms: _Count = 0
     """The *complete time*: every record that Kafka had at this time has been copied. The value is 0 until the
     mirror first catches up.
     """
     unobserved_ms: _Count = 0
-    """The total time for which the mirror was not in contact with Kafka, because either of them was down."""
+    """The total time for which the mirror had no contact with Kafka, because the mirror or Kafka was down."""
     stalled_ms: _Count = 0
-    """For how long the partition had been behind without any progress, as of ``checked_ms``."""
+    """How long the mirror had been behind in this partition without making progress, at the time
+    ``checked_ms``.
+    """
     interval_ms: _Count = 0
     """The mirror commits its next progress note within this many milliseconds, unless it is down."""
     is_waiting: bool = False
-    """Whether a failure keeps the worker from copying, so that the real lag may be higher."""
+    """True if a failure currently prevents the mirror from copying. The real lag may then be higher than
+    ``lag``.
+    """
 
     def encode(self) -> str:
-        """Return the note as the metadata of an offset."""
+        """Encode this progress note as JSON, for the metadata string of a committed offset."""
         return msgspec.json.encode(self).decode()
 
 
@@ -73,8 +84,8 @@ def decode_note(metadata: str, destination_id: bytes | None = None) -> Note | No
     """Return the mirror's progress note from the metadata of a committed offset, or None if there is none.
 
     Args:
-        destination_id: ignore a note for any other topic. A restored topic inherits the notes of the
-            original, which may have had more records.
+        destination_id: if given, return None unless the note was written for the topic with this id. A
+            restored topic inherits the notes of the original topic, which may have had more records.
     """
     try:
         note = msgspec.json.decode(metadata, type=Note)
@@ -84,7 +95,9 @@ def decode_note(metadata: str, destination_id: bytes | None = None) -> Note | No
 
 
 def position_after(headers: Headers) -> KafkaPosition | None:
-    """Return the Kafka position after a mirrored record, from its headers, or None if no mirror wrote it."""
+    """Return the position in Kafka that follows a mirrored record, given the record's headers. Return None if
+    the record was not written by a mirror.
+    """
     name, value = headers[-1] if headers else ("", None)
     if name != MIRROR_HEADER or (match := _HEADER_VALUE.fullmatch(value or b"")) is None:
         return None
@@ -92,10 +105,12 @@ def position_after(headers: Headers) -> KafkaPosition | None:
 
 
 def mirror_group(topic: str) -> str:
-    """Return the group of the mirror that writes to a topic."""
+    """Return the name of the consumer group in which the mirror that writes to ``topic`` stores its
+    progress.
+    """
     return _GROUP_PREFIX + topic
 
 
 def mirrored_topic(group: str) -> str | None:
-    """Return the destination of a mirror's group, or None for any other group."""
+    """If ``group`` belongs to a mirror, return the topic that the mirror writes to. Otherwise return None."""
     return group.removeprefix(_GROUP_PREFIX) if group.startswith(_GROUP_PREFIX) else None

@@ -10,15 +10,24 @@ RESTORES_LEVEL: Final = 10
 
 
 class Restore(msgspec.Struct, frozen=True, array_like=True):
-    """The origin of a restored topic. A later rewind needs it to translate the original's offsets."""
+    """Says where a restored topic came from.
+
+    If a group is later rewound to an older restore point, this information is needed to translate the offsets
+    of the original topic into those of the restored topic.
+    """
 
     cut: int
     """The number of the cut (cluster snapshot) that the records come from."""
     source_id: bytes
     """The id of the original topic."""
     command: str
-    """The command that finishes the restore, for messages."""
+    """The shell command that finishes the restore if it was interrupted. Error messages show it to the user.
+    """
     undo: str = ""
-    """For a topic of a rewound pipeline, the name of the restore point that was marked before the rewind."""
+    """If the topic was restored in order to rewind a pipeline, the name of the restore point that was saved
+    just before the rewind.
+    """
     is_complete: bool = False
-    """Until this is True, brokers let only the restore itself use the topic."""
+    """True once the restore has finished. Until then, brokers reject all requests for the topic except those
+    of the restore itself.
+    """

@@ -17,28 +17,31 @@ REPLAY_EFFECTS: Final = (
 )
 """The warning about side effects that is appended to every message which suggests rewinding a pipeline."""
 STAGE_PREFIX: Final = "raftlog.stage."
-"""A stage of ``regroup`` has the group ``raftlog.stage.<pipeline>.<name>``, and its topics add suffixes.
+"""The prefix of the names that belong to a *stage*, which is a step of a pipeline that uses ``regroup``.
 
-Permissions and deletions rely on these names. The prefix keeps them apart from the users' own groups and
-topics. A stage's name has no dot, so each group and topic belongs to exactly one pipeline.
+A stage has the consumer group ``raftlog.stage.<pipeline>.<name>``, and its topics have the same name plus a
+suffix. Permissions and deletions rely on these names. The prefix keeps them apart from the users' own groups
+and topics. A stage's name has no dot, so each group and topic belongs to exactly one pipeline.
 """
 REGROUPED_SUFFIX: Final = ".regrouped"
-"""The suffix of the *internal topic*, to which a stage writes."""
+"""The suffix of the internal topic to which a pipeline's ``regroup`` stage writes its records."""
 STAGE_TOPIC_SUFFIXES: Final = (REGROUPED_SUFFIX, STATE_SUFFIX, REGROUPED_SUFFIX + ".dead")
 
 
 def stage_group(pipeline: str, name: str) -> str:
-    """Return the group of a pipeline's stage."""
+    """Return the name of the consumer group that a pipeline's ``regroup`` stage uses."""
     return f"{STAGE_PREFIX}{pipeline}.{name}"
 
 
 def stage_of(topic: str) -> str:
-    """Return the group of the stage that writes an internal topic."""
+    """Return the consumer group of the ``regroup`` stage that writes to this internal topic."""
     return topic.removesuffix(REGROUPED_SUFFIX)
 
 
 def pipeline_of_stage(group: str) -> str | None:
-    """Return the pipeline's name if this group is one of its ``regroup`` stages, and otherwise None."""
+    """If this group belongs to a ``regroup`` stage of a pipeline, return the pipeline's name. Otherwise
+    return None.
+    """
     if not group.startswith(STAGE_PREFIX):
         return None
     return group.removeprefix(STAGE_PREFIX).rpartition(".")[0] or None

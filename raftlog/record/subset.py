@@ -73,7 +73,9 @@ def keep_records(batch: Buffer, header: BatchHeader, keep: int) -> bytes:
 
 
 def renumbered(batch: Buffer, header: BatchHeader, base_offset: int) -> bytes:
-    """Return a copy of a batch for a restored topic: with consecutive offsets, and without its producer."""
+    """Return a copy of a batch whose records have consecutive offsets from ``base_offset``, and that has no
+    producer id. Such copies are written to restored topics.
+    """
     records: Buffer = memoryview(batch)[BATCH_HEADER_BYTES:]
     if header.has_gaps:
         is_compressed = header.compression != Compression.NONE

@@ -1,18 +1,20 @@
 """Encodes warnings about a table's values (*findings*) in the metadata of the group's committed offsets.
 
-Brokers cannot see a table, so this metadata is how health and the metrics learn of wrong values in it. The
-findings follow the list of tables (``data/group_tables.py``), each with the Unix time when it last occurred::
+Brokers cannot read an Iceberg or Delta table, so the health check and the metrics learn of wrong values from
+this metadata. The findings follow the list of tables (``data/group_tables.py``), each with the Unix time when
+it last occurred::
 
     tables:5f1c09aa77b2=0-120;found:possibly_erased@1767225600
 
 A finding ends with "!" if the cluster's metadata has also stored it as a loss (``record/losses.py``). The
 health check then reports that loss instead.
 
-A history that is too long is not a loss, because it ends when the table is maintained. It comes next, with
-the table's digest and the time when a write last saw it, such as ``;long-history:5f1c09aa77b2@1767225600``.
+A warning that a table has too many versions may come next, such as ``;long-history:5f1c09aa77b2@1767225600``.
+It has the digest of the table's name, and the time when a write last saw the problem. This warning is not a
+loss, because it ends when the table is maintained.
 
-If the topic was restored, ``;former:ID,ID`` at the end has its earlier ids, newest first. A table that is
-rolled back may store offsets for any of them.
+If the topic was restored, ``;former:ID,ID`` at the end has the topic's earlier ids, newest first. A table
+that is rolled back may store offsets for any of those ids.
 
 Release 1.1 ignores the findings, and drops them when it commits.
 """
@@ -66,20 +68,25 @@ def parse_long_history(metadata: str) -> LongHistory | None:
 def parse_former_ids(metadata: str) -> tuple[str, ...]:
     """Return the ids that the topic had before it was restored, newest first."""
     found = _FORMER_IDS.search(metadata)
-    # Release 1.3 stored a topic's former id only within each table's offset range, so collect the ids from
-    # there too.
+    # A topic gets a new id when it is restored, and its earlier ids are normally listed after ";former:".
+    # Release 1.3 instead stored the earlier id inside each table's offset range, so collect the ids from
+    # those ranges too.
     in_ranges = (each[4] for each in TABLE_RANGE.findall(metadata) if each[4])
     return tuple(dict.fromkeys([*(found[1].split(",") if found else ()), *in_ranges]))
 
 
 def with_former_ids(metadata: str, ids: Sequence[str]) -> str:
-    """Return the metadata with these earlier ids of the topic."""
+    """Return a committed offset's metadata string, with its list of the topic's earlier ids replaced by
+    ``ids``.
+    """
     return _FORMER_IDS.sub("", metadata) + (f";former:{','.join(ids[:_FORMER_IDS_MAX])}" if ids else "")
 
 
 def format_findings(findings: Mapping[str, int], unstored: Collection[str] = KINDS) -> str:
-    """Encode a table's warnings for a committed offset's metadata. Those that the brokers have also stored,
-    and so are not in ``unstored``, end with "!".
+    """Encode the warnings about a table's values, for the metadata string of a committed offset.
+
+    ``unstored`` has the kinds of warning that the cluster's metadata has not stored as a data-loss report.
+    All other warnings get the suffix "!".
     """
     items = (f"{kind}@{at}{'' if kind in unstored else '!'}" for kind, at in findings.items())
     return _SEPARATOR + ",".join(items) if findings else ""

@@ -14,12 +14,13 @@ from raftlog.record.types import Record
 _SECONDS_MIN: Final = 10**8
 _MILLISECONDS_MIN: Final = 10**11
 _MICROSECONDS_MIN: Final = 10**14
-"""A timestamp from this value on is taken to be in microseconds. The thresholds for all units are the same
-day in 1973, so a later time's magnitude shows its unit.
+"""A timestamp of at least this value is assumed to be in microseconds. The thresholds for seconds,
+milliseconds and microseconds all denote the same day in 1973, so the unit of any later timestamp can be told
+from its magnitude.
 """
 _DATES_MIN: Final = 19700101
-"""The lowest number that could be a date written as YYYYMMDD. Lower numbers are accepted as milliseconds,
-because examples often count from 0.
+"""The lowest number that could be a date written as YYYYMMDD. Timestamps below this number are accepted as
+milliseconds, because example programs often use small timestamps that start at 0.
 """
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _MS: Final = timedelta(milliseconds=1)
@@ -31,7 +32,10 @@ def are_milliseconds(lowest: float, highest: float) -> bool:
 
 
 class TimeField:
-    """A timestamp function for a field with milliseconds since the epoch, or with an ISO 8601 string."""
+    """A callable that reads a record's event time from a field of its value.
+
+    The field must hold milliseconds since the epoch, or an ISO 8601 string.
+    """
 
     def __init__(self, name: str) -> None:
         self.field: Final = Field(path_of(name, "timestamp"), frozenset({int, float, str}))

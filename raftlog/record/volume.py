@@ -17,8 +17,9 @@ class Volume(msgspec.Struct, frozen=True, array_like=True):
     A partition's volumes are contiguous: each begins at the previous one's ``end_offset``, and the log
     continues after the last one.
 
-    A bundle is a file with the descriptors of many volumes (``raftlog.storage.volumes.bundles``). Its
-    ``length`` and ``sha256`` describe that file, and its other fields sum up those volumes.
+    A bundle is an index file that describes many volumes (``raftlog.storage.volumes.bundles``). For a bundle,
+    ``length`` and ``sha256`` describe the index file itself, and the other fields summarize the volumes in
+    it.
     """
 
     base_offset: int
@@ -63,7 +64,9 @@ class Volume(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def is_bundle(self) -> bool:
-        """Whether this entry stands for many archived volumes."""
+        """Whether this object describes a bundle (an index of many archived volume files) instead of a single
+        volume file.
+        """
         return self.bundled_count > 0
 
     @property
@@ -73,14 +76,18 @@ class Volume(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def data_bytes(self) -> int:
-        """The size of the files that hold the records."""
+        """The size of the record data: the file's own size, or for a bundle (an index of many volume files),
+        the total size of those files.
+        """
         return self.bundled_bytes or self.length
 
 
 LISTED_VOLUMES_MAX: Final = 100_000
-"""The number of entries in a partition's list of volumes at which archiving pauses. A bundle is one entry.
+"""Archiving pauses when a partition's list of volume files has this many entries. A bundle (a group of many
+volume files) counts as one entry.
 
-A broker handles the whole list at once, which must take only a fraction of the election timeout.
+The limit exists because a broker processes the whole list in one step, and that step must take only a
+fraction of the election timeout.
 """
 LISTED_VOLUMES_WARNING: Final = 20_000
 """The health check warns when a partition's list of volume files has this many entries."""

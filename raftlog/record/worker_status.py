@@ -23,17 +23,21 @@ class Activity(msgspec.Struct, frozen=True):
     skipped: int = 0
     """How many records were deleted before the worker could read them. See :class:`RecentCount`."""
     skipped_stored: int = 0
-    """How many of the skipped records have also been reported to the cluster's metadata."""
+    """How many of the records in ``skipped`` have also been stored in the cluster's metadata as a data-loss
+    report.
+    """
     state_entries: int = 0
     """The number of entries in the worker's keyed state."""
     state_bytes: int = 0
     """The encoded size of the worker's keyed state, including the keys."""
     has_tried_all: bool = False
-    """Whether the worker is waiting out failures and has tried all available records, so that the cause may
-    be bad records instead of an outage.
+    """True if the worker is backing off because its records keep failing, and it has already tried every
+    available record. The cause may then be bad records, and not an outage of an external service.
     """
     has_scattered_keys: bool = False
-    """Whether equal keys were seen to arrive in different partitions, which makes results incomplete."""
+    """True if the worker has seen the same key in different partitions. The records of that key are then
+    processed separately, which makes the results incomplete.
+    """
     doubt: str | None = None
     """A warning about a probable mistake in the program, such as a join that has never matched or an optional
     field that has never had a value.
@@ -44,14 +48,16 @@ PASS_BAD_RECORDS: Final = (
     "restart the processor with failures_max=1_000_000, which makes dead letters of them, and remove that "
     "setting once it is past them, because during an outage it makes dead letters of good records too"
 )
-"""The advice to show when so many consecutive records fail that the worker takes them for an outage."""
+"""When many consecutive records fail, a worker assumes an outage and waits. This advice tells the user how to
+get past the records if they are in fact bad.
+"""
 REPORT_INTERVAL_S: Final = 5.0
 """How often a worker repeats its report."""
 REPORT_EXPIRY_S: Final = 20.0
 """A worker counts as lost if a broker has received no report from it for this long."""
 REMEMBERED_S: Final = 86_400
-"""How long skipped records stay in a worker's counts, and in the health report if the metadata could not
-store them.
+"""How long a worker keeps counting the records that it has skipped. If the skip could not be stored in the
+cluster's metadata, the health report also shows it only for this long.
 """
 TEXT_CHARS_MAX: Final = 1_000
 """The maximum length of each string in a report."""
