@@ -68,7 +68,9 @@ _IMPLIED_BY: Final = {
 _OF_WORKERS: Final = frozenset(
     {Operation.READ, Operation.WRITE, Operation.CREATE, Operation.DELETE, Operation.DESCRIBE_CONFIGS}
 )
-"""What the workers of a pipeline may do with the groups and topics of its stages."""
+"""The operations that a pipeline's workers may perform on the internal groups and topics of the pipeline's
+``regroup`` stages.
+"""
 _DECISIONS_MAX: Final = 100_000
 
 
@@ -143,9 +145,11 @@ class Authorizer:
     change.
 
     DENY takes precedence over ALLOW, and anything that is not allowed is denied. If there are no ACLs at all,
-    everything is permitted. The groups and topics of the stages of ``regroup`` also follow the ACLs of their
-    pipeline's group. The readers of a topic may describe its mirror's group, and the workers of a mirror may
-    use its transactional ids.
+    everything is permitted.
+
+    Some permissions are implied. The ACLs of a pipeline's group also apply to the internal groups and topics
+    of its ``regroup`` stages. If a mirror copies a Kafka topic into a raftlog topic, the readers of that
+    topic may describe the mirror's group, and the mirror's workers may use the mirror's transactional ids.
 
     Args:
         acls: the rules.
@@ -215,8 +219,9 @@ class Authorizer:
         sufficient = {Operation.ALL, operation, *_IMPLIED_BY.get(operation, ())}
         for (kind, name), acls in chain(self._literal_acls.items(), self._prefixed_acls.items()):
             if resource is Resource.TRANSACTIONAL_ID and kind in (Resource.GROUP, Resource.TOPIC):
-                # A mirror's transactional ids are permitted through ACLs on its group and topic, so also
-                # yield a sample id for each such ACL.
+                # A mirror (which copies a Kafka topic) needs no ACL for its transactional ids, because the
+                # ACLs on its group and topic imply that permission. For each group or topic ACL, therefore,
+                # also yield an example of a transactional id that the ACL might permit.
                 yield f"{name if kind is Resource.GROUP else mirror_group(name)}/\0"
             if kind is not resource:
                 continue
@@ -248,8 +253,9 @@ class Authorizer:
         if resource is Resource.GROUP and (pipeline := pipeline_of_stage(name)):
             found.append(self._find(client, operation, resource, pipeline))
         elif resource is Resource.TOPIC and (pipeline := pipeline_of(name, STAGE_TOPIC_SUFFIXES)):
-            # A user who may describe or delete a pipeline's group may do the same to its internal topics,
-            # because `raftlog groups describe` and `delete` include them.
+            # A user who may describe or delete a pipeline's consumer group may also describe or delete the
+            # pipeline's internal topics. The commands `raftlog groups describe` and `raftlog groups delete`
+            # need this, because they cover those topics too.
             if operation in (Operation.DESCRIBE, Operation.DELETE):
                 found.append(self._find(client, operation, Resource.GROUP, pipeline))
         else:
@@ -261,15 +267,18 @@ class Authorizer:
     def _find_for_mirror(
         self, client: Client, operation: Operation, resource: Resource, name: str
     ) -> Acl | None:
-        """Return an ACL that implies this operation on a mirror's group or transactional id, or None."""
+        """Return an ACL that implicitly allows this operation on the group or transactional id of a mirror
+        (which copies a Kafka topic). Return None if there is no such ACL.
+        """
         group, slash, _ = name.partition("/")
         if (topic := mirrored_topic(group)) is None:
             return None
         if resource is Resource.GROUP and operation is Operation.DESCRIBE and not slash:
             needed = [self._find(client, Operation.READ, Resource.TOPIC, topic)]
         elif resource is Resource.TRANSACTIONAL_ID and slash:
-            # Require an ACL that names the mirror's group. Many users have a wildcard ACL for all groups,
-            # which must not also allow them to use transactions.
+            # A client may use a mirror's transactional ids if it may read the mirror's group and write to the
+            # mirror's topic. A wildcard ACL for all groups does not count here. Many users have such an ACL,
+            # and it must not give them the right to use transactions.
             needed = [
                 self._find(client, Operation.READ, Resource.GROUP, group, allows_by_wildcard=False),
                 self._find(client, Operation.WRITE, Resource.TOPIC, topic),
@@ -279,14 +288,17 @@ class Authorizer:
         return needed[0] if all(map(_is_allowing, needed)) else None
 
     def _find_for_worker(self, client: Client, pipeline: str) -> Acl | None:
-        """Return the ACL that lets the client run this pipeline, or None if it is not one of its workers.
+        """Return the ACL that allows the client to be a worker of this pipeline, or None if there is none.
 
-        A worker may read the group, and write with the group's transactional ids. Reading the group is not
-        enough, because every consumer could then create and fill topics. An ACL for all groups does not count
-        either: many users have one, and internal topics hold copies of records that they may not read.
+        A client counts as a worker if it may read the pipeline's group, and may also write with the group's
+        transactional ids. Permission to read the group is not enough, because every consumer could then
+        create and fill the pipeline's internal topics. A wildcard ACL for all groups does not count either.
+        Many users have such an ACL, and the internal topics hold copies of records that those users may not
+        read.
         """
-        # Workers use transactional ids of the form "<pipeline>-<random>". Test with an id that cannot exist,
-        # so that only a prefix or wildcard ACL matches.
+        # A pipeline's workers use transactional ids of the form "<pipeline>-<random>", so the client needs
+        # permission for all such ids. Look up an id that cannot really exist, because only a prefix ACL or a
+        # wildcard ACL can match it.
         writes = self._find(client, Operation.WRITE, Resource.TRANSACTIONAL_ID, f"{pipeline[:200]}-\0")
         reads = self._find(client, Operation.READ, Resource.GROUP, pipeline, allows_by_wildcard=False)
         return reads if _is_allowing(writes) and _is_allowing(reads) else None

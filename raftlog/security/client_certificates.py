@@ -8,12 +8,14 @@ from datetime import timedelta
 from typing import Final
 
 REMEMBERED_MS: Final = 8 * 86_400_000
-"""For how long a certificate counts as in use after its last connection. This covers a weekly job."""
+"""A client certificate still counts as in use for this long after its last connection has closed. Eight days
+are enough to cover a job that runs weekly.
+"""
 CERTIFICATES_MAX: Final = 2_000
 """The number of certificates that a broker remembers. Beyond that, it forgets those that expire last."""
 SHORT_LIFETIME: Final = timedelta(days=28)
-"""A certificate with a shorter lifetime is ignored. Such certificates are renewed automatically, and would be
-about to expire for most of their life.
+"""The health check does not warn about the expiry of certificates whose total lifetime is shorter than this.
+Such certificates are renewed automatically, and would trigger the warning for most of their lifetime.
 """
 _USER_CHARS_MAX: Final = 200
 
@@ -32,7 +34,9 @@ class ClientCertificates:
 
     def __init__(self) -> None:
         self._uses: dict[tuple[str, int], _Use] = {}
-        """The use of each certificate, by user and expiry time."""
+        """Maps each certificate's (user, expiry time) to its number of open connections and the time when a
+        connection last closed.
+        """
 
     def note_connection(self, user: str, certificate: bytes) -> Callable[[int], None]:
         """Note that a connection has presented a DER-encoded certificate, which TLS has verified.
@@ -57,6 +61,6 @@ class ClientCertificates:
         return closed
 
     def in_use(self, now_ms: int) -> list[tuple[str, int, bool]]:
-        """Return the user and the expiry time of each certificate, and whether it has an open connection."""
+        """Return a (user, expiry time, has an open connection) tuple for each recently used certificate."""
         self._uses = {key: use for key, use in self._uses.items() if not use.is_over(now_ms)}
         return [(*key, use.connections > 0) for key, use in self._uses.items()]
