@@ -15,5 +15,6 @@ def open_files_and_limit() -> tuple[int, int]:
     except OSError as error:
         if error.errno not in (errno.EMFILE, errno.ENFILE):
             raise
-        # Listing /dev/fd needs a descriptor itself, and none is left, so report that the limit is reached.
+        # Listing /dev/fd needs a file descriptor itself. The listing failed because no descriptor is left, so
+        # report that the number of open files has reached the limit.
         return limit, limit

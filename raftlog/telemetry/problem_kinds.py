@@ -9,17 +9,19 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 GENERAL_ALERT: Final = "RaftlogHealthProblem"
-"""The rule in ``deploy/grafana/alerts.yaml`` that fires for every kind without a rule of its own."""
+"""The Prometheus alert in ``deploy/grafana/alerts.yaml`` that fires for every kind of health problem that has
+no more specific alert.
+"""
 
 
 class ProblemKind(NamedTuple):
-    """One value of ``Problem.kind``."""
+    """Describes one kind of problem that the health check can report in ``Problem.kind``."""
 
     meaning: str
     """A sentence that explains this kind of problem in the reference documentation."""
     alerts: tuple[str, ...] = ()
-    """The Prometheus alerts that already cover this problem. The general health alert excludes it then, so
-    that one fault does not page twice.
+    """The specific Prometheus alerts that fire for this kind of problem. If there are any, the general health
+    alert ignores the problem, so that one fault does not page the operator twice.
     """
 
 
