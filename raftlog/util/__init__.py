@@ -1,1 +1,3 @@
-"""Small helpers that any package may import. They depend only on the errors."""
+"""Small helpers that any package may import. From the rest of raftlog, they import only
+``raftlog.errors``.
+"""

@@ -22,7 +22,9 @@ from raftlog.errors import RaftlogError
 from raftlog.util.visible import shell_word
 
 UNKNOWN_CLUSTER: Final = "NAME"
-"""The placeholder that a command has in place of its cluster's name, until :func:`fill_in_cluster` runs."""
+"""Stands in for the cluster's name in a suggested shell command, if the code that builds the command does not
+know the name. :func:`fill_in_cluster` later replaces it.
+"""
 _NEEDS_RAY: Final = re.compile(
     r"raftlog (start|autostart|restart|shutdown|rebalance|deploy|deployments|archive restore|ca)( |$)"
 )
@@ -45,8 +47,8 @@ def shell_command(command: str, /, *arguments: object, cluster: str, **options: 
             flag, and None and False are omitted.
     """
     named = [("--" + name.rstrip("_").replace("_", "-"), value) for name, value in options.items()]
-    # For a client outside Ray, ``cluster`` is a list of host:port addresses instead of a name. Real names
-    # never contain a colon.
+    # ``cluster`` is normally the cluster's name. If the client connected from outside Ray, it is instead a
+    # list of host:port addresses. A colon tells the two apart, because a cluster's name never contains one.
     if ":" not in cluster:
         named.append(("--cluster", None if is_implied(cluster) else cluster))
     elif _NEEDS_RAY.match(command):
@@ -57,15 +59,19 @@ def shell_command(command: str, /, *arguments: object, cluster: str, **options: 
 
 
 def is_implied(cluster: str) -> bool:
-    """Return whether a command may omit this cluster's name.
+    """Return whether a ``raftlog`` command acts on this cluster even without the ``--cluster`` option.
 
-    Only "default" may be omitted, and only if RAFTLOG_CLUSTER does not select another cluster.
+    That is true only for the name "default", and only if RAFTLOG_CLUSTER does not select another cluster.
     """
     return cluster == "default" == (os.environ.get("RAFTLOG_CLUSTER") or "default")
 
 
 def command_line(command: str, arguments: Iterable[object], options: Iterable[Option]) -> str:
-    """Append values to a command. Each is quoted as one word, and cannot be mistaken for an option."""
+    """Build a shell command line from a command, its arguments and its options.
+
+    Each value is quoted as one shell word. If an argument begins with "-", the arguments are placed after
+    "--", so that they cannot be mistaken for options.
+    """
     values, named = [str(each) for each in arguments], []
     for name, value in options:
         if value is not None and value is not False:
@@ -75,7 +81,9 @@ def command_line(command: str, arguments: Iterable[object], options: Iterable[Op
 
 
 def fill_in_cluster(text: str, cluster: str) -> str:
-    """Return a message in which the commands that were built for an unknown cluster name this cluster."""
+    """Replace the placeholder ``--cluster NAME`` with this cluster, in every command that a message
+    suggests.
+    """
     return _WITH_PLACEHOLDER.sub(lambda found: shell_command(found[1], cluster=cluster), text)
 
 
@@ -92,7 +100,9 @@ def for_cluster(error: E, cluster: str) -> E:
 
 @contextmanager
 def errors_for_cluster(cluster: str) -> Iterator[None]:
-    """Apply :func:`for_cluster` to any raftlog error that the block raises."""
+    """Fill in the cluster's name in the suggested commands of any raftlog error that the ``with`` block
+    raises. See :func:`for_cluster`.
+    """
     try:
         yield
     except RaftlogError as error:

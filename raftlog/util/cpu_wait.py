@@ -6,7 +6,9 @@ import os
 from typing import Final
 
 _PATH: Final = "/proc/thread-self/schedstat"
-"""Has the nanoseconds on a CPU, the nanoseconds on a run queue, and the number of time slices (proc(5))."""
+"""The file with the current thread's scheduler statistics (see proc(5)). It has three numbers: nanoseconds
+spent on a CPU, nanoseconds spent waiting for a CPU, and the number of time slices.
+"""
 _NOT_OPENED: Final = -1
 _UNAVAILABLE: Final = -2
 
@@ -23,7 +25,9 @@ class CpuWait:
         self._fd = _NOT_OPENED
 
     def total_s(self) -> float:
-        """Return the total wait so far, or always 0 on systems that do not report it, such as macOS."""
+        """Return the total seconds that the thread has waited for a CPU. The result is always 0 on systems
+        that do not report this time, such as macOS.
+        """
         if self._fd == _UNAVAILABLE:
             return 0.0
         try:
@@ -35,7 +39,7 @@ class CpuWait:
             return 0.0
 
     def close(self) -> None:
-        """Close the file. The wait is 0 from then on."""
+        """Close the statistics file. Afterwards, :meth:`total_s` always returns 0."""
         fd, self._fd = self._fd, _UNAVAILABLE
         if fd >= 0:
             os.close(fd)

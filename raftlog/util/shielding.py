@@ -9,11 +9,13 @@ T = TypeVar("T")
 
 
 def shield(inner: asyncio.Future[T]) -> asyncio.Future[T]:
-    """Return a future with the outcome of ``inner``, whose cancellation leaves ``inner`` running.
+    """Return a future that has the same outcome as ``inner``, but can be cancelled without cancelling
+    ``inner``.
 
-    Use this instead of ``asyncio.shield``. Once any waiter has been cancelled, that function in Python 3.14
-    logs a later exception of ``inner`` as an error, even if another waiter or a callback handles it. Here,
-    asyncio logs the exception only if nothing retrieves it, as for any other future.
+    Use this function instead of ``asyncio.shield``. In Python 3.14, once a waiter has been cancelled,
+    ``asyncio.shield`` logs any later exception of ``inner`` as an error, even if another waiter or a callback
+    handles the exception. With this function, the exception is logged only if nothing retrieves it, as for
+    any other future.
     """
     if inner.done():
         return inner
@@ -24,7 +26,8 @@ def shield(inner: asyncio.Future[T]) -> asyncio.Future[T]:
             outer.cancel()
             return
         error = inner.exception()
-        # The waiter was cancelled just before this callback ran, so there is nobody to pass the result to.
+        # If ``outer`` is already done, its waiter was cancelled just before this callback ran, and there is
+        # nobody to pass the result to.
         if outer.done():
             return
         if error is None:
@@ -33,7 +36,7 @@ def shield(inner: asyncio.Future[T]) -> asyncio.Future[T]:
             outer.set_exception(error)
 
     inner.add_done_callback(pass_on)
-    # Remove the callback when the waiter ends, or a long-lived future would accumulate one for every waiter
-    # that has timed out.
+    # When ``outer`` is done or cancelled, remove its callback from ``inner``. Without this, a long-lived
+    # ``inner`` would accumulate a callback for every waiter that has timed out.
     outer.add_done_callback(lambda _: inner.remove_done_callback(pass_on))
     return outer

@@ -47,9 +47,9 @@ def parse_time(text: str, now_ms: int) -> int | None:
 
 
 def parse_past_time(given: str | datetime, now_ms: int) -> int:
-    """Parse a time that selects a restore point into milliseconds since 1970, rounded down.
+    """Parse the time by which a user selects a restore point. Return milliseconds since 1970, rounded down.
 
-    A string without a zone is read as UTC, like everywhere in raftlog, and a warning says so.
+    A string without a time zone is read as UTC, as it is everywhere in raftlog, and a warning is logged.
 
     Raises:
         ConfigError: The time is invalid, ambiguous or in the future.

@@ -27,8 +27,9 @@ LIKELY_MS_MAX: Final = 10**15
 not warn about timestamps from LIKELY_MS_MIN up to this value.
 """
 CORRECTION_MS: Final = 3 * 3_600_000
-"""If the clock is set back by less than this, schedules and timers wait for it to catch up, so that nothing
-happens twice. A larger jump is treated as a correction, as in Debian's cron, and they follow the new time.
+"""If the clock is set back by less than this, schedules and timers wait until it reaches its previous time
+again, so that nothing fires twice. As in Debian's cron, a larger jump is treated as the correction of a wrong
+clock, and schedules and timers follow the new time at once.
 """
 
 _TIME_UNITS: Final = {"d": 86_400_000, "h": 3_600_000, "m": 60_000, "s": 1_000, "ms": 1}

@@ -30,7 +30,9 @@ _ADDRESS_IN_TEXT: Final = re.compile(rf"{_SCHEME}\S*[^\s'\").,:]")
 _PARAMETERS: Final = re.compile(r"([?#]).+", re.DOTALL)
 _PASSWORD: Final = re.compile(rf"\s*{_SCHEME}[^/?#@]*:.*@", re.DOTALL)
 _WEB_PATH: Final = re.compile(r"((?:https?|wss?)://[^\s/]{1,300}|\burl: (?=/))(/[^\s?#'\")]*)")
-"""Matches the path of a web address. urllib3, and thus requests, prints one without its host after "url:"."""
+"""Matches the path of a web URL. The pattern also matches a path without a host after "url:", which is how
+urllib3 and requests print URLs in their errors.
+"""
 _LONG_SEGMENT: Final = re.compile(r"[^/]{16,}")
 _PLAIN_WORDS: Final = re.compile(r"[a-z]{1,20}([-_.][a-z]{1,20})*[.,:]?")
 _BARE_QUERY: Final = re.compile(r"\?[\w.%-]{1,100}=[^\s'\"]*")
@@ -82,10 +84,12 @@ def redact_error(error: object, address: str = "") -> str:
 
 
 def redact_secrets(text: str) -> str:
-    """Redact the URLs in an error of the user's code, before it is stored, reported or logged.
+    """Remove secrets from the URLs in an error message of the user's code, before the message is stored,
+    reported or logged.
 
-    Unlike :func:`redact_error`, this also removes a query that follows a bare path, and the long segments of
-    a path that are not plain words, because the URLs of webhooks have their tokens there.
+    This function removes more than :func:`redact_error` does. It also removes a query string that follows a
+    path without a host. In addition, it removes long path segments that are not plain words, because webhook
+    URLs keep their tokens in such segments.
     """
     if len(text) > _REDACTED_CHARS_MAX:
         # Truncate at a space, because a URL that is cut in half might not be recognized and redacted.
@@ -97,16 +101,19 @@ def redact_secrets(text: str) -> str:
     def shown(segment: re.Match[str]) -> str:
         return segment[0] if _PLAIN_WORDS.fullmatch(segment[0]) else "…"
 
-    # The pattern for a URL's query stops at an unencoded space or quote, so also redact any "&name=value"
-    # that follows.
+    # ``_BARE_QUERY`` redacts a URL's query string only up to the first unencoded space or quote. Parameters
+    # after that point could still contain secrets, so also redact every "&name=value" in the rest of the
+    # text.
     before, mark, after = _BARE_QUERY.sub("?…", redact_error(text)).partition("?")
     text = before + mark + _LATER_PARAMETER.sub("&…", after)
     return _WEB_PATH.sub(lambda found: found[1] + _LONG_SEGMENT.sub(shown, found[2]), text)
 
 
 def warn_with_traceback(logger: logging.Logger, message: str, error: BaseException) -> None:
-    """Log a warning about an error of the user's code. If its traceback has secrets, log it as redacted text,
-    so that no handler receives the exception itself.
+    """Log a warning about an error in the user's code, together with its traceback.
+
+    If the traceback contains secrets, it is logged as redacted text. The exception object is then not passed
+    to the log handlers, because they could print the secrets.
     """
     parts = traceback.format_exception(error)
     redacted = list(map(redact_secrets, parts))
