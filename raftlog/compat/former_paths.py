@@ -19,7 +19,9 @@ from typing import Final, TypeVar
 
 
 def _moved_between(former: str, current: str, names: str) -> dict[str, str]:
-    """Return the entries of :data:`MOVED` for modules that have kept their names in another package."""
+    """Return the entries of :data:`MOVED` for modules that have moved from the package ``former`` to the
+    package ``current`` without being renamed. ``names`` is separated by spaces.
+    """
     return {f"{former}.{name}": f"{current}.{name}" for name in names.split()}
 
 
@@ -106,7 +108,8 @@ def pickled_under_original_path(target: T) -> T:
 def pickled_under(path: str) -> Callable[[T], T]:
     """Return a decorator that makes a class or function pickle under the module ``path``.
 
-    Use it when a released module is split. That module must still export the decorated name.
+    Use the decorator when a name moves out of a released module because that module is split. The module at
+    ``path`` must still export the name.
     """
 
     def decorate(target: T) -> T:
@@ -154,6 +157,7 @@ class _FormerPaths(MetaPathFinder, Loader):
 
 def install_moved_module_finder() -> None:
     """Install the import hook that makes moved modules importable under their original paths."""
-    # An installation may still have an earlier release's file at a former path, for example if one checkout
-    # was copied over another. The hook comes first, because Python would otherwise import that stale file.
+    # Insert the import hook before Python's own finders. An installation may still have an earlier release's
+    # file at a module's old path, for example if one checkout was copied over another. If the hook came last,
+    # Python would import that stale file.
     sys.meta_path.insert(0, _FormerPaths())
