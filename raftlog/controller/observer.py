@@ -89,8 +89,8 @@ class Observer:
         brokers, which report it to clients.
         """
         self.removed_folders: list[RemovedFolderRow] = []
-        """The folders of removed brokers. The controller sends this list to the brokers, which report it to
-        clients.
+        """The data folders that removed brokers have left on the nodes. The controller sends this list to the
+        brokers, which report it to clients.
         """
 
     def set_no_broker_reasons(self, reasons: Mapping[str, str]) -> None:
