@@ -219,8 +219,8 @@ class BlockingMethods(ABC):
                 time. A mapping {(topic, partition): offset} deletes the records below these offsets.
             timeout: The timeout in seconds.
             require_point: Raise NoRestorePoint instead of logging a warning, if the cluster has an archive
-                but cannot take a restore point first. Without this, the calls for one topic take at most one
-                restore point an hour, and the first call without one logs a warning.
+                but cannot take a restore point first. If this is False, repeated calls for one topic take at
+                most one restore point an hour, and the first call that goes without one logs a warning.
 
         Returns:
             The first readable offset of each affected partition.
@@ -254,8 +254,8 @@ class BlockingMethods(ABC):
         """Acknowledge reports of skipped records or of wrong values in tables, so that the health check stops
         listing them.
 
-        An id stands for a loss as it was when the id was read. If the loss has grown since then, the rest is
-        still reported. Acknowledging an id twice changes nothing.
+        An id covers only what had been lost when you read the id. Anything that was lost after that is still
+        reported. Acknowledging an id twice changes nothing.
 
         Args:
             losses: One id or several, from the health check or from ``describe_cluster().losses``.
@@ -712,7 +712,7 @@ class BlockingMethods(ABC):
         return self._call(self._admin().set_quota(limits, user=user, client_id=client_id, timeout=timeout))
 
     def describe_points(self, timeout: float = CALL_TIMEOUT_S) -> PointsDescription:
-        """Return how long the archive keeps restore points, and their names."""
+        """Return how long the archive keeps restore points, and the names that have been given to points."""
         return self._call(self._admin().describe_points(timeout))
 
     def points(self, topic: str | None = None) -> list[Point]:
@@ -739,7 +739,7 @@ class BlockingMethods(ABC):
 
         Args:
             duration: How long each point is kept, such as "7d", or in seconds. The minimum is "1h".
-                Shortening the duration gives up the older points that have no name.
+                Shortening the duration deletes the older points that have no name.
             timeout: The timeout in seconds.
         """
         self._call(self._admin().keep_points(duration, timeout))
@@ -756,7 +756,8 @@ class BlockingMethods(ABC):
 
         Args:
             name: A letter, followed by any of the characters a-z A-Z 0-9 . _ -
-            at: Name this existing point instead of the present. If it has the name already, that is renewed.
+            at: Give the name to this existing restore point, instead of taking a new one. If the point
+                already has this name, its expiry is renewed.
             keep: How long the point is kept from now on, such as "30d", or in seconds. The default is the
                 duration of ``keep_points``, but at least a day.
             timeout: The timeout in seconds.
@@ -768,7 +769,7 @@ class BlockingMethods(ABC):
         return self._call(self._admin().mark_point(name, at=at, keep=keep, timeout=timeout))
 
     def unmark_point(self, name: str, *, missing_ok: bool = False, timeout: float = CALL_TIMEOUT_S) -> None:
-        """Remove a restore point's name. The point is then kept only as long as one without a name.
+        """Remove a restore point's name. The point then expires like any other unnamed point.
 
         Raises:
             DataNotFound: No point has this name, and ``missing_ok`` is False.
