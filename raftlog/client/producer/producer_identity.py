@@ -20,9 +20,10 @@ from raftlog.net.rpc import CommittedBefore, InitProducerRequest
 IDLE_S: Final = 3600.0
 """If a producer has not written to a partition for this long, it bumps its epoch before writing there again.
 
-A partition forgets a producer after ``producer_expiry_ms``, and then accepts only sequence number 0. Waiting
-for its rejection is not enough: if the first attempt gets no response, for example because the connection
-has died meanwhile, the batch may have been written, and could no longer move to a new epoch.
+A partition forgets a producer after ``producer_expiry_ms``, and then accepts only sequence number 0. The
+producer cannot simply send its next batch and wait for the rejection. If that attempt got no response, for
+example because the idle connection had died, the batch might have been written. Resending the batch under a
+new epoch could then store it twice.
 """
 
 Obtained: TypeAlias = Callable[[RaftlogError | None], None]
@@ -55,8 +56,9 @@ class IdentitySource(Protocol):
         """
 
     def broken(self, identity: Identity | None) -> None:
-        """Report that a partition cannot continue under this identity, because a batch failed permanently
-        or the partition was idle for :data:`IDLE_S`.
+        """Report that the producer needs a new id or epoch to write to one of its partitions.
+
+        That happens when a batch has failed permanently, or the partition was idle for :data:`IDLE_S`.
         """
 
     def failed(self, error: BaseException) -> None:
@@ -95,8 +97,9 @@ class IdempotentIdentity:
         """
         lease = self._lease = self._lease or self._cluster.identities.take()
         if lease is not None and lease.sequences and self._now_s() - lease.began_s > IDLE_S:
-            # This reused producer id is old enough that brokers may have forgotten its sequence numbers.
-            # Start afresh, which also drops the sequence numbers of deleted topics.
+            # This producer has taken over the id of a closed producer, and the id is so old that brokers may
+            # have forgotten its sequence numbers. Give up those sequence numbers and start again from 0. This
+            # also frees the entries of deleted topics.
             self.broken(lease.identity)
             lease = self._lease
         if lease is None:

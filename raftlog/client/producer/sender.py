@@ -353,9 +353,10 @@ class Sender:
     def _is_too_late(self, batch: ProducerBatch) -> bool:
         """Return whether a batch with sequence number 0 is too old to be sent safely.
 
-        A partition accepts such a batch from a producer that it has forgotten. It would then store the batch
-        for a second time, or reopen a transaction that has timed out. The delivery timeout does not prevent
-        that, because the monotonic clock stops while a machine is suspended.
+        A partition that has forgotten a producer accepts sequence number 0 from that producer again. A very
+        late batch could therefore be stored a second time, or reopen a transaction that has timed out. The
+        delivery timeout does not prevent this, because it uses the monotonic clock, which stops while a
+        machine is suspended.
         """
         now_ms = self._cluster.runtime.wall_ms()
         if not (self._transactional or batch.in_doubt):

@@ -165,8 +165,8 @@ class TransactionManager:
         self._renewal: asyncio.TimerHandle | None = None
         self._enlisted_partitions: set[PartitionView] = set()
         self._confirmed_ms = 0
-        """When the producer sent the latest request whose response confirmed that the transaction is open, by
-        the wall clock.
+        """The wall-clock time of the last confirmation by the coordinator that the transaction is open. The
+        time is taken when the request was sent.
         """
         self._groups: set[str] = set()
         self._written: dict[PartitionView, None] = {}
@@ -351,12 +351,13 @@ class TransactionManager:
     # -- enlisting -------------------------------------------------------------------------------------------
 
     def _forget_old_enlistments(self) -> None:
-        """Forget which partitions and groups were added to the transaction, if the coordinator has not
-        confirmed it recently. They are then added again before their first write.
+        """Forget which partitions and groups are in the transaction, unless the coordinator has recently
+        confirmed that the transaction is open.
 
-        While this process was suspended, the transaction may have timed out, and a partition may have
-        forgotten that. A write would then open a transaction there that nobody ends. The wall clock is used
-        because the monotonic clock stops while a machine sleeps.
+        The producer then registers each of them with the coordinator again before it writes. Without that
+        check, a process that was suspended could write to a transaction that has timed out meanwhile. The
+        partition would treat the write as a new transaction, which would stay open forever. The wall clock is
+        used because the monotonic clock stops while a machine sleeps.
         """
         if self._cluster.runtime.wall_ms() - self._confirmed_ms > _ENLISTMENT_TRUSTED_MS:
             self._enlisted_partitions, self._groups, self._queues = set(), set(), set()
@@ -813,8 +814,10 @@ class TransactionManager:
         self._renewal = asyncio.get_running_loop().call_later(RENEWAL_S, self._renew_if_idle, self._identity)
 
     def _renew_if_idle(self, identity: Identity) -> None:
-        """Keep the transactional id from expiring by aborting an empty transaction, unless a transaction has
-        ended since the producer had ``identity``.
+        """Keep an idle producer's transactional id from expiring, by aborting an empty transaction.
+
+        ``identity`` is the producer id and epoch at the time when this call was scheduled. If they have
+        changed, a transaction has ended since then, and no renewal is needed.
         """
         if self.state is State.DEAD:
             return
@@ -822,8 +825,8 @@ class TransactionManager:
             self.error, self._has_unused_abort_failed, identity = None, False, self._identity
             self._move(State.READY, State.FAILED)
         if self.state is State.READY and self._aborting_unused is None and self._identity == identity:
-            # The abort gives the producer a new epoch. Mark the transaction as begun, so that the abort is
-            # repeated if the response with that epoch is lost.
+            # The response to the abort carries the producer's new epoch. Mark the transaction as begun, so
+            # that the producer repeats the abort if that response is lost.
             self._begun = True
             self._aborting_unused = self._cluster.spawn(self._abort_unused(ABORT_TIMEOUT_S))
         self._schedule_renewal()
@@ -832,7 +835,8 @@ class TransactionManager:
         try:
             await self._end(False, timeout, is_retriable)
         except RaftlogError as error:
-            # Only these two errors are permanent. After any other, the next transaction retries the abort.
+            # The producer cannot continue if it was fenced or its transactional id has expired. After any
+            # other error, it tries the abort again before its next transaction.
             if isinstance(error, (ProducerFenced, UnknownTransactionalId)):
                 self._fail_permanently(error)
             elif self.state is State.READY:
