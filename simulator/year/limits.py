@@ -19,6 +19,7 @@ from raftlog.broker.metadata import metadata_replica
 from raftlog.broker.replication import leader_table
 from raftlog.config import KIB
 from raftlog.deployment import decide, verdict
+from raftlog.processing.state import window_operators
 from raftlog.state import metadata
 from raftlog.storage import scrubber
 from raftlog.storage.config import ReplicaSpec, StorageConfig
@@ -43,6 +44,7 @@ _CONSTANTS: Final = (
     (leader_table, "_DELETED_TOPICS_MAX", 8),
     (cut_maker, "MERGE_AFTER_TAILS", 10),
     (cut_maker, "TAILS_MAX", 30),
+    (window_operators, "_PLANS_MAX", 2),
     (counters, "SAMPLES_PER_INTERVAL", 2),
     # Watching each new version for the usual 30 s would triple the time that the year takes.
     (verdict, "CONFIRM_S", 3.0),

@@ -58,8 +58,9 @@ class Readings(Workload):
         site.run_for(_IDLE_S)
         yield
         cluster.network.partition([self.writer], list(map(broker_name, cluster.disks)))
-        # The worker continues as soon as a majority is back. An old broker may need seconds to start, so
-        # waiting for the last one would cut the meter off for longer than `idle`, and make its records late.
+        # The window's worker continues as soon as a majority of the brokers is back. A broker may need
+        # seconds to start, so reconnect the meter before starting the last broker. Otherwise the meter could
+        # be cut off for longer than `idle`, and its records would be late.
         for broker_id in victims[:-1]:
             cluster.start_broker(broker_id)
         site.run_for(_RETURN_S)
