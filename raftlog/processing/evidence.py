@@ -162,9 +162,9 @@ class History:
         """For each part of the user's code that produces no outputs, the number of recent successful calls,
         minus a penalty for each network error.
         """
-        # Normally, up to LONE_RECORDS_MAX records may be dead-lettered before the user's code has ever
-        # succeeded. Dead-lettering a window discards its state, so do not allow that for windows: start their
-        # count at the limit. The first window that is written successfully resets the count.
+        # Dead-lettering a window discards its state, so first rule out an outage by seeing another window
+        # succeed. Up to LONE_RECORDS_MAX dead letters are normally allowed without such a success. For
+        # windows, start the count at that limit, so that none are allowed.
         self._unwitnessed: dict[Code, int] = dict.fromkeys(
             ("timer", "output") if has_windows else (), LONE_RECORDS_MAX
         )
@@ -188,9 +188,9 @@ class History:
                 for code, count in self._unwitnessed.items()
                 if not success.is_witness_for(Failure(code))
             }
-        # A worker with a sink is expected to produce outputs. If it has produced none yet, it may simply have
-        # started during an outage. Wait for NETWORK_WAIT_S before concluding that its function never has
-        # outputs.
+        # The loop below handles functions that never have outputs, by accepting their successful calls as
+        # evidence that there is no outage. Skip it for the first NETWORK_WAIT_S if the worker has a sink.
+        # Such a worker should have outputs, and may lack them only because it started during an outage.
         if not is_failing or (self._has_sink and now < self._began_at + NETWORK_WAIT_S):
             return success
         for code in success.ran:

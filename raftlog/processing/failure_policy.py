@@ -165,9 +165,9 @@ class Suspect:
 
     def has_witness_in(self, items: Sequence[Item[Any]], success: Success) -> bool:
         """Return whether the success of ``items`` shows that the code in which this record failed works."""
-        # This record failed because of a missing or invalid field, so the program may have misspelt the
-        # field's name. Only a successful record from the same topic rules that out, and it must not be a
-        # tombstone, which has no fields.
+        # A missing or invalid field can mean that the record is bad, or that the program has misspelt the
+        # field's name. To show that the name is right, another record of the same topic must succeed.
+        # Tombstones do not count, because they have no fields.
         if self.failure.is_invalid_field:
             topic = self.item.record.topic
             if not any(each.record.topic == topic and each.record.value is not None for each in items):
@@ -380,9 +380,9 @@ class FailurePolicy:
             current.idle_since = now
             if current.is_charged:
                 current.backs_off_since = now
-        # During a suspected outage, retries are made in rounds with a backoff between them. Measure the
-        # backoff from the last call that put load on the failing service. If harmless calls also restarted
-        # the backoff, a busy topic could postpone the next round for ever.
+        # During a suspected outage, failed records are retried in rounds. The next round begins one backoff
+        # after the last call that put load on the failing service. Other calls do not restart the backoff, or
+        # a steady flow of new records could postpone the retries for ever.
         begins_at = current.backs_off_since + current.backoff_s
         begins_at = min(begins_at, self._next_deadline(current.backs_off_since))
         may_probe = current.probes_left and now < min(current.idle_since + _LINGER_S, begins_at)
@@ -563,9 +563,8 @@ class FailurePolicy:
         """
         if self.is_counting or not self.rules.has_end:
             return False
-        # Invalid fields are not caused by an outage, so waiting for the full outage timeout cannot help. Give
-        # up early if a field's name seems misspelt, or if many records have invalid fields. If only a few
-        # records do, ``_judge_lone`` dead-letters them instead.
+        # Waiting helps during an outage, but it cannot repair a missing or invalid field. Give up early if
+        # the program seems to have misspelt a field's name, or if many records have invalid fields.
         is_hopeless = is_misspelt or (failure.is_invalid_field and len(self.suspects) > LONE_RECORDS_MAX)
         return now >= self._gives_up_at() or (is_hopeless and now >= self._lone_at(is_network=False))
 
@@ -574,16 +573,16 @@ class FailurePolicy:
 
         When a whole batch has failed, this is the only method of the policy that is told about the failure.
         """
-        # During a suspected outage, the number of calls is limited to spare the failing service. A quick
-        # failure without a network error suggests a bad record instead, so do not count that call. Do count
-        # it if a failed record has recently succeeded on a retry, because that suggests a rate limit.
+        # The limit on calls protects a service that is down. A call that fails quickly and without a network
+        # error probably just had a bad record, so it does not count towards the limit. The exception is when
+        # a retry has recently succeeded: quick failures may then come from the service's rate limit.
         if now - ticket.time < _CHEAP_CALL_S and not failure.is_network and now >= self._patience[1]:
             self._round.refund()
 
     def _needs_no_witness(self, item: Item[Any], failure: Failure) -> bool:
-        # When a user retries dead letters, many of them arrive in a row. If they all failed again, that would
-        # look like an outage. A record that was already found bad once is therefore dead-lettered without
-        # waiting for another record to succeed.
+        # A failed record is normally dead-lettered only after another record has succeeded, which rules out
+        # an outage. Skip that wait if the record is already known to be bad, for example a dead letter that
+        # the user has retried. Many of those can fail in a row, which would look like an outage.
         return self.rules.waits_out_outages and (failure.is_proven or item.was_judged)
 
     def _open(
@@ -593,8 +592,8 @@ class FailurePolicy:
         suspect = Suspect(item, error, failure, self.ticket(now), self._successes, needed, needed)
         if not self._needs_no_witness(item, failure):
             if self._is_probing or (self.rules.is_ordered and self.suspects):
-                # This record was tried only to see whether the function works at all. Move on to the next
-                # record after one failure, instead of retrying this one.
+                # Other records are already failing, and this one was tried to find out whether any record
+                # succeeds. Allow it only one try for now, so that the next record is tried sooner.
                 suspect.quick_tries = 1
             elif not (failure.is_retried and self.rules.is_ordered and is_cheap):
                 suspect.quick_tries = needed - 1
@@ -623,8 +622,8 @@ class FailurePolicy:
             for each in self.suspects.values()
             if each.tries >= each.needed_tries
             and not each.is_running
-            # If another record has succeeded, this record must have failed again since then. Its earlier
-            # failures may all have been caused by an outage that is now over.
+            # Require a failure of this record after the last success of another record, if there was one.
+            # Failures before that success may have been caused by an outage that is now over.
             and each.tried > each.had_witness
             and (each.had_witness or self._has_waited_for_witness(each, doubtful, now))
         ]

@@ -53,10 +53,14 @@ def join_gate(
         failed_calls = max(stats.retries + stats.dead_letters, int(error is not None))
         idle_checks = None if meter.backlog is None else meter.idle_samples
         if mirrored_topic(work.group) in work.source:
-            # Mirrors need two exceptions. First, always report the number of idle checks, because without it
-            # the deployment would trust a stale lag while Kafka is unreachable. Second, report failures only
-            # while they last. On a quiet topic, no later record would succeed and show the deployment that
-            # the mirror has recovered.
+            # This worker is a mirror. The deployment judges its health from the two values below.
+            #
+            # Never report ``idle_checks`` as None. The deployment would then use the group's lag instead,
+            # which is out of date while Kafka is unreachable.
+            #
+            # Reset ``failed_calls`` to 0 whenever the lag can be measured. Otherwise, a mirror that has
+            # recovered would seem broken until it copies another record, which can take long on a quiet
+            # topic.
             idle_checks, failed_calls = meter.idle_samples, failed_calls if meter.backlog is None else 0
         counts = stats.succeeded, failed_calls, stats.dead_letters
         only_regroups = work.group != work.pipeline and work.config.state is None and not stats.routed

@@ -171,8 +171,9 @@ async def is_untouched(
     ``position`` defaults to the topic's end. If any records have been deleted, there is no way to tell, and
     the result is False.
     """
-    # Look for records first, and for deletions second. In the other order, a worker could delete processed
-    # records between the two checks, and the topic would seem unused.
+    # The order of the two checks matters, because a worker may delete processed records at any time. If we
+    # checked for deletions first, it could delete all records just afterwards. We would then find neither
+    # deletions nor records, and wrongly return True.
     return not (await has_records(cluster, topic, {}, position, ignored) or await _is_trimmed(cluster, topic))
 
 
@@ -221,8 +222,8 @@ class Trimmer:
         Raises:
             PermissionDenied: the worker may not delete records, so the topics would grow for ever.
         """
-        # Deleting the records below offset 0 removes nothing, but fails at once if the worker lacks the
-        # permission.
+        # Check at startup that the worker has permission to delete records. The request deletes the records
+        # below offset 0, so it removes nothing.
         for name in self._work.regrouped:
             await Admin(self._cluster).delete_records(name, {(name, 0): 0})
         stack.push_async_exit(self._trim_at_end)
@@ -234,8 +235,8 @@ class Trimmer:
             await self._trim(self._own, TRIM_S)
 
     async def _trim_at_end(self, kind: object, _error: object, _trace: object) -> None:
-        # If the worker exits without an error, delete the processed records once more. A worker of the last
-        # stage does so for the whole pipeline, because that stage stops after all other stages.
+        # On a clean exit, delete the processed records from the internal topics one last time. The last stage
+        # stops after all others, so its worker also cleans up the topics of the other stages.
         if kind is None:
             is_last = self._work.group == self._work.pipeline
             await self._trim(reversed(self._work.stages) if is_last else self._own, _LAST_TRIM_S)

@@ -149,8 +149,9 @@ class Meter:
             if (complete_ms := self.backlog.complete_ms) is None:
                 self.idle_samples += not self.backlog.lag
             else:
-                # A mirror that hangs keeps reporting its last lag, which may be 0. Count it as caught up only
-                # if the time up to which its copy is complete has advanced.
+                # For a mirror, a lag of 0 proves nothing, because a mirror that hangs keeps reporting its
+                # last lag. Use ``complete_ms`` instead, the last time at which the mirror had all of Kafka's
+                # records. It advances only while the mirror is working.
                 self.idle_samples += complete_ms > self._complete_ms
                 self._complete_ms = complete_ms
             self._stats.skipped = max(self._stats.skipped, self.backlog.skipped)

@@ -173,8 +173,8 @@ class Converter:
         """Return a function that calls this one with the deserialized record."""
         if self._deserializer is None:
             return function
-        # CopyRecord forwards each value as raw bytes, so it must receive the record before deserialization.
-        # Pass it ``input_of`` as well, so that it can deserialize the record itself if it needs a field.
+        # ``CopyRecord`` forwards values as raw bytes, so give it the raw record. It also gets the
+        # deserializing function ``input_of``, which it calls only if it needs to look inside the value.
         if type(function) is CopyRecord:
             return partial(function, deserialized=self.input_of)
         return lambda record: function(self.input_of(record))

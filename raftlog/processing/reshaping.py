@@ -248,9 +248,8 @@ class _Reshaper:
             if topic in self._wanted or self._is_internal(topic)
         ]
         plan = _Plan([(group, topic) for group, topic in left if topic in self._wanted])
-        # Find the groups whose workers must have stopped before the change is applied. A group may have
-        # offsets in the leftover topic of a stage that an earlier deploy removed. Those offsets alone do not
-        # require the group to stop.
+        # Collect the groups that lose a source topic in this change, because their workers must stop first.
+        # Ignore a source that is only left over from a stage that an earlier deploy removed.
         changed = {group for group, topic in left if topic in self._wanted or survey.read[stage_of(topic)]}
         if busy := sorted({*changed, *survey.removed} & survey.running):
             raise GroupNotEmpty(f"group {busy[0]!r} still has workers of the former program", members=[])
@@ -318,9 +317,9 @@ class _Reshaper:
             raise self._lost_state(stage, min(in_state))
         if is_unfinished:
             if not any(position.values()) and await read_start(cluster, topic):
-                # The record at offset 0 holds the source offsets at which the removed stage began. Skip that
-                # record, so that it gets deleted. A later attempt at this change could otherwise use it to
-                # read the stage's input again.
+                # Offset 0 holds no data, but a note of where the removed stage began to read its input. Move
+                # the position past the note, so that it is deleted. The input must not be read again, and a
+                # later attempt to remove the stage might do that if it found the note.
                 position[TopicPartition(topic, 0)] = 1
             plan.kept.add(stage)
             plan.positions[topic] = position
@@ -355,8 +354,9 @@ class _Reshaper:
         """
         if (start := await read_start(self._cluster, topic)) is None:
             return None
-        # A dead-lettered record has produced no output, so reading its input again creates no duplicate. Such
-        # records can therefore be ignored below, unless the user has retried any of the dead letters.
+        # The stage's input may be read again only if none of the stage's outputs has been processed
+        # downstream, or results would be duplicated. Outputs that were dead-lettered downstream gave no
+        # result, so ``failed`` exempts them, unless the user has retried dead letters.
         is_retried = any(retry_topic_for(group, topic) in survey.topics for group in survey.read)
         failed = (
             () if is_retried or start.has_older_dead_letters else await dead_lettered(self._cluster, topic)
@@ -371,9 +371,9 @@ class _Reshaper:
                 if any(first.get(place, 0) > at for place, at in start.offsets_in(name).items()):
                     return None
             elif not self._is_internal(name):
-                # This source no longer exists. If it was one of the user's topics, its records cannot be read
-                # again. A missing internal topic is no obstacle, because an interrupted earlier attempt to
-                # remove the same stages has deleted it.
+                # The user has deleted this source topic, so its records cannot be read again. Internal topics
+                # are exempt: they are missing only if an earlier, interrupted attempt at this change has
+                # deleted them.
                 return None
         return start
 
@@ -476,9 +476,9 @@ class _Reshaper:
                 )
         for topic in kept:
             await Admin(self._cluster).delete_records(topic, dict(plan.positions[topic].items()))
-        # Delete upstream stages first. If this loop is interrupted, the next attempt must find out how far
-        # each remaining topic has been read, and those offsets are stored in the groups of the downstream
-        # stages.
+        # Delete upstream stages first, so that the change can be resumed after a crash. For stages A -> B,
+        # the group of B records how much of A's output has been read. If B were deleted first, the next
+        # attempt could not tell whether A's output has been fully processed.
         for stage in reversed(plan.removed):
             await self._groups._delete_stage(stage, CALL_TIMEOUT_S, keeps_records=stage in plan.kept)
         for topic in filter(survey.topics.__contains__, plan.obsolete):

@@ -133,8 +133,8 @@ def window_results(record: Record) -> bytes | None:
     if not (record.key and record.value and record.key.startswith(layout.SLOT_PREFIX)):
         return None
     blocks = {layout.split_address(record.key)[1]: layout.value_of(record.value)}
-    # A single state record does not say which kind of window wrote it. Recognize the accumulators of
-    # ``raftlog.agg``, which must be converted to results, by the type tag in their JSON.
+    # Windows that use ``raftlog.agg`` store intermediate values, such as a sum and a count for a mean, which
+    # must be converted to results. Recognize such a record by the type tag in its JSON.
     if TAG_START in record.value:
         blocks = _NamedBlocks(blocks)
     try:

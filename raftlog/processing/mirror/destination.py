@@ -66,9 +66,9 @@ async def prepare_destination(cluster: ClusterClient, mirror: Mirror) -> None:
         )
     if shape is None and mirror.start == "latest":
         await _check_positions_are_known(cluster, mirror.topic)
-    # Create the mirror's group before the topic, because readers recognize a mirrored topic by that group. In
-    # the other order, a join could start between the two steps, take the empty topic for an ordinary one, and
-    # treat its table as fully loaded.
+    # Create the mirror's consumer group before its topic, because a join recognizes a mirrored topic by that
+    # group. A join that saw the new, empty topic without the group would not wait for the mirror, and would
+    # start with an empty table.
     await keep_offsets(cluster, mirror_group(mirror.topic))
     if shape is not None:
         await Admin(cluster).create_topic(mirror.topic, shape[0], config=shape[1], exist_ok=True)
@@ -143,8 +143,9 @@ class Stored(NamedTuple):
 
 async def load_stored(cluster: ClusterClient, member: Membership, view: PartitionView) -> Stored:
     """Find out how far a partition that the group has just assigned to this member has been copied."""
-    # Fetch the committed offset before the end offset. The fetch waits for the previous owner's transaction,
-    # which may still append records.
+    # Fetch the committed offset first, because this request waits until the partition's previous owner has
+    # finished its transaction. The end offset, which is fetched below, then includes that transaction's
+    # records.
     row = (await member.committed([view])).get(view)
     finder = OffsetFinder(cluster)
     end = await OffsetFinder(cluster, READ_UNCOMMITTED).find(view, OFFSET_LATEST)

@@ -296,19 +296,19 @@ class LibrdkafkaClient:
         size = _RECORD_BYTES * len(messages)
         for message in messages:
             fetched = found[message.partition()]
-            # When librdkafka cannot decode a batch, it reports an error and continues with the next batch.
-            # Ignore a partition's messages after an error, or the mirror would silently skip the undecodable
-            # batch.
+            # Once a partition has reported an error, ignore its further messages. After a batch that it
+            # cannot decode, librdkafka simply continues with the next one, so copying those messages would
+            # leave a gap in the mirror.
             if fetched.failure is not None:
                 continue
             if message.error() is not None:
                 self._add_event(message, fetched)
                 continue
             try:
-                # This works around a bug in confluent-kafka. If a header's name is not valid UTF-8,
-                # ``headers()`` sets an exception but still returns a list, which contains a null pointer.
-                # Once Python has optimized a direct call, it no longer notices the exception, and the process
-                # would crash. With ``operator.call``, Python always notices the exception and raises it.
+                # Calling ``message.headers()`` directly can crash the process, because of a bug in
+                # confluent-kafka. If a header's name is not valid UTF-8, its C code sets an exception but
+                # still returns a corrupt list. Python's optimized direct calls do not check for that
+                # exception, whereas ``operator.call`` does, and raises it.
                 headers = operator.call(message.headers)
             except (UnicodeDecodeError, SystemError):
                 headers = None

@@ -233,18 +233,18 @@ class MirroredPartition:
         position, place = note.position, f"{self._mirror.source}[{self.view.index}]"
         offset = check.end if invalid.diverges_at is None else max(invalid.diverges_at, first)
         if offset >= position.record_end:
-            # Kafka has rejected the offset, but still has every record that was copied, so try again. Either
-            # it truncated only transaction markers, or the broker was not up to date.
+            # Kafka has rejected the fetch offset, but none of the records that we have copied are gone from
+            # its log, so it is safe to retry. This happens if a truncation removed only transaction markers,
+            # or if the Kafka broker was not up to date.
             self.failure = ConnectionLost(f"Kafka has rejected offset {position.record_end} of {place}")
             return position
         problem = (
             f"Kafka has truncated {place} to offset {offset}, but the records up to offset "
             f"{position.record_end - 1} were already copied"
         )
-        # To continue after a truncation, the user must pass accept="truncated-<timestamp>". The value is a
-        # timestamp so that it covers all partitions that one Kafka failure has truncated. If this partition
-        # has caught up since that timestamp, its truncation comes from a later failure, and the user must
-        # accept it again.
+        # The mirror continues after a truncation only if the user passes accept="truncated-<timestamp>". That
+        # permits truncations up to the given time, in all partitions. If this partition was still in sync
+        # with Kafka after that time, the truncation is a new one, and needs a new timestamp.
         accepted = _ACCEPTED_TRUNCATION.fullmatch(self._mirror.accept or "")
         if accepted is None or note.complete_ms > int(accepted[1]):
             value = f"truncated-{max(check.ended_ms, note.complete_ms)}"

@@ -197,8 +197,8 @@ class MirrorSource:
 
     async def _add_partitions(self) -> None:
         """Give the destination as many partitions as Kafka's topic has, if this worker owns partition 0."""
-        # Wait until partition 0 is being read, which means that Kafka's topic id has been verified.
-        # Otherwise, a mirror that points at the wrong topic could add partitions to the destination.
+        # Add partitions only once this worker is reading partition 0. By then it has verified the id of the
+        # Kafka topic, so a mirror that points at the wrong topic cannot enlarge the destination.
         is_in_charge = any(view.index == 0 and part.cursor for view, part in self._parts.items())
         if not (is_in_charge and self._missing_partitions()):
             self._enlarge_failure = None
@@ -272,9 +272,9 @@ class MirrorSource:
                 changed[part], self._active_at, is_due = new, self._clock(), True
             elif (old.checked_ms, old.complete_ms) != (new.checked_ms, new.complete_ms):
                 changed[part] = new
-                # Windows and joins that read this topic assume an outage unless the mirror commits its
-                # progress every ``interval_ms``. Commit now if waiting for the next lookup of Kafka's offsets
-                # would miss that deadline.
+                # Nothing was copied to this partition, but the mirror must still commit every ``interval_ms``
+                # as a heartbeat. Otherwise, windows and joins that read this topic assume that the mirror is
+                # down. The next chance to commit comes in CHECK_MS, so commit now if that would be too late.
                 is_due |= abs(new.checked_ms - old.checked_ms) + CHECK_MS > old.interval_ms
         if not is_due:
             return {}

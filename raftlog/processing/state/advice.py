@@ -129,9 +129,9 @@ class Advice:
 
     def drained(self, record: Record) -> StateMismatch:
         """Build the error for a record that follows a drain."""
-        # ``time`` enables the advice below about restarting the previous stage, which is meant for stages
-        # that the user has chained by hand. Leave that advice out for a pipeline with ``regroup``, where one
-        # rewind covers all stages.
+        # The branches below add advice for stages that the user has connected through their own topics. A
+        # pipeline built with ``regroup`` does not need that advice, because one rewind command resets all its
+        # stages. Setting ``time`` to None skips the branches.
         time = None if self._work.stages else self._work.config.event_time
         resume, replay = f"run {self._rewind('current')}", f"run {self._rewind('earliest')}"
         if time is not None and time.lateness_ms is None:

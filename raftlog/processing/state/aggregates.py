@@ -117,8 +117,8 @@ class Sum(Aggregate):
     def _fold(
         self, by_key: ByKey, keys: Sequence[bytes], values: Sequence[Any], times: Sequence[int]
     ) -> None:
-        # Add the values one by one. From Python 3.12 on, sum() compensates for rounding errors, so the total
-        # would depend on how the records were divided into batches.
+        # Do not use sum() here. From Python 3.12 on, it rounds floats differently from repeated ``+``, so the
+        # total would depend on how the records were divided into batches.
         for key, value in zip(keys, values, strict=True):
             total = by_key[key]
             by_key[key] = value if total is None else total + value

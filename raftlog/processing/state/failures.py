@@ -42,8 +42,8 @@ def _success_of(items: list[Item[Any]], effects: list[Any]) -> Success:
             ran.add("timestamp")
         if effect.ran_user_code:
             ran.add(code)
-        # The deserializer has run for every record with a value, even one that a join only buffers. The
-        # exception is a late record, for which ``changes`` is None.
+        # Note whether the user's deserializer has run. It runs for every input record that has a value and is
+        # not late. For a late record, ``effect.changes`` is None.
         if code == "function" and item.record.value is not None and effect.changes is not None:
             ran.add("deserializer")
         if effect or effect.value is not None:
@@ -75,9 +75,10 @@ class StateFailures:
             calls.policy.history.has_had_valid_record = self._has_had_valid_record
 
     def _has_had_valid_record(self, topic: str) -> bool:
-        # A partition with an event time for this topic has seen a valid record. However, the event time may
-        # have been stored by an earlier version of the program, which read other fields (``saved.former`` is
-        # then set). Count such a partition only after the current version has succeeded in it.
+        # If a partition has stored an event time for the topic, some record must have had valid fields. That
+        # proves nothing if an earlier version of the program stored the time, because it may have read other
+        # fields. After a change of version (``saved.former`` is set), require a success of the current
+        # version too.
         return any(
             part.input_of(topic).newest > NEVER
             and not part.is_converted
@@ -88,9 +89,8 @@ class StateFailures:
     def begin(self, item: Item[Record]) -> None:
         """Note that a step has paused at this call, which is then passed to the failure policy."""
         self._failed = item
-        # While an earlier record was failing, this record may have been tried on a scratch copy of the state,
-        # and found to be bad. Its real call has now failed too, so reuse that verdict instead of ruling out
-        # an outage again.
+        # This record may have failed before, in a trial call on a scratch copy of the state. If that trial
+        # showed that the record is bad, there is no need to rule out an outage a second time.
         if (trial := self._trials.take_verdict(call_id(item.record))) is not None:
             item.was_judged, item.attempts = True, trial.attempts
 

@@ -74,14 +74,15 @@ def lookup_interval_ms(work: Work, quiet_ms: int, *, owns_all: bool) -> int:
         return 0
     if time is None or time.idle_ms is None:
         return interval_ms
-    # The next stage can advance its watermark past an idle partition only after this worker has checked that
-    # the partition is still empty. If the next stage also receives records from other workers or topics,
-    # infrequent checks would delay its results. Keep the usual interval in that case.
+    # Return the usual interval if the next stage may also get records from other workers or topics. That
+    # stage holds back its results for those records until this worker confirms that its own partitions are
+    # still empty, so checking less often would delay the results.
     sources = {name for stage in work.stages for name in stage.source}.difference(work.internal_topics)
     if time.forward and not (owns_all and work.ends_watermarks and sources <= set(work.source)):
         return 0
-    # An outage between two checks of a partition goes unnoticed. Keep the interval well below the allowed
-    # lateness, so that records delayed by such an outage are not late.
+    # The worker cannot notice an outage that begins and ends between two checks. Limit the interval to half
+    # the allowed lateness, so that the records which such an outage delays still arrive before their windows
+    # close.
     return min(interval_ms, (time.lateness_ms or 0) // 2)
 
 
@@ -97,10 +98,10 @@ class Observation:
         time = work.config.event_time
         self._group = work.group
         self._idle_ms = (time and time.idle_ms) or 0
-        # A request for end offsets is retried internally, so a short outage appears only as a slow response.
-        # ``patience_ms`` is the delay from which a response counts as an outage. It grows with the allowed
-        # lateness, because on a busy machine a lower threshold might keep partitions from ever counting as
-        # idle.
+        # A response that is delayed by more than ``patience_ms`` counts as an outage, because the client
+        # hides short outages by retrying. Tolerate longer delays if the user's ``lateness`` and ``idle``
+        # settings are long. Otherwise, a busy machine would seem to have constant outages, and no partition
+        # would ever become idle.
         self.patience_ms = max(OVERDUE_MS_MIN, min((time and time.lateness_ms) or 0, self._idle_ms) // 5)
         self._due_ms = FOREVER
         """When the pending request for end offsets was scheduled to start. Failed attempts do not move this
@@ -130,9 +131,8 @@ class Observation:
 
     def grace_until_ms(self, now_ms: int) -> int:
         """Return until when to wait for records that producers have buffered during the latest outage."""
-        # The outage seems to be still going on, but it may just have ended: one producer's records can arrive
-        # before this worker notices the end. Start the grace period now, or those records would advance the
-        # watermark and make the other producers' buffered records late.
+        # This worker has not yet seen the outage end, but producers may already have reconnected and be
+        # sending their buffered records. Compute the waiting time as if the outage had ended just now.
         if self._is_broken(now_ms):
             return max(self._grace_until_ms, now_ms + self.grace_ms(now_ms - self._due_ms))
         return self._grace_until_ms
@@ -192,9 +192,8 @@ class Sightings:
             return self
         confirmed = self.confirmed(checked_ms)
         kept = {at: mark for at, mark in self.watermarks.items() if mark >= confirmed}
-        # Each stored watermark waits for a later check to show that the idle inputs are still empty. While an
-        # earlier stage is stopped, no such checks arrive, and the watermarks pile up. At the limit, drop the
-        # newest one, because the oldest will become usable first.
+        # Limit the number of stored watermarks, which pile up while the previous stage is stopped. Drop the
+        # newest one, because the older ones can be confirmed sooner.
         if len(kept) >= _SIGHTINGS_MAX:
             del kept[max(kept)]
         return Sightings(kept | {seen_ms: watermark})

@@ -153,11 +153,12 @@ class _Watch:
             break_ms = self._overdue_ms = lookup.steady_ms - self._due_ms
         if break_ms > self._observation.patience_ms:
             source.watched_since_ms = lookup.steady_ms
-            # The mirror is down, or has just come back. Hold the watermark back, so that the records which
-            # the mirror still has to copy are not late. Do this even while the mirror seems to be down,
-            # because its first records may arrive before its next progress report. However, skip it while the
-            # mirror is down and this worker has a backlog, or a stopped mirror would block the backlog's
-            # results forever.
+            # The mirror has had an outage. Freeze the watermark for a while, so that the delayed records do
+            # not count as late when they arrive.
+            #
+            # ``has_checked`` means that the mirror has reported that it is back. Its records can arrive
+            # before that report, so freeze without the report too, unless this worker has a backlog. A mirror
+            # that stays down must not keep the backlog's windows open for ever.
             if self._has_grace and (has_checked or not (source.has_lag or source.waiting)):
                 source.begin_grace(lookup.steady_ms + self._observation.grace_ms(break_ms), lookup.wall_ms)
         return _dated_back(lookup, note.complete_ms) if note.complete_ms else None

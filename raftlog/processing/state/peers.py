@@ -50,9 +50,9 @@ class Peers:
         if time is None or not time.forward or time.idle_ms is None or time.lateness_ms is None:
             return
         others, self._others = self._others, {}
-        # Advance an idle partition only if it has pending timers and its watermark lags behind the clock. A
-        # partition without timers holds back no results, and one that has reached the clock cannot safely
-        # advance.
+        # Select the idle partitions that are worth advancing. They must have a timer, such as an open window,
+        # that waits for the watermark. Their watermark must also be below ``present_ms``, because records
+        # with later times may still arrive.
         present_ms = now_ms - time.lateness_ms - time.idle_ms
         behind = [
             part

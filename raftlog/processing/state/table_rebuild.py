@@ -142,8 +142,8 @@ class TableRebuilds:
         if part in self._running:
             self._running[part].is_at_gap = False
         applied = self._applied.pop(part, None)
-        # Each commit replaces ``part.saved``. If it is still the same object, the table's rebuild was never
-        # committed, and has now been rolled back.
+        # If the table was rebuilt after the last commit, the rollback has undone the rebuild. Detect that
+        # from ``part.saved``, which every commit replaces with a new object.
         if applied is not None and applied.saved is part.saved:
             self._watch.set_needed_from(applied.view.topic_id, applied.view.index, applied.needed_from)
 
