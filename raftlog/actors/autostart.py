@@ -46,9 +46,9 @@ def start_when_ready(options: StartOptions) -> bool:
         False if the cluster already has a metadata actor, which is then left as it is.
     """
     spec, _ = launch.cluster_spec(msgspec.structs.replace(options, recover_only=True), wait_for_ray)
-    # Register the cluster as waiting for its disks, even if some program has just called ``raftlog.start``.
-    # Without the entry, that program could restore the cluster from the archive while the nodes with the
-    # disks are still booting.
+    # Record that the cluster is waiting for the nodes with its data. Otherwise a program that calls
+    # ``raftlog.start`` while those nodes are still booting would find no data, and could restore the cluster
+    # from the archive instead.
     awaited_clusters.add(spec, overwrite=True)
     automatic = msgspec.structs.replace(spec, is_automatic=True)
     with waiting_for("Ray to start the metadata actor"):

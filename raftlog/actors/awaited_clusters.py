@@ -71,7 +71,7 @@ def allows_empty_disks(spec: ClusterSpec) -> bool:
     if spec.accepts_lost_disks or spec.ephemeral:
         return True
     awaited = find(spec.name)
-    # A cluster that is registered as waiting for its disks must not start on empty ones. The exception is
-    # when the current ``raftlog.start`` call made the registration itself, which happens if Ray restarts the
-    # metadata actor in the middle of that call.
+    # Do not start on empty disks if an earlier start is still waiting for the nodes with the cluster's data.
+    # ``asked_by`` identifies a ``raftlog.start`` call, so equal values mean that the wait belongs to the
+    # current call, not to an earlier one.
     return awaited is None or awaited.asked_by == spec.asked_by

@@ -100,8 +100,9 @@ class ClusterArchive:
             return
         takeover = Takeover(bucket, cluster_id, newest, spec.cut)
         await takeover.prepare()
-        # If the archive's newest snapshot already has the new cluster's id, an earlier restore was
-        # interrupted. Resume that restore without preparing the disks again.
+        # A restore writes a snapshot with the new cluster's id to the archive. If that snapshot is already
+        # there, an earlier attempt at this restore was interrupted. Resume it without preparing the disks
+        # again.
         if newest.cluster_id == cluster_id:
             await processes.found(where, is_restored=True)
         else:

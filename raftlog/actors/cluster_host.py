@@ -286,9 +286,8 @@ class ClusterHost:
         await self._broker_nodes.after_shutdown()
         spec = self._processes.spec
         if self._controller is not None and not spec.ephemeral:
-            # `raftlog autostart` registers the cluster as waiting for its disks, even if the cluster is
-            # running at the time. Remove that registration, because the cluster is now being shut down on
-            # purpose.
+            # A cluster that is shut down on purpose must not stay registered as waiting for its disks. Even a
+            # running cluster can have that registration, because `raftlog autostart` always adds it.
             awaited_clusters.remove(spec.name)
         if spec.ephemeral:
             removals = [
@@ -492,9 +491,9 @@ class ClusterHost:
         if self._processes.spec.replaces_disks and self._allows_empty_disks():
             identities = [each for probe in probes for each in probe.identities.values()]
             await ClusterArchive(self._processes).check_may_replace(identities)
-            # The user has asked to replace the data on the disks, so the folders of every cluster found there
-            # will be renamed. This includes the folders of an interrupted restore, which therefore starts
-            # again from the beginning.
+            # The user has asked to replace the data on the disks, so mark every cluster found there as
+            # replaced. That includes a half-restored cluster: an interrupted restore is not resumed, but
+            # starts again.
             replaced = sorted({each.cluster_id for each in identities})
         else:
             try:

@@ -155,8 +155,9 @@ def compare(
     ends: dict[Group, tuple[str, int]] = {}
     places, cluster_id = set(), ""
     for host, folder in folders:
-        # List every folder of the earlier cluster, even if it has no records that the current cluster lacks.
-        # The user needs a majority of the folders to start the earlier cluster again.
+        # List every folder of the earlier cluster, not only those with records that the restore lost. To get
+        # those records back, the user must start the earlier cluster again, which needs a majority of its
+        # brokers' folders.
         places.add(f"{host}:{folder.path}")
         cluster_id = folder.cluster_id
         doubt = doubt or (folder.error and f"{folder.path} cannot be read: {folder.error}")
@@ -277,9 +278,9 @@ class FormerData:
             self._report_removed_folders(hosts)
 
     def _report_removed_folders(self, hosts: Mapping[str, str]) -> None:
-        # The health check advises deleting the folders of removed brokers. A broker that ``raftlog recover``
-        # declared lost also counts as removed, but its folder may have records that the cluster lacks.
-        # Folders with such records must not be listed for deletion.
+        # The health check advises deleting the folders of removed brokers. Leave out any folder that holds
+        # records which the cluster lacks. A broker that ``raftlog recover`` declared lost can leave such a
+        # folder.
         needed = {folder for row in self._processes.former_data for folder in row.folders}
         # Nodes that share a file system report the same folders, so remove duplicates by host and path.
         rows = {

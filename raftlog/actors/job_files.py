@@ -154,8 +154,8 @@ def _older_part(path: Path) -> tuple[int, Path]:
     """Return how many bytes have been rotated out of a log file so far, and the path of the rotated file,
     which may not exist.
     """
-    # raftlog's rotated files have a large byte count as their suffix. Ignore small suffixes, as in "….log.1",
-    # because they come from an operator's logrotate.
+    # raftlog names a rotated file after the number of bytes rotated so far, which is always large. Ignore
+    # files with a small number, such as "….log.1", because an operator's logrotate has created those.
     suffixes = (each.suffix[1:] for each in path.parent.glob(f"{escape(path.name)}.*"))
     numbers = (int(each) for each in suffixes if each.isdecimal())
     rotated = max((each for each in numbers if each > OUTPUT_BYTES_MAX), default=0)

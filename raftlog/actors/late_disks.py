@@ -83,8 +83,9 @@ class RestoreSite:
         self, cluster_id: str, where: Mapping[int, RayNode], renamed: Mapping[str, list[str]]
     ) -> None:
         data_dir = self._processes.spec.data_dir
-        # Remove the new folders on all nodes before giving any old folder its original name back. On a shared
-        # file system, another node's new folder could otherwise still be using that name.
+        # Undo the restore's preparation, which renamed the old broker folders and created new ones under the
+        # same names. Remove the new folders on all nodes before renaming any old folder back, because nodes
+        # may share a file system.
         await _on_nodes(
             (node.node_id, remove_unused_folder, (data_dir, broker_id, cluster_id))
             for broker_id, node in where.items()

@@ -243,9 +243,9 @@ def _run(spec: ClusterSpec, default_dir: str) -> tuple[Bootstrap, ClusterSpec, O
             raise
     if attempt.waits_for_nodes:
         waiting = spec_of(actor)
-        # If an earlier ``raftlog.start`` call left the metadata actor waiting for the nodes with the data,
-        # the new actor must keep waiting too. ``asked_by`` identifies the call: if it is equal, the actor
-        # belongs to the current call, and Ray has merely restarted it.
+        # The old metadata actor is waiting for the nodes with the cluster's data. If it was created by a
+        # different start call (``asked_by`` identifies the call), pass the wait on to the new actor that
+        # replaces it below.
         if waiting.asked_by != spec.asked_by and not waiting.ephemeral:
             # Record that the cluster is waiting for its disks. The waiting metadata actor may run an earlier
             # raftlog release, which does not write this record itself.
@@ -300,14 +300,14 @@ def _resume_wait(failed: ClusterSpec) -> None:
     awaited = awaited_clusters.find(failed.name)
     if awaited is None:
         return
-    # If the failed start call itself registered the cluster as waiting for its nodes, no earlier start was
-    # waiting, and there is nothing to resume.
+    # ``asked_by`` identifies a start call. If the wait was registered by the very call that has failed, there
+    # is no earlier wait to go back to, so just remove the registration.
     if awaited.asked_by == failed.asked_by:
         awaited_clusters.remove(failed.name)
         return
     wait_until_name_is_free(failed.name)
-    # If the new metadata actor dies, a concurrent start call has replaced it. The error can be ignored: if
-    # that call fails too, it resumes the wait for the cluster's nodes itself.
+    # The new metadata actor dies if a concurrent start call replaces it. Ignore that, because the other call
+    # is then responsible: it either starts the cluster or goes back to waiting for the nodes.
     with contextlib.suppress(ActorDiedError):
         spec_of(create_metadata_actor(awaited))
 

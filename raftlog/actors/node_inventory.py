@@ -324,9 +324,9 @@ class NodeInventory:
         if cluster_id in clusters:
             return
         if self.predecessor in clusters:
-            # This node has folders of the cluster that the current one has replaced. Hide the node from the
-            # controller while the folders are being renamed, so that no new broker starts there in the
-            # meantime.
+            # The current cluster was restored from an archive, and this node still has broker folders from
+            # before the restore. Rename them out of the way. Meanwhile, hide the node from the controller, so
+            # that it starts no broker there.
             disks = self._brokers_on_node.pop(probe.node_id)
             await self.set_aside([probe.node_id], self.predecessor)
             self._brokers_on_node[probe.node_id] = disks

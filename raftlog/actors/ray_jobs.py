@@ -226,9 +226,9 @@ class RayJobs:
         self._check_actors_at = time.monotonic() + LIVENESS_INTERVAL_S
         gone = _jobs_without_actor([job.id for job in self._running])
         if gone:
-            # After a restart of the head node, Ray does not start its job manager until a job is submitted or
-            # stopped, so stop one of the dead jobs. The manager then marks all jobs without an actor as
-            # failed, which allows them to be deleted.
+            # Ask Ray to stop one of the dead jobs, only for the side effect: the request starts Ray's job
+            # manager, which is not running after a restart of the head node. The manager then marks all the
+            # dead jobs as failed, so that they can be deleted.
             self._connected().stop_job(gone[0])
         self._unrecorded_ends.update(dict.fromkeys(gone, _LOST))
 
@@ -342,9 +342,8 @@ def _connect() -> Any:
             found = _read_job_table()
             if found is None:
                 return super().list_jobs()
-            # The jobs were read directly from Ray's key-value store, which works without the dashboard.
-            # Starting and stopping jobs does need the dashboard, so send it one request, which raises an
-            # error if it is down.
+            # Check that Ray's dashboard is up: this request raises an error if it is down. Listing the jobs
+            # has succeeded without the dashboard, but the caller needs the dashboard to start and stop jobs.
             self.get_version()
             return found
 

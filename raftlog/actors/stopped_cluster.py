@@ -50,8 +50,8 @@ def last_start_options(name: str) -> StartOptions:
         others = (record.options.keys() - config.keys()) & set(StartOptions.__struct_fields__)
         options = replace(options, **{key: record.options[key] for key in others})
     if record is not None and place is not None and data_dir is None:
-        # Name the cluster's last data directory explicitly. An interrupted restore may have emptied the
-        # directory, and ``raftlog.start`` would then not choose it again by itself.
+        # Pass the data directory that the cluster used last. ``raftlog.start`` would not choose that
+        # directory by itself if an interrupted restore has left it empty.
         options = replace(options, data_dir=place.data_dir)
     return replace(options, config=config | BrokerConfig.given_in(options.config))
 

@@ -217,9 +217,9 @@ def restore(
     if point is not None:
         plan = _show_plan(bucket, point)
         lines = _describe_undo(plan)
-        # Take ownership of the archive at once only if the cluster that wrote it is known to have stopped.
-        # Otherwise that cluster may still be running elsewhere, so the restore first watches whether new
-        # snapshots appear in the archive.
+        # The cluster that wrote the archive may still be running elsewhere, so a restore normally first
+        # watches the archive for new snapshots. ``take_over`` skips that check. Set it if the cluster was
+        # shut down, if it is running here without a quorum, or if the user passed --cut.
         take_over = plan.was_shut_down or bool(running_id) or cut is not None
         cut = plan.point.cut
     say("\n".join(lines))

@@ -271,9 +271,9 @@ def produce(
         if names_partitions and stream.seekable():
             _check_partitions(log, topic, partitions_needed(stream))
         if typed:
-            # Inferring the column types needs an extra pass over all rows. A pipe cannot be read twice, and a
-            # file may grow between the passes, so copy the input to a temporary file. Before copying, check
-            # that the topic exists.
+            # Inferring the column types needs an extra pass over the input, so copy the input to a temporary
+            # file, which can be read twice and does not grow. The copy may take long, so first fail if the
+            # topic does not exist.
             log.describe_topic(topic)
             stream = files.enter_context(tempfile.TemporaryFile())
             shutil.copyfileobj(sys.stdin.buffer, stream)
@@ -292,8 +292,8 @@ def produce(
             if not quiet:
                 say("each line that you type becomes a record; press Ctrl-D to finish")
         lines: Iterable[Line]
-        # Keep a reference to the reader, because ``source.number`` gives the line number of the latest
-        # record.
+        # ``source`` is the reader of the input. It is kept in a variable because ``source.number`` is needed
+        # later, to tell which input line a record came from.
         source: Rows | JsonLines | TextLines
         if csv or jsonl:
             lines = source = read_rows(say)

@@ -84,9 +84,8 @@ def _was_shut_down(cluster: str, error: NotRunning) -> bool:
     """Return whether a cluster that is not running was shut down on purpose."""
     data_dir = configured_data_dir(cluster)
     if not error.details.get("is_absent") or data_dir is None:
-        # If Ray has a metadata actor for the cluster, or there is no data directory to read here, use the
-        # error's ``is_shut_down`` flag. An automatic start sets that flag after reading from all nodes how
-        # the cluster last stopped.
+        # Rely on the error if it came from the cluster's metadata actor, which has checked on all nodes how
+        # the cluster last stopped. Also rely on it if this machine has no data directory to read instead.
         return bool(error.details.get("is_shut_down"))
     # Imported here, because ``start_records`` imports Ray, which is slow.
     from raftlog.actors.start_records import read_here

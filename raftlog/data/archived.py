@@ -168,9 +168,8 @@ async def _reload_partition(span: Span, isolation: str) -> ArchivedPartition:
         OffsetOutOfRange, UnknownTopic: The archive no longer has the whole span.
         ArchiveUnavailable, ArchiveRefused, DamagedData.
     """
-    # ``span.cut`` is the number of the restore point that the user asked to read. If it is set, fail instead
-    # of falling back to the newest restore point. Spans from Ray drivers that run an older raftlog release
-    # lack the attribute.
+    # If the user asked to read a specific restore point (``span.cut``), fail, because the newest snapshot may
+    # contain different data. ``getattr`` is needed because spans from older raftlog releases have no ``cut``.
     if (cut := getattr(span, "cut", None)) is not None:
         raise OffsetOutOfRange(
             f"the archive no longer has {span.topic}[{span.partition}] as of restore point {cut}",

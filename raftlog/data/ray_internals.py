@@ -145,9 +145,8 @@ def intercept_runs(
 
     @wraps(shutdown)
     def shutdown_and_release(self: Any, *args: Any, **kwargs: Any) -> None:
-        # Ray calls ``shutdown`` several times and from several threads, but only the first call does the
-        # work. Pop the Dataset's reusable id, so that only the first call releases the id, once the shutdown
-        # has finished.
+        # The id that this execution took in ``initialize_with_id`` must be released exactly once. Ray calls
+        # ``shutdown`` several times and from several threads, so pop the id: only the first call gets it.
         taken = vars(self).pop("raftlog_id", None)
         try:
             shutdown(self, *args, **kwargs)

@@ -23,8 +23,9 @@ class StreamGate:
     def __init__(self, group: str, topics: Sequence[str], stop: Callable[[], None]) -> None:
         self._id = LoopId("stream", group, tuple(topics))
         self._is_stopped: Callable[[], bool] = lambda: False
-        # Report the stream as ended when it is garbage-collected. Report it as finished only if it had been
-        # stopped, because otherwise the user's ``for`` loop may have been left through an exception.
+        # When the stream is garbage-collected, report that its loop has ended. Count that as a successful
+        # finish only if the stream had been stopped. Otherwise the user's ``for`` loop may have ended with an
+        # exception.
         self._stop = weakref.WeakMethod(stop, lambda _: self._end(is_finished=self._is_stopped()))
         self._gated: GatedLoop | None = None
         self._succeeded = self._in_batch = self._dead_letters = self._idle_checks = 0

@@ -101,9 +101,9 @@ def _mark_in_worker() -> _BatchMark:
 
 
 def _is_batch(context: Any, sources: list[Any]) -> bool:
-    # A Dataset that is derived from a stream's batch has a marker in its DataContext, or a marked datasource.
-    # Check both, because a materialized Dataset has lost its datasources, and a union or join keeps only the
-    # context of its first input.
+    # ``mark_as_batch`` marks both the DataContext and the datasource of a stream's batch. Check both, because
+    # a derived Dataset may keep only one of the marks: materializing drops the datasources, and a union or
+    # join keeps only the context of its first input.
     return context.get_config(_KEY) is not None or any(
         isinstance(each, TopicDatasource) and each.is_batch for each in sources
     )

@@ -43,8 +43,8 @@ def _continues_with(rollout: Rollout, timeout_s: float, stop_first: bool) -> boo
     """Return whether a deploy in progress satisfies a request for the same version with these options."""
     if rollout.phase == "withdrawing":
         return False
-    # In the "confirming" phase, the new version is already running. A request with different options then
-    # need not restart the deploy: ``stop_first`` no longer matters, and the timeout can simply be updated.
+    # Normally the options must be equal. In the "confirming" phase any options will do, because the new
+    # version is already running: ``stop_first`` no longer matters, and the timeout can simply be updated.
     return rollout.phase == "confirming" or (rollout.timeout_s, rollout.stop_first) == (timeout_s, stop_first)
 
 
@@ -89,9 +89,9 @@ def add_version(
     number = max((each.number for each in declaration.versions), default=0) + 1
     rollouts = list(filter(None, (declaration.rollout, newest_rollout(declaration))))
     active = {declaration.current, *(each.version for each in rollouts)}
-    # A version's ``inherited`` field lists the consumer groups that it must keep using. Clear the field for
-    # versions that are neither current nor being deployed. They can run again only through a rollback, and a
-    # rollback does not check the groups.
+    # ``inherited`` lists the previous version's consumer groups, so that a deploy can check that the new
+    # version still uses them. Clear the list for versions that are neither current nor being deployed. Only a
+    # rollback can run those again, and a rollback skips that check.
     versions = [
         each if each.number in active else replace(each, inherited=()) for each in declaration.versions
     ]
@@ -109,8 +109,9 @@ def _groups_to_inherit(declaration: Declaration) -> tuple[LoopId, ...]:
     current = declaration.version(declaration.current)
     if current.outcome == "succeeded" and current.loops:
         return current.loops
-    # The current version may have failed before it started all its processing loops, so its list of loops may
-    # be incomplete. Add the loops that it inherited from the version before it.
+    # The new version must take over the consumer groups of the current version. The current version may have
+    # failed before it started all its processing loops, so also include the loops that it was itself meant to
+    # take over (``inherited``).
     return tuple(dict.fromkeys([*current.loops, *current.inherited]))[:LOOPS_STORED_MAX]
 
 

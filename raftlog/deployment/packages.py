@@ -220,9 +220,9 @@ async def _read(log: Log, partition: TopicPartition, offset: int) -> AsyncGenera
     with suppress(UnknownTopic, UnknownPartition):
         # Another user's open transaction in this topic must not keep a program from being restarted.
         async with log.consumer(assign=[partition], isolation="read_uncommitted") as consumer:
-            # A nonzero offset means that the caller is only fetching the chunks of one stored code package.
-            # Such a read keeps no state, so turn off the warning about tombstones that compaction has
-            # removed.
+            # Turn off the warning about missed tombstones when reading one code package, which is the only
+            # case with a nonzero offset. The tombstones of other, deleted packages do not matter to such a
+            # read.
             if offset:
                 ignore_missed_tombstones(consumer)
             await consumer.seek_to_end(partition)

@@ -140,9 +140,9 @@ class Watcher:
             self._first_attempt, self.watch = rollout.first_attempt, Watch()
         if number != self.watch.version or now - self._began_at - self.watch.watched_s > _OUTAGE_S:
             self._began_at, self._counts, self.watch = now, {}, Watch()
-        # Normally, expect a report from each processing loop that this version is known to have. While a
-        # deploy is being confirmed, expect no particular loops, because the version's stored list of loops
-        # may be outdated.
+        # Normally, expect a report from each processing loop that is stored for this version. While a deploy
+        # is still checking that the version works (the "confirming" phase), the stored loops may be outdated,
+        # so watch only the loops that actually report.
         expected = () if is_confirming else declaration.version(number).loops
         reports: dict[LoopId, dict[str, list[LoopReport]]] = {each: {} for each in expected}
         live = [job for job_id in runs if (job := jobs.get(job_id)) is not None and job.is_live]

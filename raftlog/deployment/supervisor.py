@@ -172,13 +172,14 @@ class Supervisor:
                 return declaration
             changes.check_may_deploy(declaration, replaces)
             number = changes.rollback_target(declaration, to)
-            # If the version to roll back to was originally deployed with a longer timeout, keep the longer
-            # timeout, because that version's tasks may be slow.
+            # ``timeout_s`` is also stored with the version, as the time that it may go without progress. Do
+            # not let a rollback shorten the stored value, because the version may have slow tasks.
             longest_s = max(timeout_s, declaration.version(number).timeout_s)
             declaration = changes.with_options(declaration, number, longest_s, replaces_groups=True)
             ticket = DeployTicket(number, number != declaration.current or declaration.rollout is not None)
-            # The rollback waits for the longer of the requested timeout and the version's stored timeout. The
-            # exception is a requested timeout below the default, which the user must have chosen on purpose.
+            # Choose the timeout of the rollback itself. If the user has asked for less than the default
+            # (PREPARE_TIMEOUT_S), respect that. Otherwise allow at least the timeout with which the version
+            # was originally deployed.
             wait_s = timeout_s if timeout_s < PREPARE_TIMEOUT_S else longest_s
             return self._begin(declaration, number, wait_s, stop_first, request)
 

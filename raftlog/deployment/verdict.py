@@ -51,8 +51,8 @@ def guard_of(version: Version, jobs: Iterable[Job]) -> GroupGuard:
         *(loop.id for job in jobs if job.version == version.number for loop in job.loops),
     )
     read = {(loop.owner, topic) for loop in loops for topic in loop.topics}
-    # Count the internal topics of the old version's ``regroup`` stages as still being read. A new version may
-    # remove such stages, which does not mean that it has abandoned the pipeline's consumer group.
+    # A new version is allowed to remove a ``regroup`` stage. Pretend that it reads the internal topics of all
+    # the old version's stages, so that a removed stage is not reported as a missing consumer group below.
     read |= {(pipeline_of(topic) or "", topic) for old in version.inherited for topic in old.topics}
     unread = (
         replace(old, topics=tuple(topic for topic in old.topics if (old.owner, topic) not in read))

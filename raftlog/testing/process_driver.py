@@ -85,9 +85,8 @@ class ProcessDriver:
         # With state, the engine checks outputs through its own argument, and never through the converter.
         self._call = StateCall(work, fn, Converter(work, cast("OutputCheck", None)), _checked)
         self._part = PartitionState.empty(0, work, self._call.operator)
-        # Before a real worker lets the watermark advance past an idle input, it checks again that no records
-        # are in flight. This test driver never has records in flight, so set ``has_ended``, which skips that
-        # check.
+        # Setting ``has_ended`` lets the watermark advance past an idle input at once. A real worker first
+        # checks that no records of that input are in flight, but this test driver never has any in flight.
         self._part.has_ended = True
         self._part.follow_clock(self._now_ms)
         self._read = Counter[str]()

@@ -115,9 +115,9 @@ def with_status(
         if each.topic_id in topics
     }
     for each in group.offsets:
-        # If the group has no lag in this partition, ignore the coordinator's report of unread records,
-        # because those records may have been deleted since. The exception is a ``log.mirror`` group, which
-        # can be stalled although its last known lag is 0.
+        # The coordinator may still report unread records that have since been deleted, so drop its report if
+        # the partition has no lag. Keep the report for a group that mirrors a topic (``log.mirror``), because
+        # its lag may be out of date.
         if not each.lag and not mirrored_topic(group.name):
             unread.pop((each.topic, each.partition), None)
     offsets = [

@@ -277,8 +277,9 @@ class GroupMethods(ClusterMethods):
         stages, has_used_stages = stages_in(names, group), False
         for stage in stages:
             described = await self._describe_consumer_group(stage)
-            # A ``regroup`` stage counts as used only if its consumer group exists. A stage that was removed
-            # from the program may have left its internal topic behind, but has no group.
+            # Note whether the pipeline really uses ``regroup``, which is the case if a stage has a consumer
+            # group. ``stages`` alone does not prove it: the list is derived from topic names, and a stage
+            # that was removed from the program can leave its topic behind.
             has_used_stages |= described is not None
             if described is not None and described.members:
                 raise GroupNotEmpty(
@@ -429,9 +430,9 @@ class GroupMethods(ClusterMethods):
         """
         check_timeout(timeout)
         offsets = await self._targets(topic, to)
-        # In a pipeline with ``regroup``, each stage has its own group, and resetting just one of them would
-        # make the stages inconsistent. raftlog's own rewind code and workers pass create=True, which skips
-        # this check.
+        # In a pipeline with ``regroup``, each stage has its own consumer group. Reject a reset of just one of
+        # these groups, which would make the stages inconsistent. Code that resets the stages on purpose, such
+        # as `raftlog groups rewind`, passes create=True to skip this check.
         if not create:
             await self._check_no_stage_reads(group, list(offsets), timeout)
         if not create and await self._is_missing(group, timeout):

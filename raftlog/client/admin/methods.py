@@ -52,8 +52,9 @@ class ClusterMethods(ABC):
         except NoRestorePoint as error:
             if is_required:
                 raise
-            # A program may call ``delete_records`` every second, but such calls take at most one restore
-            # point an hour. Warn about the missing restore points only once, instead of on every call.
+            # Repeated ``delete_records`` calls on a topic get only one restore point an hour, and the other
+            # calls end up here with ``is_repeated_trim`` set. A program may make such a call every second, so
+            # warn about those only once.
             warn = _warn_once if error.details.get("is_repeated_trim") else log.warning
             warn("%s. Continuing without one, so an undo may lack the newest data", error.message)
         return await change(NO_POINT)

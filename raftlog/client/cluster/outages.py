@@ -33,9 +33,9 @@ _keeps_waiting: ContextVar[Callable[[], bool] | None] = ContextVar("raftlog_keep
 @contextmanager
 def no_deadline(is_stopped: Callable[[], bool] = lambda: False) -> Iterator[None]:
     """Make the requests within this block wait out a broker outage, until ``is_stopped`` returns True."""
-    # An asyncio callback that is scheduled inside the ``with`` block copies the block's context variables,
-    # and may run after the block has ended. This flag is cleared on exit, so that the requests of such a
-    # callback time out normally.
+    # ``is_open`` limits the endless waiting to the duration of the ``with`` block. Resetting the context
+    # variable is not enough, because an asyncio callback that was scheduled inside the block has its own copy
+    # of the variable, and may run after the block has ended.
     is_open = True
     token = _keeps_waiting.set(lambda: is_open and not is_stopped())
     try:

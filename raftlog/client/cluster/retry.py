@@ -55,8 +55,8 @@ def has_time_to_retry(delay_s: float, left_s: float) -> bool:
     An attempt that starts just before the deadline would time out even on a healthy broker. Its timeout would
     hide the error of the earlier attempts, and close a connection that other requests are using.
     """
-    # Reserve time for the response to the next attempt, but no more than the backoff itself. The first
-    # backoffs are short, so even a call with a short timeout gets retried.
+    # After the backoff, there must be time left to receive the response. Require at most ``delay_s`` for
+    # that, so that a call with a short timeout can still be retried while the backoffs are short.
     return delay_s + min(delay_s, _RESPONSE_TIME_S) < left_s
 
 

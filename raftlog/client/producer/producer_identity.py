@@ -97,9 +97,9 @@ class IdempotentIdentity:
         """
         lease = self._lease = self._lease or self._cluster.identities.take()
         if lease is not None and lease.sequences and self._now_s() - lease.began_s > IDLE_S:
-            # This producer has taken over the id of a closed producer, and the id is so old that brokers may
-            # have forgotten its sequence numbers. Give up those sequence numbers and start again from 0. This
-            # also frees the entries of deleted topics.
+            # This producer reuses the producer id and the sequence numbers of a closed producer. After
+            # IDLE_S, the brokers may have forgotten those sequence numbers, so switch to a new epoch, in
+            # which they start from 0.
             self.broken(lease.identity)
             lease = self._lease
         if lease is None:

@@ -360,8 +360,8 @@ class Sender:
         """
         now_ms = self._cluster.runtime.wall_ms()
         if not (self._transactional or batch.in_doubt):
-            # No earlier attempt can have written this batch, so sending it cannot create a duplicate. Measure
-            # its age from now.
+            # No earlier attempt can have written this batch, so sending it cannot create a duplicate, however
+            # old it is. Reset its age, so that it passes the check below.
             batch.wall_ms = now_ms
         return now_ms - batch.wall_ms > 1000 * min(self._delivery_timeout_s, IDLE_S)
 
@@ -531,8 +531,9 @@ class Sender:
     def forget_deleted_partitions(self) -> None:
         """Drop the idle queues of deleted topics."""
         for view, queue in list(self._by_view.items()):
-            # Keep the queue if the open transaction has written to this partition, so that the commit can
-            # detect that those records were deleted with the topic.
+            # Keep a queue that is still active, or whose partition the open transaction has written to. In
+            # the second case, the transaction needs the queue to detect that its records were deleted with
+            # the topic.
             is_needed = queue in self._active or (self._transactional and queue.window.has_acknowledged)
             if view.deleted and not is_needed:
                 del self._by_view[view]

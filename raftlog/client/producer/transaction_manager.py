@@ -825,8 +825,9 @@ class TransactionManager:
             self.error, self._has_unused_abort_failed, identity = None, False, self._identity
             self._move(State.READY, State.FAILED)
         if self.state is State.READY and self._aborting_unused is None and self._identity == identity:
-            # The response to the abort carries the producer's new epoch. Mark the transaction as begun, so
-            # that the producer repeats the abort if that response is lost.
+            # Mark the empty transaction as begun, so that the abort is repeated if its response is lost. The
+            # producer needs that response, because the abort changes the producer's epoch, and the response
+            # carries the new one.
             self._begun = True
             self._aborting_unused = self._cluster.spawn(self._abort_unused(ABORT_TIMEOUT_S))
         self._schedule_renewal()

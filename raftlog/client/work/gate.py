@@ -264,10 +264,9 @@ class Gate:
                 self.error, self._error_at = describe_error(error), self.clock()
                 self.note_change()
             elif (loop := self.loop_of_thread.pop(thread, None)) is not None:
-                # A thread that ran a processing loop has crashed. The loop may already have been marked as
-                # ended, without an error, while the exception unwound the stack. To report the error, a
-                # failed loop with the same id is registered below, unless another loop with that id is still
-                # live.
+                # The thread of a processing loop has crashed. The loop may already count as ended normally,
+                # so the error cannot be attached to it. Instead, report the error through a placeholder loop
+                # with the same id. Skip that if the program already has another live loop with this id.
                 loop.end(is_finished=False)
                 if not any(
                     each.id == loop.id and each.state not in ("ended", "failed") for each in self._loops

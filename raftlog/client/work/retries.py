@@ -84,9 +84,9 @@ def retry_of(letter: Record, topic: str, partition: int) -> Output:
     """Convert a dead letter to the record that is written to a retry topic."""
     key, headers = letter.key, letter.headers
     if timer_kind_of(letter) == "window":
-        # This dead letter holds a window whose processing failed. A worker of release 1.2 would mistake it
-        # for an ordinary input record. Such a worker rejects records without a key, so move the key into a
-        # header.
+        # Workers of release 1.2 cannot retry a failed window, and must not process this record as ordinary
+        # input. They reject records that have no key, so remove the key on purpose. Newer workers read the
+        # key from the header.
         key, headers = None, ((WINDOW_KEY_HEADER, key), *headers)
     return Output(letter.value, key, topic, headers, partition, letter.timestamp_ms)
 

@@ -30,7 +30,7 @@ async def look_up_topics(
                 if not is_stopped():
                     await cluster.topic(name, timeout=LOOKUP_TIMEOUT_S)
     except RaftlogError as error:
-        # The topic lookup keeps retrying during a broker outage, and gives up only when the caller is being
-        # stopped. An outage error therefore just means "stopped", and can be ignored.
+        # Ignore an error that is caused by a broker outage. The lookup above retries such errors until
+        # ``is_stopped`` returns True, so one can get here only if the caller is stopping anyway.
         if not is_outage(error):
             raise

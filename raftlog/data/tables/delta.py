@@ -253,8 +253,9 @@ class DeltaLog:
         stored = _positions_in(table, step)
         at, restore = table.version(), None
         own = table.transaction_version(_pipeline_app_id(step))
-        # The offsets can be wrong only if a Delta RESTORE has followed this pipeline's last commit. Usually
-        # that commit is the table's latest, so return early, because reading the table's history is slow.
+        # A Delta RESTORE after the pipeline's last commit would make the stored offsets wrong, and searching
+        # the table's history for one is slow. Skip the search if there are no offsets, or if the pipeline's
+        # last commit (``own``) is the table's current version (``at``).
         if not stored.offsets or own == at:
             return stored, None
         oldest = at
@@ -395,8 +396,9 @@ class DeltaLog:
     def _hooks_for(self, number: int) -> PostCommitHookProperties | None:
         """Return deltalake's post-commit hooks for table version ``number``, or None to use its defaults."""
         if self._keep_history_s is not None:
-            # With ``keep_history``, turn off deltalake's automatic checkpoints. raftlog's own table
-            # maintenance writes them instead, because a checkpoint must come after a vacuum.
+            # With ``keep_history``, turn off deltalake's automatic checkpoints. A checkpoint can drop the log
+            # entries that a vacuum needs to find old files, so ``maintain`` writes the checkpoints itself,
+            # after its vacuum.
             return NO_HOOKS
         # By default, deltalake lists its whole transaction log after every commit, to delete expired entries.
         # That is slow, so allow the cleanup only once every UPKEEP_INTERVAL_VERSIONS commits.

@@ -27,16 +27,15 @@ def maintain(table: DeltaTable, keep_s: float) -> None:
     hours = ceil(keep_s / 3600)  # Round up, because deltalake's vacuum takes the retention in whole hours.
     wanted = {
         "delta.logRetentionDuration": f"interval {ceil(keep_s)} seconds",
-        # After this duration, Delta's checkpoints drop their entries for replaced data files, and a vacuum
-        # can then no longer find those files. Make it an hour longer than the vacuum's retention, so that the
-        # files are deleted first.
+        # This property sets how long Delta's log remembers a replaced data file. The vacuum below can delete
+        # only files that the log still remembers, so make this an hour longer than the vacuum's retention.
         "delta.deletedFileRetentionDuration": f"interval {hours + 1} hours",
     }
     try:
         if not wanted.items() <= table.metadata().configuration.items():
             table.alter.set_table_properties(wanted, post_commithook_properties=NO_HOOKS)
-        # Without ``full=True``, the vacuum deletes only files that Delta's log marks as removed, so other
-        # writers' uncommitted files are safe.
+        # Delete the data files that Delta's log marks as removed. Do not pass ``full=True``, which could also
+        # delete files that another writer has not committed yet.
         table.vacuum(
             hours, dry_run=False, enforce_retention_duration=False, post_commithook_properties=NO_HOOKS
         )

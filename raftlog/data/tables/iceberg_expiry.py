@@ -74,9 +74,10 @@ def expire_snapshots(table: Table, branch: str, before_ms: int) -> None:
 
     # Delete no files if the table sets gc.enabled=false, which means that other tables may share them.
     if table.properties.get("gc.enabled", "true").lower() == "true":
-        # A file may be deleted only if no remaining snapshot uses it. On this branch, it is enough to check
-        # the oldest and the newest remaining snapshot, because a file that was removed is never added again.
-        # All other snapshots are taken from the refreshed metadata, which includes concurrent commits.
+        # Delete the files that no remaining snapshot uses. To save reads, skip the snapshots between
+        # ``oldest`` and ``history[0]``: if one of them shares a file with an expired ancestor, ``oldest`` has
+        # that file too. ``others`` holds the rest of the table's snapshots, including any that were committed
+        # just now.
         others = [each for each in table.metadata.snapshots if each.snapshot_id not in newer]
         for path in _unused_files(table.io, list(expired.values()), [oldest, history[0], *others]):
             with suppress(FileNotFoundError):
@@ -94,8 +95,9 @@ def _unused_files(io: FileIO, expired: Sequence[Snapshot], remaining: Sequence[S
     """Return the data files, manifests and manifest lists that only the expired snapshots use."""
     old, used = _manifests_of(io, expired), _manifests_of(io, remaining)
     ids = {each.snapshot_id for each in expired}
-    # A data file can be unused only if one of the expired snapshots has deleted it from the table. Read only
-    # the manifests that contain such deletions, so that no manifest has to be read for an append-only table.
+    # Find the data files that the expired snapshots removed from the table. Only those are candidates for
+    # deletion, because any other data file is still in use. Manifests without removals are not read, which
+    # makes this cheap for an append-only table.
     data = {
         entry.data_file.file_path
         for manifest in old.values()

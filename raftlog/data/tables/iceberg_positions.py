@@ -164,9 +164,9 @@ class OffsetStore:
         """Return the pipeline's offsets as of the first (newest) snapshot in ``history``, or None if they are
         unknown.
         """
-        # When raftlog expires old snapshots, it saves the offsets as of a branch's oldest remaining snapshot
-        # in a table property. Read these properties for all Iceberg branches, because the current branch may
-        # have been created from another one.
+        # The snapshot that stored the offsets may have expired. For that case, raftlog saves the offsets in a
+        # table property, one for each Iceberg branch. Read the properties of all branches, because the branch
+        # being written may have been forked from another one.
         names = [self._base_name(each) for each in table.metadata.refs] + [self._property]
         properties = [self._read_property(table.metadata, name) for name in names]
         known = {each.snapshot: each for each in properties if each is not None}

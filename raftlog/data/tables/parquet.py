@@ -332,8 +332,8 @@ class ParquetFolder:
 
         A summary manifest also lists the data files of earlier commits.
         """
-        # Read one summary manifest first, and then twice as many in each round. The caller stops at the first
-        # summary that lists all files. Such summaries are large, so reading far ahead would be wasteful.
+        # Read the summaries in rounds of 1, 2, 4 and so on, to avoid reading many more than the caller needs.
+        # The caller may stop at any summary, and the older ones can be large.
         count = 1
         while number > SUMMARY_EVERY:
             last, number = number - SUMMARY_EVERY, max(number - count * SUMMARY_EVERY, SUMMARY_EVERY)

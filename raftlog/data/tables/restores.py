@@ -84,9 +84,10 @@ class RestoreCheck:
 
         Return the earliest available offset of each such partition.
         """
-        # After each restore of the cluster, a partition continues in a new block of GAP_OFFSETS offsets. The
-        # group's position is restored with the cluster, so its block is always valid. Only a table offset in
-        # a different block can be invalid.
+        # Offsets are divided into blocks of GAP_OFFSETS, and each restore of the cluster makes a partition
+        # jump to a new block. Collect the partitions whose offset in the table may lie in a block that no
+        # longer exists. Two blocks are known to be valid: block 0, and the block of the position recorded in
+        # the consumer group, because the group is restored together with the records.
         blocks = {
             name: at // GAP_OFFSETS
             for name, at in stored.items()
@@ -129,9 +130,9 @@ class RestoreCheck:
         for name, ids in former_ids.items():
             known = self._known[name]
             if name.topic in unrelated and known.before_restore:
-                # The topic was deleted, and a producer recreated it before it was restored. The table's
-                # offsets now refer to that recreated topic, and are useless. Use the position that the
-                # restore stored in the consumer group instead.
+                # Between the topic's deletion and its restore, a producer created another topic with the same
+                # name. The offsets in the table belong to that unrelated topic, so ignore them. Continue at
+                # the position that the restore recorded in the consumer group.
                 found[name] = known.position
                 continue
             candidates = (*ids, unrelated.get(name.topic, "")) if ids else ()
@@ -140,9 +141,9 @@ class RestoreCheck:
             if former is not None and former == known.before_restore:
                 found[name] = known.position
             elif former is not None:
-                # When the topic was restored, only the table's offset at that time was translated to the new
-                # numbering. The table now stores a different offset, for example because it was rolled back.
-                # Translate that offset by using the archive.
+                # Restoring the topic renumbered its records. The consumer group has the new number for only
+                # one old offset, ``known.before_restore``. The table is not at that offset, perhaps because
+                # it was rolled back, so look up the new number for ``former`` in the archive.
                 untranslated[name] = former
         return found | (self._translate_in_archive(untranslated) if untranslated else {})
 

@@ -463,9 +463,9 @@ class _Write:
         rows = {}
         for name, offset in offsets.items():
             if self._place(name) in self._abandoned_offsets:
-                # A restore has invalidated the table's offset in this partition, and the user has chosen a
-                # replacement by resetting the group. Do not overwrite the user's choice until the table has
-                # committed a new offset.
+                # Do not commit for this partition yet. A restore has invalidated the offset stored in the
+                # table, and the user has reset the group to say where to continue. A commit would overwrite
+                # that choice before the table has stored a valid offset.
                 continue
             followed = self._group_progress.get(name, GroupProgress(offset))
             if name not in self._table_offsets:
@@ -476,9 +476,9 @@ class _Write:
             followed = followed.with_history(self._table, self._target.result.long_history, int(time.time()))
             extent = TableRange(origin, positions[name], self._tombstones.watch.needed_from(*self._key(name)))
             if name in self._translated_offsets and followed.tables[self._table].position == extent.position:
-                # The topic was restored, which renumbered its records, and the table has not committed since.
-                # The table therefore still stores an offset of the old topic. Keep the mapping from old to
-                # new offset, because the next run needs it.
+                # A restore of the topic has renumbered its records, but the table still stores an offset from
+                # before the restore. Keep ``before_restore``, which the next run needs to translate that
+                # offset.
                 extent = extent._replace(before_restore=followed.tables[self._table].before_restore)
             rows[name] = followed.with_table(offset, self._table, extent).to_commit()
         _try_commit_offsets(self._log, self._group, rows, self._dataset_offsets.topic_ids)
@@ -510,8 +510,8 @@ def _try_commit_offsets(
     log: Log, group: str, offsets: Mapping[Any, tuple[int, str]], topic_ids: Mapping[str, bytes]
 ) -> None:
     """Commit the group's offsets, so that its lag is visible. A failure is only logged."""
-    # Identify the topics by id instead of by name, in case a topic was deleted during the batch. Restoring
-    # that topic can then still find the offsets, and a new topic with the same name does not inherit them.
+    # Commit by topic id instead of by name, because a topic may have been deleted during the batch. The
+    # offsets then apply to the deleted topic if it is restored, and never to a new topic with the same name.
     client = client_of(log)
     rows = [
         GroupOffset(topic_ids[topic], index, offset, metadata=metadata)

@@ -118,8 +118,9 @@ def unstored_table_findings(survey: Survey) -> Iterator[Problem]:
 def long_table_histories(survey: Survey) -> Iterator[Problem]:
     """Report pipelines whose writes are slow because their table has too many versions."""
     for group in survey.groups:
-        # A pipeline records in its committed offsets when it last found that its table has too many versions.
-        # Ignore old reports: they mean that the pipeline has stopped, or now writes to another table.
+        # While a pipeline's table has too many versions, the pipeline keeps writing a timestamped report into
+        # the metadata of its committed offsets. Only recent reports count, because an old one may be from a
+        # pipeline that has stopped or now writes to another table.
         reports = filter(None, (parse_long_history(each.metadata) for each in group.offsets))
         if any(time.time() - each.seen_s < REMEMBERED_S for each in reports):
             yield Problem(
