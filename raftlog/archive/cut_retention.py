@@ -218,9 +218,9 @@ class KeptCuts:
             DamagedData: The policy cannot be read. Nothing was removed.
         """
         async with self.changing:
-            # Copy these two attributes now, because a concurrent scan of the archive may update them while
-            # this method awaits. The method first removes cluster snapshots and then their files. If the
-            # second step used newer values, it could delete files of snapshots that still exist.
+            # Use one listing of the archive for the whole method, although a concurrent scan may replace the
+            # listing during an ``await``. With a newer listing, the last step could delete the files of
+            # cluster snapshots that the earlier steps have kept.
             listed, first_recent = self._listed, self._first_recent
             if not listed:
                 return
@@ -233,14 +233,14 @@ class KeptCuts:
             await self._remove_cuts(
                 [it.number for it in listed if it.number < first_recent and it.number not in points]
             )
-            # A mark is a name for a restore point. Remove an expired mark only if its restore point is being
-            # removed too. The point may be kept for another reason, such as a recent restart, and users
-            # should then still be able to find it by name.
+            # A mark gives a restore point a name. Keep even an expired mark for as long as its restore point
+            # is kept, so that users can still find the point by name.
             await remove_marks(
                 self._bucket, (each for each in marks if each.expires_ms <= now_ms and each.cut not in points)
             )
-            # ``oldest`` tells the brokers that they may delete the archived files that only earlier cluster
-            # snapshots need. It must therefore advance only after the earlier snapshots have been removed.
+            # ``oldest`` is the number of the oldest cluster snapshot that is kept. Update it only now that
+            # the older snapshots are gone, because the brokers react by deleting files that those snapshots
+            # needed.
             self.oldest = min([first_recent, *points])
             self.oldest_ms = next((each.wall_ms for each in usable if each.number >= self.oldest), 0)
         await self._remove_tails(sorted({*points, first_recent}), first_recent)

@@ -78,9 +78,9 @@ class CutSurvey:
                 self._ends[place] = await self._end_of_piece(*place)
             if (end := self._ends[place]) is not None:
                 ends.append(end)
-                # This loop reads the archived pieces of the partition's log, newest first. A piece that has
-                # only log entries gives the final end offset, so stop. A piece with a Raft snapshot
-                # (``index`` is set) is not conclusive, because older pieces may have entries beyond that
+                # The loop reads the archived pieces of the log, newest first. Stop at a piece that has no
+                # Raft snapshot (``index`` is 0), because no older piece can end later. After a piece with a
+                # snapshot, keep reading, because an older piece may have entries that come after the
                 # snapshot.
                 if not place[1].index:
                     break

@@ -46,8 +46,9 @@ def corrected_times(by_broker: Sequence[int], by_store: Sequence[int], now_ms: i
         now_ms: The caller's time, if it is known.
     """
     times, earliest_ms = list(by_broker), -inf
-    # Each period lists consecutive cluster snapshots for which the broker's clock and the object store's
-    # clock disagree by about the same amount. The timestamps of one period are corrected together.
+    # This list collects the cluster snapshots whose two timestamps (the broker's and the object store's)
+    # disagree. Consecutive snapshots with about the same difference form one period, and are corrected
+    # together.
     periods: list[list[int]] = []
 
     def correct_periods(latest_ms: float) -> None:

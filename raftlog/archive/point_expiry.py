@@ -130,10 +130,9 @@ def point_expiries(
             end_ms = following.time_ms + hour_ms * (GRACE_HOURS if has_points or following.goes_back else 1)
             if end_ms > cuts[-1].time_ms:
                 graces.append((cut.time_ms, end_ms))
-                # After a restart, the older cluster snapshots are kept for a grace period. ``following`` is
-                # the first snapshot after the restart, and the only evidence of it, so keep that snapshot for
-                # the whole period too. Without it, a new metadata leader would not notice the restart, and
-                # would expire the older snapshots too early.
+                # The cluster was restarted just before the snapshot ``following``, so the older snapshots are
+                # kept until ``end_ms``. Keep ``following`` equally long, because the restart is detected from
+                # that snapshot. If it were deleted, the older snapshots would expire too early.
                 keep(following.number, end_ms)
         usual_ms = max(expiries.get(cut.number, 0), cut.time_ms + hour_ms)
         for stop_ms, end_ms in graces:
@@ -157,9 +156,9 @@ def _origin_expiries(
     earlier_until: dict[int, int] = {}
     points_until_ms = marks_until_ms = 0
     for cut in cuts:
-        # ``cut.origins`` has the numbers of the cluster snapshots from which topics were restored. The same
-        # origin is repeated in many later snapshots, but only its first appearance shows when the restore
-        # happened. ``setdefault`` therefore sets the origin's expiry only the first time.
+        # When a topic is restored from snapshot N, the snapshots that are taken afterwards list N in
+        # ``origins``. Compute N's expiry only at the first such snapshot (hence ``setdefault``), because only
+        # restore points from before the topic's restore need N.
         for origin in cut.origins:
             found.setdefault(origin, max(earlier_until.get(origin, 0), marks_until_ms))
         earlier_until[cut.number] = points_until_ms

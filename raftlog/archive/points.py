@@ -278,9 +278,8 @@ class _Catalogue:
         async for _, cut in self.walk([each for each in reversed(self.numbers) if each >= first]):
             if cut is not None:
                 era_ends |= {cut.number - 1, cut.era - 1}
-            # An era is a series of cluster snapshots during which no topic was deleted. The newest snapshot
-            # of an era therefore contains every topic of that era. This loop goes from newest to oldest, so
-            # it checks one snapshot of each era and skips the rest.
+            # Check only the newest cluster snapshot of each era. An era is a series of snapshots during which
+            # no topic was deleted, so its older snapshots cannot contain any additional topic.
             if cut is None or not self.offers(cut) or (cut.era and checked == (cut.cluster_id, cut.era)):
                 continue
             checked = cut.cluster_id, cut.era
@@ -296,10 +295,10 @@ class _Catalogue:
         numbers = {each.cut for each in self._marks if each.name == name}
         if name == BEFORE_RESTORE:
             numbers = {each.cut for each in self._marks if each.name == f"{name}-{each.cut}"}
-            # The plain name "before-restore" selects the state from before the latest restore. If a restore
-            # to that name was interrupted, it has already named the newest snapshot "before-restore-N".
-            # Ignore that snapshot if there is an older candidate. Without this rule, repeating the command
-            # would restore the very state that the user wants to leave.
+            # Each restore of the cluster names the state that it replaces "before-restore-N", and plain
+            # "before-restore" selects the highest N. If the newest saved snapshot has such a name, it comes
+            # from an interrupted restore, and is the state that the user is trying to leave. Choose it only
+            # if there is no other candidate.
             if last := await self.last_saved():
                 numbers = numbers - {last.number} or numbers
         if not numbers:
@@ -337,9 +336,9 @@ class _Catalogue:
 
     async def numbers_until(self, time_ms: int) -> list[int]:
         """Return the numbers of the cuts (cluster snapshots) at or before a time, newest first."""
-        # Do a binary search on the time at which each cluster snapshot was created. A snapshot that was
-        # written by a restore holds data from an earlier time. Its creation time is still the right key,
-        # because the restored data was the cluster's current data from that moment on.
+        # Do a binary search on the time at which each cluster snapshot was taken. This also works for a
+        # snapshot that a restore has filled with older data, because that data was the cluster's current
+        # state at that time.
         low, high = 0, len(self.numbers)
         while low < high:
             middle = (low + high) // 2

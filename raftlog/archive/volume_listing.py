@@ -109,9 +109,9 @@ class VolumeListing:
             self._objects[listed.name] = listed
 
     def _add_expired(self, offset: int, listed: ListedObject) -> None:
-        # Only a limited number of expired files is held in memory. A volume file and the empty objects that
-        # mark it for removal have the same base offset. Apply the limit to offsets instead of to single
-        # objects, so that a file is never separated from its markers.
+        # To limit memory use, remember the expired files only below the offset ``_ignored_from``. Group them
+        # by base offset, so that a volume file and the empty objects that mark it for removal are either all
+        # remembered or all ignored.
         if offset < self._ignored_from:
             self._expired.setdefault(offset, []).append(listed)
         if len(self._expired) > EXPIRED_VOLUMES_MAX:

@@ -609,15 +609,14 @@ class KafkaConnection(asyncio.BufferedProtocol):
         self._partial = None
         self.count_buffered()
         self._budget.forget(self)
-        # A client with acks=0 may disconnect right after sending, and its Produce requests must still be
-        # appended. If the current request is blocked because its batch cannot be appended yet, such requests
-        # may be queued behind it. Drop the queued requests only if nothing is blocked.
+        # Drop the requests that have not started yet, unless they are waiting behind a blocked Produce
+        # request. Those must still run, because a producer with acks=0 may disconnect right after sending,
+        # and expects its records to be appended.
         if not self._is_blocked:
             self._drop_waiting_calls()
         self._session.end()
-        # The connection is closed, but the requests that have already started count against the broker's
-        # memory limit until they complete or time out. Cancel the timeout timer only if there are no such
-        # requests.
+        # Keep the timeout timer running if any requests are still in progress. They count against the
+        # broker's memory limit until they end, so they must still be able to time out.
         if not self._started_calls:
             self._cancel_timer()
 

@@ -228,9 +228,9 @@ class PendingProduce:
                     f"zstd needs Produce version {_HAS_ZSTD} or newer, got {request.version}"
                 )
             if len(records) > replica.batch_bytes_max:
-                # The batch exceeds the topic's current size limit, so ``check_batch`` raises RecordTooLarge.
-                # This cannot be left to the replica: after the limit is lowered, the replica accepts the old
-                # limit for a while, and that grace period is meant only for raftlog's own producers.
+                # Reject the oversized batch here (``check_batch`` raises RecordTooLarge). The replica's own
+                # check is too lenient for Kafka clients: after a topic's size limit is lowered, the replica
+                # still accepts the old size for a while, for the sake of raftlog's own producers.
                 check_batch(records, replica.batch_bytes_max)
             # The topic's settings may change while a large batch is being decoded.
             batch.has_keys = replica.needs_keys

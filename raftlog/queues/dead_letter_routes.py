@@ -112,9 +112,9 @@ class DeadLetterRoutes:
             readers = [
                 each for each in stages if await self._positions_of(self._topic, each) == (True, False)
             ]
-            # Send the retried dead letter to another stage only if exactly one stage has offsets in the
-            # source topic. Never do so for a pipeline's internal topics: the pipeline keeps offsets there for
-            # removed stages too, so the offsets do not show which stage reads the topic now.
+            # ``readers`` has the stages that have committed offsets in the source topic. A single such stage
+            # must be the one that reads the topic now, unless the topic is internal to a pipeline. Internal
+            # topics also keep the offsets of stages that have been removed.
             is_clear = len(readers) == 1 and pipeline_of(self._topic) is None
             self._successors[group] = readers[0] if is_clear else group
         return self._successors[group]

@@ -353,16 +353,16 @@ class _Reader:
     async def may_have_expired(self, ended_after_ms: int) -> bool:
         """Return whether retention may have deleted the result of a task that ended after this time."""
         config = (await self._cluster.topic(self._topic.name, timeout=CALL_TIMEOUT_S)).config
-        # Assume that results are kept for at most one day, which is the default. Even if the topic has a
-        # longer retention now, the user may have raised it only after the result was deleted.
+        # Use the topic's retention time, but at most one day (the default). A longer setting cannot be
+        # trusted, because it may have been made after the result was already deleted.
         retention_ms = config.get("retention_ms")
         kept_ms = retention_ms if retention_ms is not None and 0 <= retention_ms < DAY_MS else DAY_MS
         is_recent = self._cluster.runtime.wall_ms() - ended_after_ms <= kept_ms
         if is_recent and config.get("retention_bytes") in (None, -1):
             return False
         finder, view = OffsetFinder(self._cluster), await self._view()
-        # Retention deletes the oldest records first. If the result topic still has a record that was written
-        # before the task ended, the task's result cannot have been deleted.
+        # Find out whether the results topic still has a record from before the task ended. If it does, the
+        # task's result cannot have been deleted, because retention deletes the oldest records first.
         first_newer = await finder.find(view, max(ended_after_ms - _CLOCK_SKEW_MARGINS_MS[1], 0))
         start = await finder.find(view, OFFSET_EARLIEST)
         return start > 0 and first_newer <= start

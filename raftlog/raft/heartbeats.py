@@ -59,10 +59,9 @@ def send_due(node: Node, heard_ms: Callable[[int], int], answered_ms: Callable[[
             ):
                 next_ms = min(next_ms, soon_ms)
                 continue
-            # A follower that has just acknowledged entries needs no heartbeat, because the next append will
-            # carry the commit index. The exception is a read that is waiting for the leader to confirm its
-            # leadership. Only heartbeat responses give that confirmation, so the heartbeat is sent in that
-            # case.
+            # Skip the heartbeat if the follower has just acknowledged entries, because the next append will
+            # carry the commit index anyway. Do not skip it while a read is waiting, because reads need
+            # heartbeat responses to confirm that this node is still the leader.
             has_acknowledged = node.now_ms < progress.acknowledged_ms + node.config.heartbeat_ms
             if has_acknowledged and progress.state is REPLICATE and not node.reads.waiting:
                 next_ms = min(next_ms, soon_ms)

@@ -35,8 +35,10 @@ class Loss(msgspec.Struct, frozen=True, array_like=True):
     start_ms: int
     """The wall-clock time of the first loss."""
     total: int
-    """The number of records that were skipped or, for a report about a table, the number of warnings that its
-    values may be wrong. The total never decreases.
+    """The size of the loss so far, which never decreases.
+
+    If ``cause`` is SKIPPED, this counts the skipped records. Every other cause is a warning that a table may
+    have wrong values, and this then counts the warnings.
     """
     acknowledged: int = 0
     """The highest value of ``total`` that an operator has acknowledged. The report is removed once this value

@@ -68,9 +68,8 @@ def parse_long_history(metadata: str) -> LongHistory | None:
 def parse_former_ids(metadata: str) -> tuple[str, ...]:
     """Return the ids that the topic had before it was restored, newest first."""
     found = _FORMER_IDS.search(metadata)
-    # A topic gets a new id when it is restored, and its earlier ids are normally listed after ";former:".
-    # Release 1.3 instead stored the earlier id inside each table's offset range, so collect the ids from
-    # those ranges too.
+    # Release 1.3 had no ";former:" list. It stored the topic's earlier id in each table's entry of the
+    # metadata string, so collect the ids from those entries too.
     in_ranges = (each[4] for each in TABLE_RANGE.findall(metadata) if each[4])
     return tuple(dict.fromkeys([*(found[1].split(",") if found else ()), *in_ranges]))
 

@@ -43,8 +43,8 @@ async def later_topics(target: Target, name: str, last_cuts: Mapping[bytes, Cut]
     for topic_id, cut in last_cuts.items():
         archived, side = await ArchivedTopics.read(target.bucket, cut), side_name(name, topic_id)
         if archived.origin_of(topic_id) is not None:
-            # This later topic was itself restored from the archive, and the user has since deleted it to undo
-            # that restore. Do not warn that its records will be missing.
+            # This topic was only a copy from an earlier restore, and the user has deleted it to undo that
+            # restore. The user does not want its records, so no warning is needed.
             continue
         later = TopicCopy(target.bucket, archived, name, side)
         await later.load()

@@ -198,8 +198,8 @@ class PipelineRewind:
             first, end = 0, await OffsetFinder(cluster, READ_UNCOMMITTED).find(view, OFFSET_LATEST)
             if topic is not None:
                 then = await self._archived.partition(topic, view.index, "read_committed")
-                # If the topic was recreated since the restore point, the old offset cannot be translated, and
-                # all its records count as new.
+                # Find the offset in the present topic that corresponds to the restore point. There is none if
+                # the topic has been recreated since. ``first`` then stays 0, so all records count as new.
                 with suppress(OffsetOutOfRange):
                     place, old = TopicPartition(name, view.index), then.undecided_from
                     first = (await lineage.translate(place, topic.topic_id, [old]))[old]
@@ -237,9 +237,9 @@ class PipelineRewind:
             self._undo = self._undo or await self._mark_present()
             await self._check_stages()
             await self._begin(self._undo)
-        # After this loop, no worker can continue from the offsets that the group had before the rewind. If a
-        # worker is still running, committing the rewound offsets fails. A worker that starts later gets the
-        # rewound offsets, and waits until the topics are restored.
+        # Commit each stage's rewound offsets before any records are copied. The commit fails if a worker is
+        # still running, and a worker that starts later gets the rewound offsets. No worker can therefore read
+        # the restored topics from an outdated offset.
         for stage in self._stages:
             await stage.run()
         await copy_records(target.cluster, list(self._copies.values()), on_progress)
@@ -259,9 +259,9 @@ class PipelineRewind:
         target, cut = self._target, self._point.cut
         command = target.command("raftlog groups rewind", self._group, to_point=cut)
         topics = [(each.creation(target.brokers), each.source.topic_id) for each in self._copies.values()]
-        # The pipeline's topics that did not exist at the restore point must be deleted, but only after the
-        # offsets are rewound. For now, replace them with empty topics that clients cannot use. If they were
-        # deleted now, a worker could recreate them and continue from the offsets that are not yet rewound.
+        # These topics did not exist at the restore point, and are deleted at the end of the rewind. Until
+        # then, replace them with empty topics that clients cannot use. If they were deleted now, a worker
+        # could recreate them and start running before its offsets are rewound.
         for row in (target.topics[name] for name in self._deleted):
             topics.append((CreateTopicRequest(row.name, len(row.partitions), 0, row.config), b""))
         await target.begin([(each, Restore(cut, source_id, command, undo)) for each, source_id in topics])

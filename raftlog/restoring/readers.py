@@ -100,9 +100,9 @@ class Readers:
             )
         groups = await self._archived.coordinators.groups()
         present = await self._target.admin.groups()
-        # Running Kafka consumers would keep their old offsets, so check for them before the restore creates
-        # the topic. Skip the check when an interrupted restore is resumed, because consumers that joined
-        # after the topic was created are waiting for the restored offsets.
+        # Fail if Kafka consumers are still running, because they would read the restored topic from their old
+        # offsets. If the topic already exists, an interrupted restore is being resumed, and its first attempt
+        # has made this check.
         if self._copy.name not in self._target.topics:
             await self._check_no_kafka_members(present, groups)
         if self._target.serves_kafka:
@@ -197,7 +197,8 @@ class Readers:
         known.update(key[0] for key in (() if group is None else group.offsets))
         if known.issuperset(key[0] for key in await target.recent_offsets(name)):
             return
-        # If the restore points of the earlier copy are missing or damaged, fall through to the warning below.
+        # Translate the group's offsets in the deleted copy into offsets of the original topic. If the restore
+        # points that this needs are missing or damaged, fall through to the warning below.
         with suppress(DataNotFound, DamagedData):
             last = await ArchivedTopics.read(
                 target.bucket, (await last_point_with(target.bucket, self._copy.name))[1]
@@ -214,9 +215,9 @@ class Readers:
                 for (_, index), row in rows.items():
                     source = await first.partition(self._copy.source, index, "read_committed")
                     offset = await offset_after(target.bucket, source, row.offset)
-                    # The topic was restored once before, and the group has read that copy to its end. It may
-                    # have read even further in the original topic. Use the later of the two positions, so
-                    # that no record is processed twice.
+                    # The group has read all records that the deleted copy took from the original topic. The
+                    # original may have had more records, and the group may have read those too. Use the
+                    # higher offset, so that no record is processed twice.
                     if offset == source.end and index in reader.offsets:
                         offset = max(offset, reader.offsets[index].offset)
                     reader.offsets[index] = GroupOffset(topic_id, index, offset, metadata=row.metadata)

@@ -82,9 +82,9 @@ class StageRewind:
         for index, progress in self.progress.items():
             for name, stored in progress.inputs.items():
                 place, topic_id = TopicPartition(name, index), bytes.fromhex(stored.topic_id)
-                # A position is stored twice: with the keyed state, and as the group's committed offset.
-                # Prefer the position in the state. If the committed offset is higher, use that instead,
-                # because a user has then skipped records on purpose.
+                # The group's input position is stored both in the pipeline's state (``stored``) and as a
+                # committed offset (``known``). Use the higher one. A committed offset that is ahead of the
+                # state means that a user has skipped records on purpose.
                 known = self._then.get(place)
                 if known is None or known.topic_id != topic_id or known.offset < stored.offset:
                     self._then[place] = GroupOffset(topic_id, index, stored.offset)

@@ -105,8 +105,8 @@ class Target:
         replaced = [self.topics[each.name].topic_id for each, _ in topics if each.name in self.topics]
         await self._call_metadata(BeginRestoreRequest(topics, replaced))
         for each, _ in topics:
-            # If a topic that was just created is not listed, describe it to raise the reason, such as a
-            # missing permission.
+            # A topic that was just created should now be in ``self.topics``. If it is not, call
+            # ``describe_topic``, which raises an error that says why, such as a missing permission.
             if each.name not in self.topics:
                 await self.admin.describe_topic(each.name)
 

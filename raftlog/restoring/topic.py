@@ -128,9 +128,9 @@ class TopicRestore:
             if origin is None and name == source.name and target.topics[name].topic_id != source.topic_id:
                 raise self._recreated_error()
             again = self._command()
-            # The hint below suggests deleting the existing topic and restoring again. After that deletion,
-            # the default restore point would bring back the topic's present contents, so the suggested
-            # command must name a restore point explicitly.
+            # The hint below suggests deleting the topic and restoring it. Make the suggested command name a
+            # restore point, because the default would be the point just before the deletion, which would
+            # bring back the same contents.
             if target.topics[name].topic_id == source.topic_id:
                 again = target.command("raftlog topics restore", name, from_="POINT")
             raise TopicExists(
@@ -207,9 +207,9 @@ class TopicRestore:
         again.
         """
         copy, readers = self._copy, self._readers
-        # ``log.process(order="key")`` also reads its topic through a queue, but that must not prevent the
-        # restore. A topic counts as a real task queue only if it has a results topic, or is configured to
-        # discard results.
+        # Only a topic that holds tasks is rejected. Such a topic either has a results topic, or is configured
+        # to discard results. Having a queue is not proof enough, because ``log.process(order="key")`` reads
+        # ordinary topics through a queue too.
         has_results = name_with_suffix(copy.name, RESULTS_SUFFIX) in self._archived.topics
         has_tasks = has_results or any(each.source.discards_results for each in copy.partitions)
         if copy.queues and has_tasks and not (readers.offsets or readers.to_rewind):

@@ -219,9 +219,9 @@ class Authorizer:
         sufficient = {Operation.ALL, operation, *_IMPLIED_BY.get(operation, ())}
         for (kind, name), acls in chain(self._literal_acls.items(), self._prefixed_acls.items()):
             if resource is Resource.TRANSACTIONAL_ID and kind in (Resource.GROUP, Resource.TOPIC):
-                # A mirror (which copies a Kafka topic) needs no ACL for its transactional ids, because the
-                # ACLs on its group and topic imply that permission. For each group or topic ACL, therefore,
-                # also yield an example of a transactional id that the ACL might permit.
+                # An ACL on a group or topic can implicitly allow the transactional ids of a mirror (a job
+                # that copies a Kafka topic). Those ids have the form "<mirror's group>/...", so yield an
+                # example of that form too.
                 yield f"{name if kind is Resource.GROUP else mirror_group(name)}/\0"
             if kind is not resource:
                 continue
@@ -296,9 +296,8 @@ class Authorizer:
         Many users have such an ACL, and the internal topics hold copies of records that those users may not
         read.
         """
-        # A pipeline's workers use transactional ids of the form "<pipeline>-<random>", so the client needs
-        # permission for all such ids. Look up an id that cannot really exist, because only a prefix ACL or a
-        # wildcard ACL can match it.
+        # The client must be allowed to use every transactional id of the form "<pipeline>-<random>". To test
+        # that, look up the made-up id "<pipeline>-\0", which only a prefix ACL or a wildcard ACL can match.
         writes = self._find(client, Operation.WRITE, Resource.TRANSACTIONAL_ID, f"{pipeline[:200]}-\0")
         reads = self._find(client, Operation.READ, Resource.GROUP, pipeline, allows_by_wildcard=False)
         return reads if _is_allowing(writes) and _is_allowing(reads) else None

@@ -522,9 +522,9 @@ class PartitionQueues:
         all_tasks.update(added)
         queue = self.by_group[command.group]
         queue.staged.update(added)
-        # These tasks are being finished in a transaction. Record their end time now, and not when the
-        # transaction commits. The end time is used to tell whether retention may have deleted a task's
-        # result, and the results are written now.
+        # Record the tasks' end time now, although their transaction has not committed yet. The end time is
+        # later used to tell whether retention may have deleted a task's result, and the results are written
+        # now, not at the commit.
         queue.ends.note(added, queue.start, queue.done)
         tasks[command.group] = all_tasks.packed()
         start_ms = known.start_ms if known is not None else time_ms

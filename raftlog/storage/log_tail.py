@@ -183,9 +183,8 @@ class LogTail:
 
     def find_time(self, timestamp_ms: int) -> Entry | None:
         """Return the first batch with a timestamp of at least ``timestamp_ms``, or None."""
-        # ``times`` has the running maximum of the batch timestamps, and that maximum includes older batches
-        # that are no longer in memory. The binary search can therefore stop too early. Start at its result,
-        # and check each batch's own timestamp from there.
+        # The binary search only gives the first candidate, so check each batch's own timestamp from there.
+        # ``times`` holds a running maximum, which may come from an older batch that is no longer in memory.
         for slot in range(bisect_left(self.times, timestamp_ms), len(self.entries)):
             entry = self.entries[slot]
             if entry.kind == BATCH and batch_fields(entry.frame)[1] >= timestamp_ms:

@@ -544,9 +544,9 @@ class ReplicaLog:
         """Return the offset ranges [first, end) of the permanently lost records at or above offset
         ``start``.
         """
-        # Records that are lost from a segment may still exist in a volume file that was written before the
-        # damage, and reads then use that file. Count a segment's lost records only from the offset at which
-        # the volume files end.
+        # Collect the ranges that are lost from volume files, and then those that are lost from segments. A
+        # segment's records do not count as lost if a volume file also covers their offsets, because reads
+        # then use that file.
         lost = [
             (each.base_offset, each.end_offset)
             for each in self.volumes.listed
@@ -602,8 +602,7 @@ class ReplicaLog:
                         raise
                     # The segment was removed during the read, so search again.
                     return await self.find_time(timestamp_ms, limit_index, log_start)
-        # An older batch with a late enough timestamp once existed, but no segment contains it, so retention
-        # must have deleted it. The only remaining candidates are the newest entries, which are in memory.
+        # No segment has a matching batch. The newest entries, which are in memory, may still have one.
         return self._find_time_in_tail(timestamp_ms, limit_index)
 
     def _find_time_in_tail(self, timestamp_ms: int, limit_index: int) -> int | None:
@@ -665,9 +664,8 @@ class ReplicaLog:
             return True
         active = self.segments[-1]
         if applied.index >= active.base_index and active.append_position < active.limit:
-            # Fast path: a snapshot would be due if the applied entry were the last entry of a segment. That
-            # is impossible here, because the entry is in the newest segment, and that segment is not full
-            # yet.
+            # This is a shortcut for the ``is_segment_end`` check below. The entry is in the newest segment,
+            # which is not full yet, so the entry cannot be the end of a segment.
             return False
         return self.is_segment_end(applied.index)
 

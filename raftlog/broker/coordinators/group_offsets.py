@@ -100,9 +100,9 @@ def commit(staged: GroupsState, request: OffsetCommitRequest) -> Decision[Empty]
         }
         new = _drop_superseded_offsets(new, here.get, order, epoch)
     if not order and group_id not in staged.classic:
-        # ``order`` is the commit's sequence number, and is 0 for a commit from outside the group. However,
-        # ``is_native`` assumes that offsets stored with 0 came from a Kafka client, not from raftlog's own
-        # client. Store 1 instead, which is too low to supersede any other commit.
+        # This commit comes from raftlog's own client, but has no sequence number (``order`` is 0). Store it
+        # with the lowest number, 1, because ``is_native`` would mistake a stored 0 for a commit from a Kafka
+        # client.
         order = 1
     return Decision((PutOffsets(group_id, new, epoch, order),) if new else (), EMPTY)
 

@@ -669,9 +669,8 @@ class TransactionCoordinator:
         expired ids are not deleted.
         """
         known = state.transactions.values()
-        # The newest ``keep`` expired transactional ids must not be deleted. The ids are sorted by last use,
-        # oldest first. The loop therefore looks ``keep`` places ahead, and stops as soon as the id at that
-        # place has been used recently.
+        # The ids are sorted by last use, oldest first. To spare the newest ``keep`` expired ids, delete an id
+        # only if the id that comes ``keep`` places after it is also old enough to expire.
         commands: list[Command] = []
         for each, later in zip(known, islice(known, keep, None), strict=False):
             if later.update_ms > before_ms:

@@ -295,9 +295,9 @@ class ReplicaRepair:
             return is_only and await self._skip_damage(spec, damage)
         if await self._salvage.salvage(damage, topic):
             return True
-        # In an internal topic, skip the lost entries only if this is the partition's only replica. Internal
-        # topics store committed offsets and transactions, and clients would not be told that some of those
-        # have been lost.
+        # Skip the log entries that could not be recovered. Internal topics are an exception, because clients
+        # would lose committed offsets or transactions without being told. In an internal topic, the entries
+        # are skipped only if the partition has no other replica.
         return (is_only or not spec.internal) and await self._skip_damage(spec, damage)
 
     async def _skip_damage(self, spec: ReplicaSpec, damage: DamagedData) -> bool:

@@ -82,9 +82,9 @@ class GroupLag:
         self.lag = {}
         for group, partition_name, committed, note in reads:
             if mirrored_topic(group) == partition_name[0]:
-                # This group belongs to a mirror, which copies a topic from an external Kafka cluster and
-                # reports its own lag. While the mirror is waiting for Kafka, do not export a lag of 0,
-                # because that value would wrongly suggest that the mirror has caught up.
+                # This group belongs to a mirror, which copies a topic from an external Kafka cluster. Export
+                # the lag that the mirror has reported. Leave out a lag of 0 while the mirror is waiting for
+                # Kafka to respond, because the real lag is then unknown.
                 if note is not None and (note.lag or not note.is_waiting):
                     self.lag[group, *partition_name] = note.lag
             elif partition_name in spans:
@@ -102,10 +102,9 @@ class GroupLag:
             for group in replica.groups_with_metrics():
                 offsets = machine.offsets.get(group, {})
                 topic_ids = _subscribed_topic_ids(machine, group, image)
-                # A group's lag normally covers every topic in which the group has committed offsets. The
-                # exception is the group of a running ``log.process`` call, for which only the subscribed
-                # topics count. Its offsets in other topics are left over from earlier versions of the
-                # program.
+                # Also include the topics for which the group has committed offsets but no subscription. Do
+                # not do so for a running ``log.process`` call, because such offsets are then just leftovers
+                # from an earlier version of the program.
                 if not (machine.members(group) and self._has_processor(group)):
                     topic_ids |= {topic_id for topic_id, _ in offsets}
                 for topic_id in topic_ids:

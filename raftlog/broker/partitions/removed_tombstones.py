@@ -41,7 +41,7 @@ def removed_tombstones(replica: RecordReplica, offset: int) -> RemovedTombstones
     if offset >= volumes_only:
         return None
     compacted = compaction_so_far(replica)
-    # Volume files are written both by compaction and by archiving, so the records below ``volumes_only`` are
-    # not necessarily compacted. The compacted range ends at ``volumes_only`` or at the offset that compaction
-    # has reached, whichever is lower.
+    # Report the compacted range as ending no later than the offset that compaction has reached.
+    # ``volumes_only`` alone could be too high, because it also covers records that were archived without
+    # being compacted.
     return RemovedTombstones(compacted.removed_tombstones_end, min(volumes_only, compacted.end_offset))

@@ -38,8 +38,8 @@ async def store_skipped_tombstones(host: PartitionHost, state: PartitionState, r
         group: removed.stop - max(removed.start, queue.start)
         for group, queue in state.queues.by_group.items()
         if removed and not queue.is_placeholder and not queue.is_done(removed[-1])
-        # Count only the queues that have finished at least one task. A queue that has processed no records
-        # has nothing to delete, so it is not harmed by missing a tombstone.
+        # Leave out the queues that have not finished any task yet. A tombstone tells a reader to delete a key
+        # that it has seen earlier, and such a queue has seen no keys.
         if queue.start > state.log_start or queue.done
     }
     await _store(host, counts)

@@ -144,8 +144,8 @@ def _unfinished_among_oldest(state: PartitionState, count: int) -> list[int]:
     """Examine the ``count`` producers that would be evicted first, and return the ids of the producers that
     represent an unfinished task.
     """
-    # Most of the oldest producers represent tasks that finished long ago. Every queue has finished all tasks
-    # below the offset ``kept_from``, so a cheap comparison with that offset rules most producers out.
+    # All tasks below the offset ``kept_from`` are finished. Comparing with that offset is a cheap way to
+    # avoid calling ``_is_unfinished_task`` for most producers.
     kept_from = state.queues.kept_from
     if kept_from is None:
         return []

@@ -370,10 +370,9 @@ class Settler:
         """
         queue, others = self._queue, self._table[TaskState.NO_TASK]
         candidates: Iterable[tuple[int, int]] = others
-        # ``others`` has the ranges of offsets that are not tasks, such as transaction markers, and only the
-        # ranges next to finished tasks matter here. In a dead-letter topic, ``others`` can be huge, because a
-        # marker follows each unfinished record. If there are fewer finished ranges, iterate over those
-        # instead, and look up their neighbours in ``others``.
+        # The goal is to find the ranges in ``others`` (offsets that are not tasks) that touch a range of
+        # finished tasks. For speed, iterate over whichever of the two collections is smaller. ``others`` can
+        # be huge, for example if a transaction marker follows every record.
         if len(queue.done) < len(others):
             candidates = (
                 (others.start_of(touched), others.end_of(touched))

@@ -54,9 +54,9 @@ class LossRequests:
         replica = self._host.metadata.replica
         if replica.node.role is not Role.LEADER or replica.machine.feature_level < LOSSES_LEVEL:
             return None
-        # Remember which data-loss reports clients have seen, but only once this leader has applied all
-        # entries of earlier terms. Before that, its list may lack reports that the previous leader has
-        # already shown to clients.
+        # Remember the reports that the client is about to see, so that ``_is_unseen`` can later tell whether
+        # they have changed. Skip this while a new leader is still applying the log (``staged`` is None),
+        # because its reports may be out of date.
         if replica.staged is not None:
             self._listed = replica.node.term, replica.machine.losses.entries
         return list(replica.machine.losses.entries)

@@ -106,9 +106,9 @@ class PointRequests:
             await archive.check_owner()
             await replica.confirm_leadership()
             yield archive.bucket
-            # The caller has just changed which restore points the archive keeps. Confirm that this broker is
-            # still the metadata leader, and fail the request if it is not. A new leader may not have seen the
-            # change, and may already be deleting the affected restore points.
+            # The body of the ``async with`` block has changed which restore points are kept. Fail the request
+            # if another broker has become the metadata leader meanwhile. That broker may have missed the
+            # change, and may be deleting a point that the user wanted to keep.
             await replica.confirm_leadership()
 
     async def _describe(self, request: rpc.DescribePointsRequest) -> rpc.DescribePointsResponse:

@@ -41,9 +41,9 @@ async def save_point(router: LeaderRouter, request: SavePointRequest, wanted: Po
         why = error.message if isinstance(error, RaftlogError) else "the metadata leader has not responded"
         message = f"no complete restore point could be taken before {request.action}: {why}"
         is_repeated_trim = getattr(error, "is_repeated_trim", False)
-        # Repeated requests to delete a topic's old records get only one restore point an hour. Do not warn
-        # about the requests that get none. Kafka Streams sends such a request every 30 seconds, so the
-        # warnings would flood the log.
+        # Log a warning, unless the point was skipped on purpose: repeated requests to delete a topic's old
+        # records get only one restore point an hour. Kafka Streams sends such a request every 30 seconds, so
+        # those warnings would flood the log.
         if not is_repeated_trim:
             logger.warning("%s", message)
         if wanted.is_required:

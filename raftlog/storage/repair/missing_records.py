@@ -126,9 +126,8 @@ async def find_damaged_ranges(
     if checkpoint is None:
         end = _SegmentEnd.of(segment)
     else:
-        # The segment's size is unknown, because its log could not be recovered. Pass an end position that is
-        # larger than any segment. Without an end position, the scan would mistake the first damaged entry for
-        # the end of the segment.
+        # The segment's real size is unknown, so pretend that the segment is huge. The scan then continues
+        # past a damaged entry, instead of mistaking it for the end of the segment.
         end = replace(await _find_end(disk, segment, checkpoint), position=_BEYOND_ANY_SEGMENT)
     found = await _scan_for_lost_ranges(disk, segment, end)
     assert found.index is not None
@@ -221,9 +220,8 @@ async def _scan_for_lost_ranges(disk: Disk, segment: Segment, end: _SegmentEnd) 
             await disk.write([Write(file, 0, (head,))])
         found.header_written = True
         known = {end.index: end.crc} | await _indexed_crcs(disk, segment)
-        # ``known`` has the expected checksums of log entries, so far mostly from the segment's index file.
-        # Add the checksums from the index in memory, because the file lacks the newest entries if the segment
-        # is still being appended to.
+        # ``known`` has the expected checksums of the log entries. The index file on disk may lack the newest
+        # entries, so also add the checksums from the index in memory.
         if segment.index is not None:
             known |= _crcs_in(segment.index)
         while True:

@@ -19,8 +19,8 @@ _NO_TOTALS = RunningTotals(0, 0, NO_TIMESTAMP, 0)
 def count_sealed(segments: Sequence[Segment]) -> int:
     """Return the number of consecutive sealed segments at the start of the log."""
     count = len(segments)
-    # This call is made for its side effect: it sets ``totals`` on the sealed segments at the start of the
-    # log, and on no other segments. The loop below then uses ``totals`` to find the last of those segments.
+    # ``_totals_through`` caches ``totals`` on each segment up to the first one that is not sealed. Call it
+    # for that side effect, and then count the segments that have ``totals``.
     _totals_through(segments, count - 1)
     while count and segments[count - 1].totals is None:
         count -= 1

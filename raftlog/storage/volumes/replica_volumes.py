@@ -333,9 +333,9 @@ class ReplicaVolumes:
             listed = entry_at(self.listed, volume.base_offset)
             if listed != volume:
                 self._reader.close_volume(replica_id, volume)
-                # The replica's current list may have an entry for the same file (the same SHA-256) that
-                # differs from ``volume`` only in its flags. In that case the file is still in use, and must
-                # not be deleted.
+                # Do not delete the file if the replica still reads it. That is possible even though
+                # ``listed`` differs from ``volume``, because the two may describe the same file with
+                # different flags.
                 is_read = listed is not None and listed.is_on_disk and listed.sha256 == volume.sha256
                 if volume.is_on_disk and not is_read:
                     await self._disk.remove(volume_path(replica_id, volume))

@@ -42,8 +42,8 @@ async def salvage_volume(
     async def finish(time_ms: int, *, is_lost: bool) -> None:
         nonlocal writer
         if not writer.is_empty:
-            # The damaged volume file is split into several new files. Give each of them the original file's
-            # last Raft index, term and CRC, because the Raft log has already been deleted up to that entry.
+            # A volume file records the last Raft entry that it replaces. The new files together replace the
+            # same entries as the damaged file, so give each of them the damaged file's values.
             part = await writer.finish(volume.last_index, volume.last_term, volume.last_crc)
             made.append(msgspec.structs.replace(part, last_batch_ms=time_ms, is_lost=is_lost))
             await disk.rename(path, volume_path(spec.replica_id, part))

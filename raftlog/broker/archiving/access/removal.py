@@ -111,9 +111,9 @@ class UnneededObjects:
         """Return whether there is work to do: an unneeded item still lacks its removal marker, or can be
         removed now.
         """
-        # This method runs every second, and thousands of archived files may be waiting for removal. Skip the
-        # scan of those files if the previous scan found no work, and the archive still keeps the same range
-        # of cuts (cluster snapshots).
+        # Return early if an earlier call found no work, and the archive's oldest cluster snapshot has not
+        # changed since. The check below is too slow to repeat every second, because thousands of files may be
+        # waiting for removal.
         if self._idle_for == (cuts.taken, cuts.oldest) or cuts.taken < 0:
             return False
         if all(_unneeded_from_cut(each, cuts) > cuts.oldest for each in self._items.values()):

@@ -343,9 +343,9 @@ class CutMaker:
         """Sleep for ``pause_s``, or only for ``min_pause_s`` if a client is waiting for an archive cut."""
         until_s = self._loop.time() + min_pause_s
         await asyncio.sleep(min(min_pause_s, _RETRY_S))
-        # Stop sleeping as soon as a restore point is requested. A destructive request, such as deleting a
-        # topic, waits only a few seconds for its restore point, and the minimum pause after a slow cluster
-        # snapshot can be longer than that wait.
+        # Sleep for the rest of the minimum pause, but stop early if a request is waiting for a restore point.
+        # Such a request (a topic's deletion, for example) waits only a few seconds, and the pause can be
+        # longer than that.
         while (left_s := until_s - self._loop.time()) > 0.001 and not self._is_point_awaited:  # noqa: ASYNC110
             await asyncio.sleep(min(left_s, _RETRY_S))
         with contextlib.suppress(TimeoutError):

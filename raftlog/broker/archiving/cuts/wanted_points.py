@@ -127,20 +127,20 @@ class WantedPoints:
             before, (ends, _) = ends, await self._close(topic)
             if self._host.image.topic_by_id(topic.topic_id) is None:
                 break  # A concurrent request has deleted the topic.
-            # If the topic's end offsets changed while the restore point was being taken, the point may lack
-            # the newest records, so request another point. Although writes are blocked, the offsets can
-            # change when a transaction ends, or when a new leader still accepts writes.
+            # The topic's end offsets have changed while the restore point was being taken, so the point may
+            # lack the newest records. Request another point. This can happen when a transaction ends, or when
+            # a newly elected leader has not blocked writes yet.
             if ends != before:
                 wanted.closed = b""
                 wanted = WantedPoint(wanted.action, wanted.urgent_s, wanted.until_s)
         if wanted.cut is None:
-            # No restore point was taken before the deadline, so the brokers may soon accept writes to the
-            # topic again. Clear ``closed``, so that a cluster snapshot that is still being uploaded does not
-            # claim to contain all of the topic's records.
+            # No restore point was taken in time, and the brokers may soon accept writes to the topic again.
+            # Clear ``closed``, or a cluster snapshot that finishes late would be labelled as having all of
+            # the topic's records.
             wanted.closed = b""
-        # The topic rejects writes for a few more seconds, and a periodic cluster snapshot may be taken in
-        # that time, before the topic is deleted. Extend the deadline to cover that time, so that the periodic
-        # snapshot is also flagged as containing all of the topic's records.
+        # The topic will reject writes for a few more seconds, so any other cluster snapshot that begins in
+        # that time also has all of the topic's records. Keep ``wanted`` active until then, so that such a
+        # snapshot is labelled as having them.
         wanted.until_s = clock() + CLOSED_S - _RENEWAL_S
         return wanted
 

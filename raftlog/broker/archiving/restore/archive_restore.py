@@ -87,9 +87,9 @@ async def restore_broker(
     before = await read_metadata(pieces)
     metadata = restored_metadata(MetadataState.restore(before.data), plan.cluster_id, plan.metadata_members)
     if cut.abandoned:
-        # The cluster is being restored to an older snapshot, but running Kafka producers may still use
-        # producer ids that were assigned after that snapshot. Those ids must not be assigned again. Derive
-        # the next id from ``cut.number``, because that number keeps growing even across restores.
+        # The cluster is going back to an older snapshot, but running Kafka producers may have producer ids
+        # that were assigned later. To avoid assigning those ids again, jump ahead to an id that is derived
+        # from the snapshot number, which never goes back, even in a restore.
         metadata.next_producer_id = max(metadata.next_producer_id, cut.number * PRODUCER_ID_BLOCK_MAX)
     is_copy = archive not in (None, metadata.archive)
     metadata.archive = archive or metadata.archive

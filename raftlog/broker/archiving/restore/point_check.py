@@ -129,9 +129,9 @@ async def plan_restore(bucket: Bucket, name: PointName, now_ms: int) -> RestoreP
         changes = tuple(_changes(await _read_metadata(bucket, last), await _read_metadata(bucket, cut)))
     except DamagedData as error:
         changes = (f"the changes of topics, users and ACLs are unknown: {error.message}",)
-    # ``last`` is the last snapshot that the cluster saved. If the archive has a newer snapshot with the same
-    # cluster id, the cluster has been started again since then. A newer snapshot with a different cluster id
-    # was written by an interrupted restore, and does not count as a restart.
+    # Find out whether the cluster was started again after it saved the snapshot ``last``. A start writes a
+    # newer snapshot with the same cluster id. An interrupted restore also writes a newer snapshot, but with a
+    # different cluster id.
     newest = await newest_readable_cut(bucket, "", last.number) or last
     has_restarted = newest.number > last.number and newest.cluster_id == last.cluster_id
     return RestorePlan(

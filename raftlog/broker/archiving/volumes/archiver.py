@@ -184,14 +184,12 @@ class PartitionArchiving:
             middle = segments[(archived - 1) // 2]
             if await self._host.store.disk_used_fraction() > DISK_FULL_FRACTION:
                 spare = middle.last_index
-        # The state machine forgets an aborted transaction once all replicas have deleted its segments. A
-        # replica that was started from an old copy of its disk may still have such segments, and could no
-        # longer filter out their aborted records. Drop those segments, so that reads use the archived volume
-        # files instead.
+        # Drop the segments below the offset ``aborted_from``. The partition no longer remembers which
+        # transactions were aborted there, so reading those segments could return aborted records. Normally,
+        # such segments exist only if the replica was started from an old copy of its disk.
         forgotten = last_index_below(self._log.segments, partition.machine.aborted_from)
-        # Raft cannot replicate a log past entries that are permanently lost. If the lost entries lie in the
-        # part of the log that is already archived, drop that whole part. A new replica then receives a
-        # snapshot instead of those entries.
+        # If the archived part of the local log has permanently lost entries, drop that whole part. Raft
+        # cannot send those entries to a new replica, and once they are dropped, it sends a snapshot instead.
         broken = last_index if any(part.last_index <= last_index for part in self._log.missing) else 0
         spare = max(spare, forgotten, broken, self._last_queue_compacted_index(volumes))
         self.archived_droppable_index = self.upkeep.confirmed(spare)

@@ -65,9 +65,9 @@ async def bundle_old_volumes(
                 bundles.append(bundle)
                 shorter += (*volumes[end:start], bundle)
                 end = stop
-            # Commit the shortened list of volume files only if the Raft term is unchanged. In a later term,
-            # another leader may have changed the list. Within one term, the ``changing`` lock prevents all
-            # changes to the list, except for deletions by retention.
+            # Commit the shortened list of volume files only if the Raft term is unchanged. Otherwise, another
+            # leader may have changed the list during the uploads above, and this commit would overwrite that
+            # change.
             if bundles and partition.node.term == term:
                 await compaction.commit_volumes((*shorter, *volumes[end:]))
         finally:
