@@ -41,7 +41,7 @@ def removed_tombstones(replica: RecordReplica, offset: int) -> RemovedTombstones
     if offset >= volumes_only:
         return None
     compacted = compaction_so_far(replica)
-    # Report the compacted range as ending no later than the offset that compaction has reached.
-    # ``volumes_only`` alone could be too high, because it also covers records that were archived without
-    # being compacted.
+    # ``volumes_only`` is the offset below which records are stored only in volume files. Those files may
+    # include records that were archived but not yet compacted, so limit the result to the offset that
+    # compaction has reached.
     return RemovedTombstones(compacted.removed_tombstones_end, min(volumes_only, compacted.end_offset))

@@ -230,12 +230,12 @@ class ConsumerCore:
     def take(self, records_max: int) -> list[Record]:
         """Take up to ``records_max`` buffered records, and advance the positions past them.
 
-        The records of each partition are adjacent. They count as delivered once the caller sets
-        ``assignment.undo`` to None.
+        The result is grouped by partition. An interrupted caller can still put the records back with
+        ``assignment.undo``, so they count as delivered only once the caller sets that attribute to None.
 
         Raises:
             DeserializationError, CorruptFrame, CorruptBatch, OffsetOutOfRange, LogTruncated, UnknownTopic:
-            All records before the error have been returned, and the position is unchanged.
+            Earlier calls have returned all records before the error, and the position is unchanged.
             Closed: The consumer is closed.
         """
         taken: list[Record] = []

@@ -167,8 +167,8 @@ class Sightings:
 
     An input that seems idle may be about to receive records. For example, when a sorted file is loaded, the
     first partition that is read gets far ahead of records that are still on their way to the other
-    partitions. The watermark may therefore pass an idle input only up to a value that was seen before that
-    input was last found empty. Such a watermark is called *confirmed*.
+    partitions. A watermark that one input has reached is therefore not used at once. The worker first checks
+    again that the idle inputs are still empty. After that check, the watermark is called *confirmed*.
     """
 
     watermarks: Mapping[int, int] = field(default_factory=dict)
