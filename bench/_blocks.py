@@ -101,7 +101,7 @@ def headline(results: Results) -> str:
     rates, found = throughput["rates"]["tcp"], parts[0]["conditions"]
     versions = " and ".join(sorted({each["conditions"]["versions"]["raftlog"] for each in parts}))
     ack_ms = mid(latency["latency"]["raftlog"]["ack_p50_ms"], 2)
-    sync_ms = mid([each["conditions"]["sync_ms"] for each in results.values()], 2)
+    sync_ms = mid([each["conditions"]["sync_ms"] for each in parts], 2)
     killed_ms = mid(failover["faults"]["killed"]["stall_ms"], 2)
     silent_s = number(median(failover["faults"]["silent"]["stall_ms"]) / 1e3, 2)
     to_flink = ratio(pipeline["backlog"]["raftlog"]["per_s"], pipeline["backlog"]["flink"]["per_s"])
@@ -110,9 +110,10 @@ def headline(results: Results) -> str:
         f"Python process sends {mid(rates['send'], 2)} records a second, or reads {mid(rates['poll'], 2)}. A "
         f"single record is replicated, synced to disk and acknowledged in {ack_ms} ms. Writes resume "
         f"{killed_ms} ms after the leader's process is killed, and {silent_s} s after its node falls silent. "
-        f"With a backlog, the pipeline above handles {to_flink:.2f} times as many records a second in one "
-        f"process as the same job on Apache Flink. These are medians for raftlog {versions} on one machine, "
-        f"where the client and the brokers share {found['cores']} cores and a sync takes {sync_ms} ms."
+        f"These are medians for raftlog {versions} on one machine, where the client and the brokers share "
+        f"{found['cores']} cores ({found['processor']}) and a sync takes {sync_ms} ms. With a backlog, the "
+        f"pipeline above handles {to_flink:.2f} times as many records a second in one process as the same "
+        "job on Apache Flink."
     )
 
 
