@@ -128,8 +128,8 @@ def synthetic_history() -> Iterator[None]:
     """Patch the sampler so that new consoles start with synthetic history in their charts."""
     begin = Sampler.__init__
 
-    def begin_with_past(sampler: Sampler, log: raftlog.aio.Log) -> None:
-        begin(sampler, log)
+    def begin_with_past(sampler: Sampler, *arguments) -> None:
+        begin(sampler, *arguments)
         now, random = time.time(), Random(3)
 
         def past(span_s: float, value: float, wave: float) -> Series:
