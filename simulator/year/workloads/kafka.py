@@ -64,7 +64,7 @@ class Kafka(Workload):
         self._written = site.add_results(_TOPIC)
         site.audit(_TOPIC, None, self._written.arrive)
         self._read = site.add_results(_MEMBER, semantics="at-least-once")
-        self._has_uncommitted = False
+        self._offset_to_commit: int | None = None
         # As in Kafka, a group that is away for a week loses its offsets.
         site.add_program(_MEMBER, self._consume, may_be_away=False)
         site.run(self.writer, self._open_producers())
@@ -119,15 +119,21 @@ class Kafka(Workload):
         else:
             member = ClassicMember(client, _MEMBER, _TOPIC, 1, session_seconds=6.0, rebalance_seconds=6.0)
         while True:
-            consumer = KafkaConsumer(client, await member.join(), is_committed=True, wait_seconds=1.0)
+            offsets = await member.join()
+            # A commit may succeed although its response is lost, for example in a power cut. The member then
+            # receives no records again, and learns of the success only from the offset that it fetches here.
+            if self._offset_to_commit is not None and offsets.get((_TOPIC, 0)) == self._offset_to_commit:
+                self._offset_to_commit = None
+                self.site.counts["Kafka commits without a response"] += 1
+            consumer = KafkaConsumer(client, offsets, is_committed=True, wait_seconds=1.0)
             with suppress(Disconnected, Refused):
                 while not member.must_join:
                     if records := await consumer.poll():
-                        self._has_uncommitted = True
+                        self._offset_to_commit = records[-1].offset + 1
                         for record in records:
                             self._read.arrive(record.value)
-                        await self._commit(member, records[-1].offset + 1)
-                        self._has_uncommitted = False
+                        await self._commit(member, self._offset_to_commit)
+                        self._offset_to_commit = None
 
     async def _commit(self, member: GroupMember, offset: int) -> None:
         """Commit an offset, and retry as real clients do if the coordinator has moved."""
@@ -161,5 +167,5 @@ class Kafka(Workload):
                 self.site.counts["results of the share group"] += 1
 
     def unfinished(self) -> Iterator[str]:
-        if self._has_uncommitted:
+        if self._offset_to_commit is not None:
             yield f"{_MEMBER} has not committed its offsets"
