@@ -173,4 +173,4 @@ class _PeerFile:
         return None
 
     def close(self) -> None:
-        """Do nothing. The peer opens the file anew for each read, so there is nothing to close."""
+        """Do nothing. The peer reopens the file for each read, so there is nothing to close."""
