@@ -232,6 +232,15 @@ def test_a_stage_is_not_reset_or_deleted_alone_and_a_deleted_pipeline_starts_afr
     assert world.values() == ["x1", "x1"]
 
 
+def test_create_does_not_allow_a_reset_that_the_pipeline_would_ignore(world: World) -> None:
+    world.write([(b"a", b"x", 0)])
+    world.count(names=NAMES)
+    with pytest.raises(ConfigError, match=r"ignores a reset(?s:.*)groups rewind g"):
+        world.ask(lambda log: log.reset_offsets("g", "in", "earliest", create=True))
+    described = world.ask(lambda log: log.describe_group("g"))
+    assert {row.topic for row in described.offsets} == {"raftlog.stage.g.in.regrouped"}
+
+
 def test_an_output_of_a_regroup_cannot_choose_its_partition(world: World) -> None:
     world.add("a")
     with pytest.raises(ConfigError, match="remove partition="):

@@ -382,15 +382,22 @@ class GroupMethods(ClusterMethods):
             timeout=timeout,
         )
 
-    async def _check_no_stage_reads(self, group: str, places: list[TopicPartition], timeout: float) -> None:
+    async def _check_no_stage_reads(
+        self, group: str, places: list[TopicPartition], timeout: float, *, allows_one_stage: bool
+    ) -> None:
         """Reject an offset reset that cannot work in a pipeline with ``regroup``.
 
-        Such a reset would either move only one stage of the pipeline, or have no effect at all.
+        Such a reset would either move only one stage of the pipeline, or have no effect at all. With
+        ``allows_one_stage``, only a reset without any effect is rejected.
         """
-        reject_stage(group, "raftlog groups rewind", self._cluster.name)
+        if not allows_one_stage:
+            reject_stage(group, "raftlog groups rewind", self._cluster.name)
+        admin = GroupAdmin(self._cluster)
         topics = (await self._cluster.metadata(None, timeout=timeout)).topics
         for stage in stages_in((row.name for row in topics), group):
-            if await GroupAdmin(self._cluster).committed(stage, places, timeout):
+            if await admin.committed(stage, places, timeout):
+                if allows_one_stage and await admin.committed(group, places, timeout):
+                    return  # The main group also reads the topic directly, so the reset has an effect.
                 raise ConfigError(
                     f"group {group!r} reads {places[0].topic!r} through a regroup, which ignores a reset",
                     hint=f"use {shell_command('raftlog groups rewind', group, cluster=self._cluster.name)}",
@@ -431,10 +438,9 @@ class GroupMethods(ClusterMethods):
         check_timeout(timeout)
         offsets = await self._targets(topic, to)
         # In a pipeline with ``regroup``, each stage has its own consumer group. Reject a reset of just one of
-        # these groups, which would make the stages inconsistent. Code that resets the stages on purpose, such
-        # as `raftlog groups rewind`, passes create=True to skip this check.
-        if not create:
-            await self._check_no_stage_reads(group, list(offsets), timeout)
+        # these groups, which would make the stages inconsistent. Code that resets all stages one by one, such
+        # as `raftlog groups rewind`, passes create=True to allow that.
+        await self._check_no_stage_reads(group, list(offsets), timeout, allows_one_stage=bool(create))
         if not create and await self._is_missing(group, timeout):
             unknown = await self._unknown_group_error(group)
             if create is not None:
