@@ -92,7 +92,13 @@ def test_the_command_that_health_prints_acknowledges_a_loss(run: Run, cluster: L
     listed = run("acknowledge").stdout
     assert "group [bold]audit has skipped up to 7 records" in listed
     assert "raftlog acknowledge 1-7 2-7" in listed
-    assert "`raftlog acknowledge 1-7" in " ".join(run("health").stdout.split())
+
+    # The summary shows only the first problem. If the previous test has restarted brokers of the shared
+    # cluster, that problem is a lagging replica until they have caught up.
+    def advises_acknowledging() -> None:
+        assert "`raftlog acknowledge 1-7" in " ".join(run("health").stdout.split())
+
+    until_passes(advises_acknowledging)
     assert run("acknowledge", "1-8").exit_code != 0
     assert run("acknowledge", "1-7").stdout.startswith("2-7: ")
     assert run("acknowledge", "2-7").stdout == "there are no unacknowledged losses\n"
