@@ -24,6 +24,7 @@ from raftlog.util.names import name_with_suffix
 if TYPE_CHECKING:
     from raftlog.api.log import Log
     from raftlog.client.admin.groups import ResetTo
+    from raftlog.client.consumer.offsets import PartitionName
 
 _AUTO_REPLICAS: Final = 3
 
@@ -60,8 +61,11 @@ class Rewind:
         self._running: dict[str, list[str]] = {}
         """The member ids of the running workers, by consumer group. Groups without members are left out."""
         self._offsets: dict[str, dict[TopicPartition, int]] = {}
+        committed = {each: self._committed_offsets(each) for each in (group, *self._stages)}
+        self._has_lost_offsets = not committed[group]
+        """True if the pipeline's main group was deleted, or its offsets have expired."""
         for each in (group, *self._stages):
-            offsets = self._committed_offsets(each) or self._stored_offsets(each)
+            offsets = committed[each] or self._stored_offsets(each)
             self._offsets[each] = {place: at for place, at in offsets.items() if place.topic in existing}
 
     def _committed_offsets(self, group: str) -> dict[TopicPartition, int]:
@@ -131,7 +135,12 @@ class Rewind:
             for topic in sorted({place.topic for place in offsets if not self._is_internal(place.topic)}):
                 starts = [each.start_offset for each in log.describe_topic(topic).partitions]
                 counts[group] = max(counts.get(group, 0), len(starts))
-                target = to if to != "current" else _current(offsets, topic, starts)
+                current = _current(offsets, topic, starts)
+                if self._stages and group == self._group and self._has_lost_offsets:
+                    # A reset is rejected if only the earlier stages have offsets in the topic. The main
+                    # group's state shows that it reads this topic too, so commit its lost offsets first.
+                    log.commit_offsets(group, current)
+                target = to if to != "current" else current
                 found |= log.reset_offsets(group, topic, target, create=True, require_point=require_point)
         for topic in emptied:
             readers = [
@@ -189,6 +198,6 @@ class Rewind:
         )
 
 
-def _current(offsets: dict[TopicPartition, int], topic: str, starts: list[int]) -> ResetTo:
+def _current(offsets: dict[TopicPartition, int], topic: str, starts: list[int]) -> dict[PartitionName, int]:
     places = (TopicPartition(topic, index) for index in range(len(starts)))
     return {place: max(offsets.get(place, 0), starts[place.partition]) for place in places}

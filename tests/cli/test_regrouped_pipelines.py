@@ -11,6 +11,7 @@ import pytest
 import raftlog
 from raftlog.cli.rewinding import Rewind
 from raftlog.errors import ConfigError, PermissionDenied, ProcessingFailed, StateMismatch
+from raftlog.net.rpc import NO_POINT
 from raftlog.testing import LocalCluster
 
 pytestmark = pytest.mark.slow
@@ -84,6 +85,33 @@ def test_a_rewind_to_the_current_offsets_keeps_the_records_between_stages(cluste
     Rewind(log, "g").run("current")
     drain(log, BY_ITEM, COUNT)
     assert [json.loads(each)["value"] for each in outputs(log)] == [1]
+
+
+@pytest.mark.parametrize(("to", "counts"), [("earliest", [2, 4]), ("current", [2, 2])])
+def test_a_topic_that_two_stages_read_is_rewound_after_the_main_group_was_deleted(
+    cluster: LocalCluster, run: Any, to: str, counts: list[int]
+) -> None:
+    log = cluster.log
+    send(log, "sales", b"tea", b"tea", 1)
+    drain(log, [BY_ITEM, "sales"], COUNT)
+    # Kafka's tools delete only the group that they are given, and leave the other stages.
+    log._call(log._admin()._delete_group("g", 600, NO_POINT))
+    send(log, "sales", b"tea", b"tea", 2)
+    result = run("groups", "rewind", "g", "--to", to, "--yes")
+    assert result.exit_code == 0, result.output
+    drain(log, [BY_ITEM, "sales"], COUNT)
+    assert [json.loads(each)["value"] for each in outputs(log)] == counts
+
+
+def test_a_reset_behind_a_regroup_advises_a_rewind_that_works(cluster: LocalCluster, run: Any) -> None:
+    send(cluster.log, "sales", b"ada", b"tea", 1)
+    drain(cluster.log, BY_ITEM, COUNT)
+    result = run("groups", "reset", "g", "sales", "--to", "earliest", "--create")
+    assert result.exit_code != 0
+    assert "raftlog groups rewind g" in result.stderr
+    assert run("groups", "rewind", "g", "--to", "earliest", "--yes").exit_code == 0
+    drain(cluster.log, BY_ITEM, COUNT)
+    assert [json.loads(each)["value"] for each in outputs(cluster.log)] == [1, 1]
 
 
 def test_a_pipeline_has_one_line_of_status_and_is_deleted_as_one(cluster: LocalCluster, run: Any) -> None:
