@@ -35,11 +35,16 @@ STORAGE: Final = StorageConfig(
     cache_bytes=32 * KIB,
     reserve_bytes=512 * KIB,
 )
+EXPIRED_IDS_KEPT: Final = 80
+"""How many expired transactional ids the brokers keep.
+
+A suspended program can continue only if its id is among them. The number must therefore cover the ids of all
+suspended programs, and also those that other programs use and abandon during a suspension of four weeks.
+"""
 
 _METADATA_SEGMENT_BYTES: Final = 4 * KIB
 _CONSTANTS: Final = (
-    # This must exceed the number of programs that are suspended together, or they could not continue.
-    (transaction_replica, "EXPIRED_IDS_KEPT", 40),
+    (transaction_replica, "EXPIRED_IDS_KEPT", EXPIRED_IDS_KEPT),
     (metadata, "DELETIONS_KEPT", 8),
     (leader_table, "_DELETED_TOPICS_MAX", 8),
     (cut_maker, "MERGE_AFTER_TAILS", 10),
