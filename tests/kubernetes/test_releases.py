@@ -76,6 +76,16 @@ def test_missing_certificate_and_helm_rollback(installed_hardened):
     assert len(before - uids(pods(RAY_PODS))) == 1
 
 
+def is_ready_because_of_the_shutdown():
+    probe = ("raftlog", "health", "--ready", "--allow-shutdown")
+    try:
+        return "was shut down on purpose" in kubectl("exec", broker_pods()[0].name, "--", *probe)
+    except RigError as error:
+        # The probe fails until the new head's metadata actor has started and read the brokers' disks.
+        print(error)
+        return False
+
+
 def test_drain_after_a_shutdown(installed_hardened):
     with step("raftlog shutdown, and kubectl drain of a broker's node and the head's", has_outage=True):
         raftlog("shutdown", "--force")
@@ -85,10 +95,7 @@ def test_drain_after_a_shutdown(installed_hardened):
             kubectl("uncordon", node)
             until("all pods are ready", lambda: sum(pod.is_ready for pod in pods(RAY_PODS)) == 4)
         # A new pod is ready for some minutes in any case, so check the reason too.
-        says = kubectl(
-            "exec", broker_pods()[0].name, "--", "raftlog", "health", "--ready", "--allow-shutdown"
-        )
-        assert "was shut down on purpose" in says
+        until("a broker's pod is ready because of the shutdown", is_ready_because_of_the_shutdown)
         raftlog("start", "--recover-only")
 
 
