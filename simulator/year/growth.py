@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 
 from simulator.checks.observed_state import Violation
 from simulator.year.census import Size
-from simulator.year.limits import EXPIRED_IDS_KEPT, SEGMENT_BYTES
+from simulator.year.limits import SEGMENT_BYTES
 
 CENSUSES_MIN: Final = 9
 """With fewer censuses after the warm-up, growth cannot be told from chance, and is not judged."""
@@ -56,10 +56,7 @@ MAY_GROW: Final = (
     ),
     *(
         MayGrow(
-            what,
-            "A run with few workloads does not reach the limit of expired ids.",
-            "__transactions",
-            limit=EXPIRED_IDS_KEPT,
+            what, "A run with few workloads does not fill the 40 expired ids.", "__transactions", limit=40
         )
         for what in ("TransactionsState.transactions", "Ended")
     ),

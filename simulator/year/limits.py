@@ -35,16 +35,9 @@ STORAGE: Final = StorageConfig(
     cache_bytes=32 * KIB,
     reserve_bytes=512 * KIB,
 )
-EXPIRED_IDS_KEPT: Final = 80
-"""How many expired transactional ids the brokers keep.
-
-A suspended program can continue only if its id is among them. The number must therefore cover the ids of all
-suspended programs, and also those that other programs use and abandon during a suspension of four weeks.
-"""
 
 _METADATA_SEGMENT_BYTES: Final = 4 * KIB
 _CONSTANTS: Final = (
-    (transaction_replica, "EXPIRED_IDS_KEPT", EXPIRED_IDS_KEPT),
     (metadata, "DELETIONS_KEPT", 8),
     (leader_table, "_DELETED_TOPICS_MAX", 8),
     (cut_maker, "MERGE_AFTER_TAILS", 10),
@@ -60,12 +53,16 @@ _CONSTANTS: Final = (
 
 
 @contextmanager
-def small_limits() -> Iterator[None]:
+def small_limits(*, has_all_workloads: bool) -> Iterator[None]:
     """Within the block, reduce the limits that no setting controls."""
     usual_spec = metadata_replica.metadata_spec
 
     def small_spec(members: Sequence[tuple[int, int]], own: int) -> ReplicaSpec:
         return replace(usual_spec(members, own), segment_bytes=_METADATA_SEGMENT_BYTES)
 
-    with hurried(_CONSTANTS), patch.object(metadata_replica, "metadata_spec", small_spec):
+    # A suspended program can continue only if the brokers still have its expired transactional id. The limit
+    # must therefore cover the suspended programs, and the ids that other programs abandon in the meantime. A
+    # run with few workloads needs a lower limit, or its ids would seem to grow throughout the year.
+    expired_ids = (transaction_replica, "EXPIRED_IDS_KEPT", 80 if has_all_workloads else 40)
+    with hurried((*_CONSTANTS, expired_ids)), patch.object(metadata_replica, "metadata_spec", small_spec):
         yield
