@@ -4,15 +4,32 @@ from __future__ import annotations
 
 import copy
 import pickle
+import warnings
+from importlib import import_module
+from pkgutil import walk_packages
 from typing import Any
 
 import msgspec
 import pytest
 
+import raftlog
 from raftlog import errors
 from raftlog.errors import RaftlogError, from_wire, to_wire
 
-CLASSES = sorted(errors._all_subclasses().values(), key=lambda cls: cls.__name__)
+
+def error_classes() -> list[type[RaftlogError]]:
+    """Return all error classes that the package defines, sorted by name."""
+    with warnings.catch_warnings(action="ignore", category=DeprecationWarning):  # Ray Serve warns on import.
+        import_module("raftlog.serve.adapter")
+    # Python lists a subclass only after its module has been imported. Without these imports, the result would
+    # depend on which other test files were collected before this one.
+    for module in walk_packages(raftlog.__path__, "raftlog."):
+        import_module(module.name)
+    by_name = sorted(errors._all_subclasses().items())
+    return [cls for _, cls in by_name if cls.__module__.startswith("raftlog.")]
+
+
+CLASSES = error_classes()
 DETAILS: dict[str, Any] = {
     "topic": "t",
     "partition": 3,
