@@ -4,17 +4,21 @@ terminated.
 
 from __future__ import annotations
 
+import asyncio
 import os
 import signal
 import subprocess
 import sys
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
+from raftlog.archive.cuts import newest_readable_cut
 from tests.published.namespaces import ROOT
 from tests.published.waiting import until
 from tests.world.__main__ import main
+from tests.world.world import World, open_folder
 
 SMALL = [sys.executable, "-m", "tests.world", "--loopback", "--minutes", "1", "--only", "stop and start"]
 
@@ -26,6 +30,13 @@ def test_a_one_minute_world_with_all_workloads_passes(tmp_path: Path) -> None:
     )
     assert done.returncode == 0, done.stdout + done.stderr
     assert "nothing wrong" in done.stdout
+
+
+def test_the_archive_is_claimed_before_the_brokers_start(tmp_path: Path) -> None:
+    with closing(World(tmp_path, 1, isolated=False)) as world:
+        cut = asyncio.run(newest_readable_cut(open_folder(world.archive.as_uri()), ""))
+        assert cut is not None
+        assert cut.cluster_id == world.machines.bootstrap.cluster_id
 
 
 def processes_of(folder: Path) -> list[int]:

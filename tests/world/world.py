@@ -4,6 +4,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterator
@@ -12,8 +13,10 @@ from pathlib import Path
 from typing import Any, Final
 
 from raftlog import Log
+from raftlog.actors.cluster_archive import now_ms
 from raftlog.archive.bucket import Bucket
 from raftlog.archive.open_bucket import open_bucket
+from raftlog.archive.ownership import take
 from raftlog.client.admin.descriptions import ClusterDescription
 from raftlog.client.admin.health import knows_cut, unsaved_s
 from raftlog.errors import RaftlogError
@@ -65,7 +68,7 @@ class Stuck(Exception):
 
 
 class World:
-    """A cluster with its clients. The constructor bootstraps the brokers' disks.
+    """A cluster with its clients. The constructor bootstraps the brokers' disks and claims the archive.
 
     Args:
         folder: The folder for histories, logs and the archive.
@@ -83,6 +86,9 @@ class World:
         self.machines = Machines(folder, config, Disk if isolated else Folder, isolated=isolated)
         self.machines.epoch_max = EPOCH_MAX
         self.machines.found(NAME, count)
+        # `raftlog start` claims the archive before it starts the brokers. Without this step, a restart before
+        # the brokers' first restore point would be rejected, because the archive would seem to be unmounted.
+        asyncio.run(take(open_folder(config["archive"]), self.machines.bootstrap.cluster_id, None, now_ms()))
         self.say = self.machines.say
         self.control = Replacement(self.machines, starts_brokers=True)
         self.cast = Cast(folder, lambda: self.machines.bootstrap)
@@ -330,3 +336,4 @@ class World:
         self.control.end()
         self.cast.kill()
         self.machines.close()
+        self.history.close()
