@@ -460,15 +460,23 @@ def nodes_without_brokers(image: MetadataState, observed: ObservedCluster, polic
 
 
 def intended_broker_count(image: MetadataState, states: Mapping[int, BrokerState], before: int) -> int:
-    """Return the number of brokers that are not draining.
+    """Return the number of brokers that the cluster should keep, which excludes those drained for good.
 
     A lost broker and its replacement count as one, although the metadata lists both for a while.
 
     Args:
         before: The previous result of this function, or 0 on the first call.
     """
-    counted = [states[broker.broker_id] for broker in image.brokers.values() if not broker.draining]
-    return min(len(counted), before) if before and BrokerState.LOST in counted else len(counted)
+    counted = [
+        state
+        for broker_id, state in states.items()
+        if state in STAYING_STATES or not image.brokers[broker_id].draining
+    ]
+    if not before:
+        return len(counted)
+    # While its replacement joins, a lost broker can briefly appear to be merely away. Only live brokers may
+    # raise the number, or both would be counted and a second replacement would join.
+    return min(len(counted), max(before, counted.count(BrokerState.ALIVE)))
 
 
 def _distinct_machines(nodes: Sequence[Node], brokers_per_node: int) -> Sequence[Node]:

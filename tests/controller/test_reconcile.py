@@ -6,6 +6,7 @@ import dataclasses
 from collections import Counter
 from collections.abc import Collection
 
+import pytest
 from msgspec.structs import replace
 
 from raftlog.controller.balance import BrokerState, Reason
@@ -23,6 +24,7 @@ from raftlog.controller.reconcile import (
     brokers_to_start,
     decide,
     find_work,
+    intended_broker_count,
 )
 from raftlog.net.rpc_cluster import LedPartitionRow
 from raftlog.state.image import Broker, Partition, Topic
@@ -187,6 +189,42 @@ def test_a_broker_missing_from_shared_directories_is_replaced() -> None:
     assert decide(state, joining, 0, POLICY) == []
     nodes = {"n0": Node("n0", disks=frozenset({0, 2, 3}))}
     assert JoinBroker("n0") not in decide(state, seen(state, {0, 2, 3}, nodes=nodes), 0, POLICY)
+
+
+def joins_in_pass(state, observed, size):
+    """Return the number of brokers that join in one reconcile pass, and the size for the next pass."""
+    actions = decide(state, dataclasses.replace(observed, size=size), 0, POLICY)
+    size = intended_broker_count(state, broker_states(state, observed, 0, POLICY), size)
+    return sum(isinstance(action, JoinBroker) for action in actions), size
+
+
+def nodes_with(*disks):
+    return {f"n{index}": Node(f"n{index}", disks=frozenset(each)) for index, each in enumerate(disks)}
+
+
+@pytest.mark.parametrize("is_joining", [True, False], ids=["during the join", "before all nodes are probed"])
+def test_a_pass_that_doubts_the_loss_adds_no_second_replacement(is_joining) -> None:
+    state = image(3, *BALANCED)
+    joins, size = joins_in_pass(state, seen(state, {0, 2}, nodes=nodes_with({0, 2}, {0, 2})), 0)
+    assert joins == 1
+
+    state.brokers[3] = replace(state.brokers[1], broker_id=3)
+    nodes = nodes_with({0, 2}, {0, 2} if is_joining else {0, 2, 3})
+    doubting = dataclasses.replace(seen(state, {0, 2}, nodes=nodes), is_joining=is_joining)
+    assert broker_states(state, doubting, 0, POLICY)[1] is BrokerState.AWAY
+    joins, size = joins_in_pass(state, doubting, size)
+    assert joins == 0
+
+    joined = seen(state, {0, 2, 3}, nodes=nodes_with({0, 2, 3}, {0, 2, 3}))
+    assert joins_in_pass(state, joined, size) == (0, 3)
+
+
+def test_the_intended_size_follows_joins_and_drains_but_not_restarts() -> None:
+    state = image(4, *BALANCED)
+    assert joins_in_pass(state, seen(state), 3) == (0, 4)
+    drain(state, 3)
+    assert joins_in_pass(state, dataclasses.replace(seen(state), restarting=frozenset({3})), 4) == (0, 4)
+    assert joins_in_pass(state, seen(state), 4) == (0, 3)
 
 
 def test_a_node_that_is_away_for_a_moment_is_not_replaced_by_another() -> None:
