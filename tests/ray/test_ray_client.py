@@ -54,14 +54,25 @@ print("all of it")
 """
 
 
+def run_as_ray_client(nodes, *command):
+    """Run a command that connects through Ray Client, assert that it succeeds, and return its output."""
+    # Ray forks a server for each client, and that server sometimes dies before the client has connected:
+    # https://github.com/ray-project/ray/issues/63202. The command has done nothing yet, so repeat it.
+    for _ in range(3):
+        done = nodes.run(*command)
+        if "Starting Ray client server failed" not in done.stderr:
+            break
+    assert done.returncode == 0, done.stderr
+    return done.stdout
+
+
 def test_clients_and_models_work_through_ray_client(tmp_path: Path, sessions: str) -> None:
     nodes = RayNodes(tmp_path, f"{sessions}/1", 1)
     try:
         nodes.raftlog("start", "--brokers", "1", "--data-dir", "$RAFTLOG_DISK/data")
         del nodes.environment["RAY_ADDRESS"]
-        done = nodes.run("python", "-c", PROGRAM, nodes.client_address)
-        assert (done.returncode, done.stdout) == (0, "all of it\n"), done.stderr
+        assert run_as_ray_client(nodes, "python", "-c", PROGRAM, nodes.client_address) == "all of it\n"
         nodes.environment |= {"RAY_ADDRESS": nodes.client_address, "RAFTLOG_TRANSPORT": "actor"}
-        assert "1 of 1 brokers alive" in nodes.raftlog("status")
+        assert "1 of 1 brokers alive" in run_as_ray_client(nodes, "raftlog", "status")
     finally:
         nodes.kill()
