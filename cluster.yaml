@@ -8,7 +8,7 @@
 #     ray job submit -- python ~/raftlog-checkout/deploy/pipeline.py --connect
 #
 # From then on, systemd brings the cluster back after every failure. To add a machine, list it and run `ray up` again.
-# docs/runbooks/ray-up.md says how to remove a machine, how to upgrade, and how to stop, which `ray down` does not do.
+# docs/operate/ray-up.md says how to remove a machine, how to upgrade, and how to stop, which `ray down` does not do.
 #
 # Each machine needs rsync, the same Python (3.11 or newer, with venv), a package index, sudo without a password, and all
 # TCP ports open to the others. Your computer needs rsync and `pip install 'ray[default]==2.61.0'`.
@@ -38,7 +38,7 @@ setup_commands:
   - cd ~/.raftlog-upload && if test -e pyproject.toml; then rm -f all.tar && tar -cf all.tar --remove-files -- *; fi
   - rm -rf ~/raftlog-checkout && mkdir ~/raftlog-checkout && tar -xmf ~/.raftlog-upload/all.tar -C ~/raftlog-checkout
   - bash ~/raftlog-checkout/deploy/machines/prepare.sh python3 ~/raftlog-checkout/deploy/options.yaml
-  # With an archive, topics outlive these machines. Put its keys into ~/.bashrc too. See docs/ARCHIVE.md.
+  # With an archive, topics outlive these machines. Put its keys into ~/.bashrc too. See docs/operate/archive.md.
   # - sed -i '/#archive$/d' ~/.bashrc; echo 'export RAFTLOG_ARCHIVE=s3://bucket/folder AWS_REGION=us-west-2;#archive' >> ~/.bashrc
 
 # These commands leave a running machine alone, unless its packages, its command or its environment have changed.

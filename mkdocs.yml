@@ -30,9 +30,111 @@ extra:
     docs/GLOSSARY.html: docs/reference/glossary.html
     docs/LAYOUTS.html: docs/contributing/LAYOUTS.html
     docs/TESTING.html: docs/contributing/TESTING.html
-    docs/OPERATIONS.html: docs/RUN_A_CLUSTER.html
-    docs/DEPLOY.html: docs/RUN_A_CLUSTER.html
+    docs/OPERATIONS.html: docs/operate/machines.html
+    docs/DEPLOY.html: docs/operate/machines.html
     docs/SETTINGS.html: docs/reference/settings.html
+    docs/GUIDE.html: docs/start/tutorial.html
+    docs/HOW_IT_WORKS.html: docs/start/how-it-works.html
+    docs/SEMANTICS.html: docs/start/guarantees.html
+    docs/reference/durability.html: docs/start/guarantees.html
+    docs/TOOLS.html: docs/start/tools.html
+    docs/RECORDS.html: docs/use/records.html
+    docs/ASYNCIO.html: docs/use/records.html
+    docs/reference/clients.html: docs/use/records.html
+    docs/GROUPS.html: docs/use/groups.html
+    docs/TROUBLESHOOTING_CONSUMERS.html: docs/use/groups.html
+    docs/reference/groups.html: docs/use/groups.html
+    docs/TRANSACTIONS.html: docs/use/transactions.html
+    docs/RETENTION.html: docs/use/retention.html
+    docs/ERASE.html: docs/use/retention.html
+    docs/reference/deletion.html: docs/use/retention.html
+    docs/QUEUES.html: docs/use/queues.html
+    docs/QUEUE_WORKERS.html: docs/use/queues.html
+    docs/SCHEDULES.html: docs/use/queues.html
+    docs/reference/queues.html: docs/use/queues.html
+    docs/RUNS.html: docs/use/runs.html
+    docs/PIPELINES.html: docs/use/ray-data.html
+    docs/SCHEMAS.html: docs/use/ray-data.html
+    docs/reference/datasets.html: docs/use/ray-data.html
+    docs/reference/typed-columns.html: docs/use/ray-data.html
+    docs/TABLES.html: docs/use/tables.html
+    docs/UPSERTS.html: docs/use/tables.html
+    docs/reference/table-columns.html: docs/use/tables.html
+    docs/reference/table-offsets.html: docs/use/tables.html
+    docs/reference/debezium.html: docs/use/tables.html
+    docs/SERVE.html: docs/use/serve.html
+    docs/reference/serve-tasks.html: docs/use/serve.html
+    docs/reference/recipes.html: docs/use/recipes.html
+    docs/EXACTLY_ONCE.html: docs/process/basics.html
+    docs/MODELS.html: docs/process/basics.html
+    docs/DEAD_LETTERS.html: docs/process/failures.html
+    docs/runbooks/skip-a-record.html: docs/process/failures.html
+    docs/reference/processors.html: docs/process/failures.html
+    docs/STATE.html: docs/process/state.html
+    docs/STATE_TOOLS.html: docs/process/state.html
+    docs/reference/state.html: docs/process/state.html
+    docs/WINDOWS.html: docs/process/windows.html
+    docs/AGGREGATES.html: docs/process/windows.html
+    docs/reference/event-time.html: docs/process/windows.html
+    docs/JOINS.html: docs/process/joins.html
+    docs/REGROUP.html: docs/process/joins.html
+    docs/DEPLOYMENTS.html: docs/process/deployments.html
+    docs/MONITOR_PROGRAMS.html: docs/process/deployments.html
+    docs/reference/deployments.html: docs/process/deployments.html
+    docs/MIRROR.html: docs/kafka/mirror.html
+    docs/KAFKA_CLIENTS.html: docs/kafka/clients.html
+    docs/reference/kafka-clients.html: docs/kafka/clients.html
+    docs/reference/kafka-applications.html: docs/kafka/clients.html
+    docs/reference/share-groups.html: docs/kafka/clients.html
+    docs/FROM_KAFKA.html: docs/kafka/migrate.html
+    docs/MIGRATE.html: docs/kafka/migrate.html
+    docs/runbooks/back-to-kafka.html: docs/kafka/migrate.html
+    docs/reference/kafka-differences.html: docs/kafka/migrate.html
+    docs/RUN_A_CLUSTER.html: docs/operate/machines.html
+    docs/CONNECT.html: docs/operate/machines.html
+    docs/reference/cluster.html: docs/operate/machines.html
+    docs/runbooks/ray-up.html: docs/operate/ray-up.html
+    docs/KUBERNETES.html: docs/operate/kubernetes.html
+    docs/RAYCLUSTER.html: docs/operate/kubernetes.html
+    docs/runbooks/kubernetes.html: docs/operate/kubernetes-platform.html
+    docs/runbooks/gitops.html: docs/operate/kubernetes-platform.html
+    docs/SIZING.html: docs/operate/sizing.html
+    docs/reference/sizing.html: docs/operate/sizing.html
+    docs/CHANGE.html: docs/operate/scale.html
+    docs/NODES.html: docs/operate/scale.html
+    docs/reference/brokers.html: docs/operate/scale.html
+    docs/runbooks/more-partitions.html: docs/operate/scale.html
+    docs/runbooks/move-data.html: docs/operate/scale.html
+    docs/UPGRADE.html: docs/operate/upgrade.html
+    docs/COMPATIBILITY.html: docs/operate/upgrade.html
+    docs/reference/releases.html: docs/operate/upgrade.html
+    docs/ARCHIVE.html: docs/operate/archive.html
+    docs/reference/archive.html: docs/operate/archive.html
+    docs/runbooks/move-archive.html: docs/operate/archive.html
+    docs/BACKUP.html: docs/operate/restore.html
+    docs/UNDO.html: docs/operate/restore.html
+    docs/MONITORING.html: docs/operate/monitor.html
+    docs/CONSOLE.html: docs/operate/monitor.html
+    docs/reference/health.html: docs/operate/monitor.html
+    docs/reference/console.html: docs/operate/monitor.html
+    docs/reference/logs.html: docs/operate/monitor.html
+    docs/SECURITY.html: docs/operate/security.html
+    docs/reference/authentication.html: docs/operate/security.html
+    docs/ACLS.html: docs/operate/acls.html
+    docs/QUOTAS.html: docs/operate/acls.html
+    docs/reference/access-control.html: docs/operate/acls.html
+    docs/FAILURES.html: docs/operate/cluster-failures.html
+    docs/runbooks/damaged-data.html: docs/operate/cluster-failures.html
+    docs/runbooks/README.html: docs/operate/cluster-failures.html
+    docs/runbooks/lost-majority.html: docs/operate/disasters.html
+    docs/runbooks/restore-from-archive.html: docs/operate/disasters.html
+    docs/runbooks/second-region.html: docs/operate/disasters.html
+    docs/TROUBLESHOOTING.html: docs/operate/troubleshooting.html
+    docs/PERFORMANCE.html: docs/reference/performance.html
+    docs/reference/benchmarks.html: docs/reference/performance.html
+    docs/TESTED.html: docs/reference/tested.html
+    docs/PUBLISHED.html: docs/reference/tested.html
+    docs/reference/README.html: docs/reference/glossary.html
 extra_css: [tools/site_files/manual.css]
 extra_javascript: [tools/site_files/questions.js]
 
@@ -52,91 +154,55 @@ nav:
   - Overview: README.md
   - Contents: docs/README.md
   - Get started:
-      - Tutorial: docs/GUIDE.md
-      - docs/HOW_IT_WORKS.md
-      - docs/TOOLS.md
-  - Examples: examples/README.md
-  - Produce and consume:
-      - docs/RECORDS.md
-      - docs/GROUPS.md
-      - docs/RETENTION.md
-      - docs/ASYNCIO.md
+      - docs/start/install.md
+      - docs/start/tutorial.md
+      - docs/start/how-it-works.md
+      - docs/start/guarantees.md
+      - docs/start/tools.md
+      - Examples: examples/README.md
+  - Use the log:
+      - docs/use/records.md
+      - docs/use/groups.md
+      - docs/use/transactions.md
+      - docs/use/retention.md
+      - docs/use/queues.md
+      - docs/use/runs.md
+      - docs/use/ray-data.md
+      - docs/use/tables.md
+      - docs/use/serve.md
+      - docs/use/recipes.md
   - Process streams:
-      - docs/EXACTLY_ONCE.md
-      - docs/DEAD_LETTERS.md
-      - docs/MODELS.md
-      - docs/DEPLOYMENTS.md
-      - docs/STATE.md
-      - docs/WINDOWS.md
-      - docs/AGGREGATES.md
-      - docs/JOINS.md
-      - docs/REGROUP.md
-      - docs/STATE_TOOLS.md
-      - docs/TRANSACTIONS.md
-  - Queue tasks:
-      - docs/QUEUES.md
-      - docs/QUEUE_WORKERS.md
-      - docs/SCHEDULES.md
-      - docs/RUNS.md
-  - Ray Data and Serve:
-      - docs/PIPELINES.md
-      - docs/SCHEMAS.md
-      - docs/TABLES.md
-      - docs/UPSERTS.md
-      - docs/SERVE.md
+      - docs/process/basics.md
+      - docs/process/failures.md
+      - docs/process/state.md
+      - docs/process/windows.md
+      - docs/process/joins.md
+      - docs/process/deployments.md
   - Coming from Kafka:
-      - docs/MIRROR.md
-      - docs/KAFKA_CLIENTS.md
-      - docs/FROM_KAFKA.md
-      - docs/MIGRATE.md
-  - Run a cluster:
-      - docs/RUN_A_CLUSTER.md
-      - docs/KUBERNETES.md
-      - docs/RAYCLUSTER.md
-      - docs/CONNECT.md
-      - docs/NODES.md
-      - docs/SIZING.md
-      - docs/CHANGE.md
-      - docs/UPGRADE.md
-      - docs/BACKUP.md
-      - docs/UNDO.md
-      - docs/ARCHIVE.md
-  - Monitor and troubleshoot:
-      - docs/MONITORING.md
-      - docs/MONITOR_PROGRAMS.md
-      - docs/CONSOLE.md
-      - docs/TROUBLESHOOTING.md
-      - docs/TROUBLESHOOTING_CONSUMERS.md
-      - docs/FAILURES.md
-  - Security:
-      - docs/SECURITY.md
-      - docs/ACLS.md
-      - docs/QUOTAS.md
-      - docs/ERASE.md
-  - Guarantees and evidence:
-      - docs/SEMANTICS.md
-      - docs/TESTED.md
-      - docs/PERFORMANCE.md
-      - docs/PUBLISHED.md
-      - docs/COMPATIBILITY.md
-      - Changelog: CHANGELOG.md
-  - Runbooks:
-      - docs/runbooks/README.md
-      - docs/runbooks/skip-a-record.md
-      - docs/runbooks/more-partitions.md
-      - docs/runbooks/damaged-data.md
-      - docs/runbooks/lost-majority.md
-      - docs/runbooks/restore-from-archive.md
-      - docs/runbooks/second-region.md
-      - docs/runbooks/move-data.md
-      - docs/runbooks/move-archive.md
-      - docs/runbooks/back-to-kafka.md
-      - docs/runbooks/kubernetes.md
-      - docs/runbooks/gitops.md
-      - docs/runbooks/ray-up.md
+      - docs/kafka/mirror.md
+      - docs/kafka/clients.md
+      - docs/kafka/migrate.md
+  - Operate:
+      - docs/operate/machines.md
+      - docs/operate/ray-up.md
+      - docs/operate/kubernetes.md
+      - docs/operate/kubernetes-platform.md
+      - docs/operate/sizing.md
+      - docs/operate/scale.md
+      - docs/operate/upgrade.md
+      - docs/operate/archive.md
+      - docs/operate/restore.md
+      - docs/operate/monitor.md
+      - docs/operate/security.md
+      - docs/operate/acls.md
+      - docs/operate/cluster-failures.md
+      - docs/operate/disasters.md
+      - docs/operate/troubleshooting.md
   - Reference:
-      - docs/reference/README.md
+      - docs/reference/performance.md
+      - docs/reference/tested.md
       - docs/reference/glossary.md
+      - Changelog: CHANGELOG.md
       - API:
           - docs/reference/api.md
           - docs/reference/api-cluster.md
@@ -159,42 +225,7 @@ nav:
           - docs/reference/limits.md
           - docs/reference/metrics.md
           - docs/reference/permissions.md
-      - Programs:
-          - docs/reference/clients.md
-          - docs/reference/groups.md
-          - docs/reference/processors.md
-          - docs/reference/deployments.md
-          - docs/reference/state.md
-          - docs/reference/event-time.md
-          - docs/reference/queues.md
-          - docs/reference/recipes.md
-      - Ray Data and Serve:
-          - docs/reference/datasets.md
-          - docs/reference/typed-columns.md
-          - docs/reference/table-columns.md
-          - docs/reference/table-offsets.md
-          - docs/reference/debezium.md
-          - docs/reference/serve-tasks.md
-      - Kafka:
           - docs/reference/kafka.md
-          - docs/reference/kafka-differences.md
-          - docs/reference/kafka-clients.md
-          - docs/reference/kafka-applications.md
-          - docs/reference/share-groups.md
-      - Clusters:
-          - docs/reference/cluster.md
-          - docs/reference/brokers.md
-          - docs/reference/sizing.md
-          - docs/reference/health.md
-          - docs/reference/logs.md
-          - docs/reference/console.md
-          - docs/reference/authentication.md
-          - docs/reference/access-control.md
-          - docs/reference/archive.md
-          - docs/reference/durability.md
-          - docs/reference/deletion.md
-          - docs/reference/releases.md
-          - docs/reference/benchmarks.md
   - For contributors:
       - CONTRIBUTING.md
       - docs/contributing/ARCHITECTURE.md

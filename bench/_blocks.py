@@ -177,7 +177,7 @@ def latency(figures: Figures) -> str:
     """Show the latency of single records on every system."""
     unsynced = [name for name in LATENCY_ROWS if name.endswith("-unsynced")]
     synced = [name for name in LATENCY_ROWS if name not in unsynced]
-    chart = "![Bar chart of the median times until a record is acknowledged](performance/latency.png)"
+    chart = "![Bar chart of the median times until a record is acknowledged](../performance/latency.png)"
     return "\n\n".join(
         [latency_table(figures, "synced", synced), latency_table(figures, "not synced", unsynced), chart]
     )
@@ -231,7 +231,7 @@ def kafka(figures: Figures) -> str:
                 ],
                 rows,
             ),
-            "![Bar chart of the throughput when both systems sync](performance/kafka.png)",
+            "![Bar chart of the throughput when both systems sync](../performance/kafka.png)",
             f"With TLS between the client and the brokers, raftlog reaches {tls:.0%} of its synced rate "
             "for values of 1 KB.",
         ]
@@ -391,8 +391,8 @@ def pipeline(figures: Figures) -> str:
     backlog = f"a backlog of {figures['records']:,} records (higher is better)"
     steady = f"{figures['per_s']} records a second (lower is better)"
     join = paragraph(
-        f"An [interval join](JOINS.md) of two topics, in which every record has one partner, handles "
-        f"{mid(figures['join']['interval']['per_s'])} input records a second."
+        f"An [interval join](../process/joins.md) of two topics, in which every record has one partner, "
+        f"handles {mid(figures['join']['interval']['per_s'])} input records a second."
     )
     tables = compared(backlog, figures["backlog"], rates, 3), compared(steady, figures["steady"], costs, 2)
     return "\n\n".join([*tables, join])

@@ -16,8 +16,8 @@ from _charts import CHARTS
 from _conditions import ROOT
 
 RESULTS: Final = "bench/results"
-MANUAL: Final = "docs/PERFORMANCE.md"
-PAGES: Final = ("README.md", MANUAL, "docs/reference/benchmarks.md")
+MANUAL: Final = "docs/reference/performance.md"
+PAGES: Final = ("README.md", MANUAL)
 IMAGES: Final = "docs/performance"
 MARKED: Final = re.compile(r"<!-- bench:(\S+) -->\n.*?<!-- /bench -->", re.DOTALL)
 

@@ -1,4 +1,4 @@
-# raftlog's options for deploy/aws.yaml. docs/reference/cluster.md lists all entries. To apply a change to a running cluster:
+# raftlog's options for deploy/aws.yaml. docs/operate/machines.md lists all entries. To apply a change to a running cluster:
 #
 #     ray up --no-restart deploy/aws.yaml           # copies this file to the head
 #     ray exec deploy/aws.yaml 'raftlog restart'    # restarts the brokers one at a time
@@ -6,7 +6,7 @@ data_dir: /data/raftlog
 replace_after: 10m # longer than a reboot, so that a rebooted machine keeps its broker
 config:
   native_port: 9090
-  # Before you open the port for Kafka clients, require logins. docs/SECURITY.md explains TLS and permissions.
+  # Before you open the port for Kafka clients, require logins. docs/operate/security.md explains TLS and permissions.
   #
   #     raftlog users add ann
   #     raftlog security --login required --yes

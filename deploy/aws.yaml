@@ -25,9 +25,9 @@
 # WARNING: After the first `ray up`, keep this file and the key, and do not change `auth` or any `node_config`. Ray reuses
 # an instance only while these are exactly the same. After a change of ImageId, InstanceType, VolumeSize or the key, it
 # creates new instances with EMPTY disks, and your data stays on the old volumes. "Change an instance or its disk on AWS"
-# in docs/runbooks/ray-up.md says what to do instead.
+# in docs/operate/ray-up.md says what to do instead.
 #
-# This file has never run on AWS; docs/TESTED.md says what has been tested.
+# This file has never run on AWS; docs/reference/tested.md says what has been tested.
 #
 # Ray's security group opens all ports among its own instances, and only ssh to others: for clients elsewhere in the VPC,
 # add a rule for port 9092 (Kafka clients) or 9090 (raftlog's own client).
@@ -104,7 +104,7 @@ setup_commands:
   - python3 -c 'import ensurepip' 2> /dev/null || (sudo apt-get update -q && sudo apt-get install -y -q python3-venv)
   - bash ~/raftlog-checkout/deploy/machines/prepare.sh python3 ~/raftlog-checkout/deploy/aws-options.yaml
   # With an archive, topics outlive these instances, which need its region and a role that may use it (above). See
-  # docs/ARCHIVE.md.
+  # docs/operate/archive.md.
   # - sed -i '/#archive$/d' ~/.bashrc; echo 'export RAFTLOG_ARCHIVE=s3://bucket/folder AWS_REGION=us-west-2;#archive' >> ~/.bashrc
 
 head_setup_commands: []

@@ -5,7 +5,7 @@
 ``field`` names a field of the record's JSON value, or of the result of ``value_deserializer``. A dot selects
 a nested field, as in "order.cents". All aggregates of a field skip null, as in SQL. A record in which a field
 has the wrong type, or is missing without ``optional=True``, counts in none of the window's aggregates, and
-becomes a dead letter. See docs/AGGREGATES.md.
+becomes a dead letter. See docs/process/windows.md.
 """
 
 from __future__ import annotations

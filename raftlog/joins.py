@@ -4,7 +4,7 @@
                 raftlog.joins.interval(combine, before=0, after="1h"),
                 event_time=raftlog.EventTime(lateness="10s"))
 
-The first source topic is the *left* side, and the second is the *right* side. See docs/JOINS.md.
+The first source topic is the *left* side, and the second is the *right* side. See docs/process/joins.md.
 """
 
 from __future__ import annotations

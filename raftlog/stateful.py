@@ -1,4 +1,4 @@
-"""The public types for keyed state and event time in ``log.process``. See docs/STATE.md."""
+"""The public types for keyed state and event time in ``log.process``. See docs/process/state.md."""
 
 from __future__ import annotations
 

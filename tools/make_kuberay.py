@@ -46,7 +46,7 @@ metadata:
 spec:
 """
 _RAYCLUSTER: Final = """\
-# raftlog on Kubernetes without Helm: three brokers, a head and Redis. docs/KUBERNETES.md is the manual.
+# raftlog on Kubernetes without Helm: three brokers, a head and Redis. See docs/operate/kubernetes.md.
 #
 #     docker build -f deploy/kuberay/Dockerfile -t YOUR_IMAGE . && docker push YOUR_IMAGE
 #     kubectl delete job,configmap -l app=raftlog-setup
@@ -54,7 +54,7 @@ _RAYCLUSTER: Final = """\
 #     kubectl wait job -l app=raftlog-setup --for=condition=Complete --timeout=30m
 #
 # The same commands install the cluster and upgrade it.
-# For other options, generate your own manifest with `helm template`: see docs/runbooks/gitops.md.
+# For other options, generate your own manifest with `helm template`: see docs/operate/kubernetes-platform.md.
 """
 _ROCKSDB: Final = """\
 # raycluster.yaml without Redis: Ray's head keeps its state in RocksDB, on a claim that KubeRay creates.

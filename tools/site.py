@@ -79,6 +79,7 @@ def on_post_build(config: MkDocsConfig) -> None:
         if not Path(config.site_dir, new).is_file():
             raise PluginError(f"{old} redirects to {new}, which is not a page of the site")
         url = posixpath.relpath(new, posixpath.dirname(old))
+        Path(config.site_dir, old).parent.mkdir(exist_ok=True)
         Path(config.site_dir, old).write_text(_REDIRECT_PAGE.format(url=url), encoding="utf-8")
 
 

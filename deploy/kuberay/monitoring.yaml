@@ -38,7 +38,7 @@ spec:
           labels: {severity: critical}
           annotations:
             summary: "No broker of cluster {{ $labels.cluster }} reports"
-            runbook: docs/FAILURES.md#the-whole-cluster-is-down-or-lost-power
+            runbook: docs/operate/cluster-failures.md#the-whole-cluster-is-down-or-lost-power
             description: >-
               All brokers are down, or Prometheus does not get their metrics. Run
               `raftlog health --cluster '{{ or $labels.cluster "NAME" }}'`. If nobody answers, bring back Ray and its
@@ -53,7 +53,7 @@ spec:
           labels: {severity: critical}
           annotations:
             summary: "A partition of cluster {{ $labels.cluster }} has no leader"
-            runbook: docs/FAILURES.md#a-partition-has-no-leader
+            runbook: docs/operate/cluster-failures.md#a-partition-has-no-leader
             description: >-
               It can be neither written nor read. Bring back the brokers that hold it:
               `raftlog health --cluster '{{ $labels.cluster }}'` names them.
@@ -63,7 +63,7 @@ spec:
           labels: {severity: warning}
           annotations:
             summary: "Replicas of cluster {{ $labels.cluster }} are behind or missing"
-            runbook: docs/FAILURES.md#why-does-a-replica-lag
+            runbook: docs/operate/cluster-failures.md#why-does-a-replica-lag
             description: >-
               One more loss may stop a partition. `raftlog status --cluster '{{ $labels.cluster }}'` says which replicas
               lag, and why. Add a node if one is gone for good.
@@ -73,7 +73,7 @@ spec:
           labels: {severity: critical}
           annotations:
             summary: "A broker of cluster {{ $labels.cluster }} does not answer"
-            runbook: docs/FAILURES.md#a-broker-or-node-is-down-or-has-died
+            runbook: docs/operate/cluster-failures.md#a-broker-or-node-is-down-or-has-died
             description: >-
               Look at its node, its process (`ray list actors`) and its log file.
         - alert: RaftlogControllerDown
@@ -85,7 +85,7 @@ spec:
           labels: {severity: critical}
           annotations:
             summary: "The controller of cluster {{ $labels.cluster }} is down"
-            runbook: docs/FAILURES.md#rays-head-node-is-down
+            runbook: docs/operate/cluster-failures.md#rays-head-node-is-down
             description: >-
               No broker is started and no replica moves; produce and consume continue. Look at Ray's head node and the
               log of the metadata actor; `raftlog start --cluster '{{ $labels.cluster }}'` starts the actor if it is
@@ -98,7 +98,7 @@ spec:
           labels: {severity: critical}
           annotations:
             summary: "The disk of broker {{ $labels.broker }} of cluster {{ $labels.cluster }} is full, has failed or hangs"
-            runbook: docs/FAILURES.md#the-disk-is-full
+            runbook: docs/operate/cluster-failures.md#the-disk-is-full
             description: >-
               The broker takes no writes. Make room, or replace the disk.
         - alert: RaftlogDiskFillingUp
@@ -107,7 +107,7 @@ spec:
           labels: {severity: warning}
           annotations:
             summary: "The disk of broker {{ $labels.broker }} of cluster {{ $labels.cluster }} will be full in {{ $value | humanizeDuration }}"
-            runbook: docs/FAILURES.md#the-disk-is-full
+            runbook: docs/operate/cluster-failures.md#the-disk-is-full
             description: >-
               The estimate assumes the rate of the last five minutes. Shorten a retention, delete topics or add a node.
               `raftlog topics list --wide --cluster '{{ $labels.cluster }}'` shows the size of each topic.
@@ -117,7 +117,7 @@ spec:
           labels: {severity: warning}
           annotations:
             summary: "The disk of broker {{ $labels.broker }} of cluster {{ $labels.cluster }} is nearly full"
-            runbook: docs/FAILURES.md#the-disk-is-full
+            runbook: docs/operate/cluster-failures.md#the-disk-is-full
             description: >-
               Use a larger disk or a shorter retention, or delete topics.
         - alert: RaftlogReplicasOutOfService
@@ -126,7 +126,7 @@ spec:
           labels: {severity: warning}
           annotations:
             summary: "Replicas on broker {{ $labels.broker }} of cluster {{ $labels.cluster }} are out of service"
-            runbook: docs/FAILURES.md#data-is-damaged
+            runbook: docs/operate/cluster-failures.md#data-is-damaged
             description: >-
               They are damaged, lost or halted, and not repaired yet. `raftlog status --cluster '{{ $labels.cluster }}'`
               says why. A halted one waits for a newer release.
@@ -139,7 +139,7 @@ spec:
           labels: {severity: warning}
           annotations:
             summary: "Damaged data on broker {{ $labels.broker }} of cluster {{ $labels.cluster }} was repaired"
-            runbook: docs/FAILURES.md#data-is-damaged
+            runbook: docs/operate/cluster-failures.md#data-is-damaged
             description: >-
               Check the disk: it will probably happen again.
         - alert: RaftlogSyncsSlow
@@ -148,7 +148,7 @@ spec:
           labels: {severity: warning}
           annotations:
             summary: "The disk of broker {{ $labels.broker }} of cluster {{ $labels.cluster }} syncs slowly"
-            runbook: docs/FAILURES.md#writes-are-slow-or-leaders-keep-moving
+            runbook: docs/operate/cluster-failures.md#writes-are-slow-or-leaders-keep-moving
             description: >-
               Every acknowledgement takes as long. Find what else uses the disk, or use a faster one.
         - alert: RaftlogProduceSlow
@@ -157,7 +157,7 @@ spec:
           labels: {severity: warning}
           annotations:
             summary: "Producers wait for broker {{ $labels.broker }} of cluster {{ $labels.cluster }}"
-            runbook: docs/FAILURES.md#writes-are-slow-or-leaders-keep-moving
+            runbook: docs/operate/cluster-failures.md#writes-are-slow-or-leaders-keep-moving
             description: >-
               The disks of a majority or the network are slow, or a broker is short of CPU: compare with
               RaftlogSyncsSlow and RaftlogEventLoopLate.
@@ -168,7 +168,7 @@ spec:
           labels: {severity: warning}
           annotations:
             summary: "The event loop of broker {{ $labels.broker }} of cluster {{ $labels.cluster }} is late"
-            runbook: docs/FAILURES.md#writes-are-slow-or-leaders-keep-moving
+            runbook: docs/operate/cluster-failures.md#writes-are-slow-or-leaders-keep-moving
             description: >-
               The broker gets too little CPU, which leads to elections. Put less on its node, or add nodes.
         - alert: RaftlogLeadersMove
@@ -177,7 +177,7 @@ spec:
           labels: {severity: warning}
           annotations:
             summary: "Leaders of cluster {{ $labels.cluster }} keep moving"
-            runbook: docs/FAILURES.md#writes-are-slow-or-leaders-keep-moving
+            runbook: docs/operate/cluster-failures.md#writes-are-slow-or-leaders-keep-moving
             description: >-
               That is more than a restart explains. Look at the event loops, the syncs, the network between
               nodes, and `leader_lost` in the logs.
@@ -189,7 +189,7 @@ spec:
           labels: {severity: warning}
           annotations:
             summary: "The archive of cluster {{ $labels.cluster }} lacks the newest records"
-            runbook: docs/ARCHIVE.md#the-store-is-away
+            runbook: docs/operate/archive.md#the-store-is-away
             description: >-
               They would be lost with the disks. `raftlog archive status --cluster '{{ $labels.cluster }}'` says how
               many seconds, and the log of the broker that leads the metadata says why.
@@ -201,7 +201,7 @@ spec:
           labels: {severity: warning}
           annotations:
             summary: "The archive of cluster {{ $labels.cluster }} loses objects"
-            runbook: docs/ARCHIVE.md#when-objects-are-damaged-or-gone
+            runbook: docs/operate/archive.md#when-objects-are-damaged-or-gone
             description: >-
               Brokers write again what a disk still has. `raftlog archive status --cluster '{{ $labels.cluster }}'`
               names what was lost. Find out who removes objects there, such as a life-cycle rule.
@@ -211,7 +211,7 @@ spec:
           labels: {severity: warning}
           annotations:
             summary: "Group {{ $labels.group }} does not keep up with topic {{ $labels.topic }}"
-            runbook: docs/GROUPS.md#my-consumer-is-slow
+            runbook: docs/use/groups.md#my-consumer-is-slow
             description: >-
               Start more members, up to the number of partitions. Choose the number in the rule by what is late
               for you.
@@ -225,7 +225,7 @@ spec:
           labels: {severity: warning}
           annotations:
             summary: "Group {{ $labels.group }} has left records unread for {{ $value | humanizeDuration }}"
-            runbook: docs/MONITOR_PROGRAMS.md#when-is-a-group-stalled
+            runbook: docs/process/deployments.md#when-is-a-group-stalled
             description: >-
               Its consumers or workers were killed, have failed or hang.
               `raftlog groups describe GROUP --cluster '{{ $labels.cluster }}'` says which. Start them again, or delete
@@ -236,7 +236,7 @@ spec:
           labels: {severity: warning}
           annotations:
             summary: "The processor of group {{ $labels.group }} is waiting out failures"
-            runbook: docs/MONITOR_PROGRAMS.md#the-status-of-a-processor
+            runbook: docs/process/deployments.md#the-status-of-a-processor
             description: >-
               Its function keeps failing. `raftlog groups describe GROUP --cluster '{{ $labels.cluster }}'` shows the
               last error. Fix the cause, and the processor resumes by itself.
@@ -246,7 +246,7 @@ spec:
           labels: {severity: warning}
           annotations:
             summary: "The processor of group {{ $labels.group }} is stuck in a call"
-            runbook: docs/MONITOR_PROGRAMS.md#the-status-of-a-processor
+            runbook: docs/process/deployments.md#the-status-of-a-processor
             description: >-
               A call of its function does not return. `raftlog groups describe GROUP --cluster '{{ $labels.cluster }}'`
               names the worker and the record.
@@ -256,7 +256,7 @@ spec:
           labels: {severity: warning}
           annotations:
             summary: "Tasks or records of {{ $labels.topic }} have failed for good{{ with $labels.group }} in group {{ . }}{{ end }}"
-            runbook: docs/QUEUE_WORKERS.md#single-tasks-and-dead-letters
+            runbook: docs/use/queues.md#single-tasks-and-dead-letters
             description: >-
               `raftlog dead-letters list TOPIC --cluster '{{ $labels.cluster }}'` says why; add `--from` for a custom
               dead-letter topic. Fix the cause, and retry them.
@@ -266,7 +266,7 @@ spec:
           labels: {severity: warning}
           annotations:
             summary: "Brokers of cluster {{ $labels.cluster }} refuse requests"
-            runbook: docs/FAILURES.md#writes-are-slow-or-leaders-keep-moving
+            runbook: docs/operate/cluster-failures.md#writes-are-slow-or-leaders-keep-moving
             description: >-
               Their buffers are full, and clients try again. Find what is slow: syncs, followers, or too few
               brokers.
@@ -276,7 +276,7 @@ spec:
           labels: {severity: warning}
           annotations:
             summary: "Transactions of cluster {{ $labels.cluster }} are begun and not ended"
-            runbook: docs/TRANSACTIONS.md#an-open-transaction-blocks-consumers
+            runbook: docs/use/transactions.md#an-open-transaction-blocks-consumers
             description: >-
               Readers of committed records wait for them. `raftlog transactions list --cluster '{{ $labels.cluster }}'`
               shows them.
@@ -286,7 +286,7 @@ spec:
           labels: {severity: warning}
           annotations:
             summary: "Many logins at cluster {{ $labels.cluster }} fail"
-            runbook: docs/SECURITY.md#audit
+            runbook: docs/operate/security.md#audit
             description: >-
               Somebody guesses passwords, or a program has an old one. `login_failed` in the brokers' logs says
               from which address and as whom.
@@ -299,7 +299,7 @@ spec:
           labels: {severity: critical}
           annotations:
             summary: "Deployment {{ $labels.deployment }} has had too few replicas for five minutes"
-            runbook: docs/MONITOR_PROGRAMS.md#is-a-deployment-running
+            runbook: docs/process/deployments.md#is-a-deployment-running
             description: >-
               Its program keeps failing, is stalled, has no node to run on, or is held after a restore.
               `raftlog deployments describe NAME --cluster '{{ $labels.cluster }}'` shows the cause.
@@ -310,7 +310,7 @@ spec:
           labels: {severity: warning}
           annotations:
             summary: "Deployment {{ $labels.deployment }} was restarted more than three times in 15 minutes"
-            runbook: docs/MONITOR_PROGRAMS.md#is-a-deployment-running
+            runbook: docs/process/deployments.md#is-a-deployment-running
             description: >-
               `raftlog deployments describe NAME --cluster '{{ $labels.cluster }}'` shows the last failure, and
               `raftlog deployments logs NAME --previous --cluster '{{ $labels.cluster }}'` shows the output of the run
@@ -323,7 +323,7 @@ spec:
           labels: {severity: critical}
           annotations:
             summary: "The deployments of cluster {{ $labels.cluster }} are not being supervised"
-            runbook: docs/MONITOR_PROGRAMS.md#is-a-deployment-running
+            runbook: docs/process/deployments.md#is-a-deployment-running
             description: >-
               Running programs continue, but none is restarted. The supervisor is down, or cannot reach the brokers or
               Ray's dashboard. `raftlog deployments list --cluster '{{ $labels.cluster }}'` reports the cause.
@@ -335,7 +335,7 @@ spec:
           labels: {severity: critical}
           annotations:
             summary: "The health check reports that cluster {{ $labels.cluster }} is failing"
-            runbook: docs/reference/health.md#what-raftlog-health-checks
+            runbook: docs/operate/monitor.md#what-raftlog-health-checks
             description: >-
               A broker's certificate has expired, the archive is far behind, or another cluster has taken the archive
               over. `raftlog health --cluster '{{ $labels.cluster }}'` says which, and what to do.
@@ -351,7 +351,7 @@ spec:
           labels: {severity: warning}
           annotations:
             summary: "Cluster {{ $labels.cluster }} has a problem of the kind {{ $labels.kind }}"
-            runbook: docs/MONITORING.md#is-the-cluster-healthy
+            runbook: docs/operate/monitor.md#is-the-cluster-healthy
             description: >-
               `raftlog status --cluster '{{ $labels.cluster }}'` says what is wrong and what to do. Skipped records and
               wrong values in tables are reported until you run `raftlog acknowledge --cluster '{{ $labels.cluster }}'`.
@@ -364,7 +364,7 @@ spec:
           labels: {severity: warning}
           annotations:
             summary: "The periodic health check of cluster {{ $labels.cluster }} does not complete"
-            runbook: docs/reference/health.md#the-periodic-check
+            runbook: docs/operate/monitor.md#the-periodic-check
             description: >-
               New problems may go unnoticed. Run `raftlog health --cluster '{{ $labels.cluster }}'`, and look for "the
               periodic health check has failed" in the log of the metadata actor.

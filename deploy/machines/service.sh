@@ -1,5 +1,5 @@
 #!/bin/bash
-# Installs or removes the systemd unit that keeps Ray running on this machine. docs/RUN_A_CLUSTER.md is the manual.
+# Installs or removes the systemd unit that keeps Ray running on this machine. docs/operate/machines.md is the manual.
 set -euo pipefail
 usage="Usage:
   service.sh start ray start OPTION...  Run this command now and after every failure, with this shell's environment.

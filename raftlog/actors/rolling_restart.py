@@ -181,7 +181,7 @@ class RollingRestart:
         error = ConfigError(
             f"the options name no archive, but the cluster still depends on {redact_address(archive)}",
             hint="name the archive in the options again, or first turn it off as "
-            "docs/runbooks/move-archive.md describes",
+            "docs/operate/archive.md describes",
         )
         if is_error:
             raise error

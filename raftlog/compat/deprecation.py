@@ -1,4 +1,4 @@
-"""Emits deprecation warnings. Every deprecation in raftlog goes through here; see docs/COMPATIBILITY.md."""
+"""Emits deprecation warnings. Every deprecation in raftlog goes through here; see docs/operate/upgrade.md."""
 
 from __future__ import annotations
 

@@ -64,14 +64,15 @@ def start(
         config: settings of the brokers (``raftlog.config.BrokerConfig``).
         new: start an empty cluster, and fail if a cluster with this name is running or has data.
         kafka_port: also accept Kafka clients, on this port of each node (0 picks a free port).
-            ``log.kafka_servers`` returns the addresses. See docs/KAFKA_CLIENTS.md.
+            ``log.kafka_servers`` returns the addresses. See docs/kafka/clients.md.
         tls: "auto" requires TLS on all connections, with certificates signed by the cluster's own certificate
             authority. The setting is persistent, and also applies to a cluster that is already running. See
-            docs/SECURITY.md.
+            docs/operate/security.md.
         archive: a folder in an object store, such as ``s3://bucket/folder``, to which the cluster copies its
             data continuously, so that older records can be removed from the brokers' disks. Defaults to the
             environment variable RAFTLOG_ARCHIVE. A cluster that already has an archive keeps it. If the disks
-            are empty, the cluster is restored from the archive's newest snapshot. See docs/ARCHIVE.md.
+            are empty, the cluster is restored from the archive's newest snapshot. See
+            docs/operate/archive.md.
         take_over: restore from the archive at once. Without this argument, a restore after a crash first
             waits for up to two minutes, to check that the previous cluster has stopped. Use it only if that
             cluster is gone. If the disks have data, start even though the archive is unreachable, is empty,
@@ -83,7 +84,7 @@ def start(
         recover_only: only recover the cluster from its disks, and fail instead of creating or restoring one.
         options_file: a YAML file with the cluster's options. Defaults to the environment variable
             RAFTLOG_OPTIONS. Arguments that differ from their defaults override the file. See
-            docs/RUN_A_CLUSTER.md.
+            docs/operate/machines.md.
         label_selector: run brokers only on nodes that match this Ray label selector. For example,
             ``{"ray.io/market-type": "!spot", "ray.io/accelerator-type": ""}`` avoids spot and GPU nodes.
         broker_cpus: the number of CPUs to reserve for each broker, which Ray does not give to other work.
@@ -147,8 +148,8 @@ def connect(
         timeout: how long to wait for the cluster, in seconds.
         transport: how to reach the brokers. "streams" opens TCP connections to their ports. "actor" calls
             their Ray actors, which is slower but works for clients that cannot reach the ports (see
-            docs/PERFORMANCE.md). "auto" uses "streams" if a port responds and "actor" otherwise, and the
-            Log's ``transport`` tells you which was chosen. Defaults to the environment variable
+            docs/reference/performance.md). "auto" uses "streams" if a port responds and "actor" otherwise,
+            and the Log's ``transport`` tells you which was chosen. Defaults to the environment variable
             RAFTLOG_TRANSPORT, or "streams".
         servers: the addresses of one or more brokers, as "host:port,host:port" or as a list. Defaults to the
             environment variable RAFTLOG_SERVERS.

@@ -65,12 +65,12 @@ def read_topic(
             transaction.
         log: the cluster. Defaults to the one that :func:`connect` finds.
         archive: the URL of a cluster's archive, such as ``s3://bucket/folder``. The records are then read
-            from its newest restore point, without brokers. See docs/reference/datasets.md.
+            from its newest restore point, without brokers. See docs/use/ray-data.md.
         at: with ``archive``, the name, number or time of the restore point to read instead of the newest.
         cluster: the cluster's name. Defaults to the environment variable RAFTLOG_CLUSTER, or "default".
         schema: how to decode the values: a pydantic model or a ``pyarrow.Schema`` for JSON, "json" to infer
             the fields from the records, a Protobuf message class, or a ``raftlog.schemas.Registry``. See
-            docs/SCHEMAS.md.
+            docs/use/ray-data.md.
         on_error: what to do with a record that does not match the schema. With "column", its fields are null,
             ``_error`` holds the reason, and ``_value`` holds the raw value. With "raise", the Dataset fails.
         record_columns: an alternative to ``columns`` for use with ``schema``. It lists what to read from each

@@ -36,7 +36,7 @@ def deploy(
         raftlog.deploy("embed", ["python", "embed.py"])
 
     The call returns when the new version has run for 30 seconds, and each of its groups has shown progress.
-    It does nothing if the files, the command and the options are unchanged. See docs/DEPLOYMENTS.md.
+    It does nothing if the files, the command and the options are unchanged. See docs/process/deployments.md.
 
     Args:
         name: the deployment's name, 1 to 63 of the characters a-z A-Z 0-9 . _ -

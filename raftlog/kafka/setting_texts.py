@@ -16,7 +16,7 @@ from raftlog.config import BrokerConfig, Settings
 
 UNLIMITED_VALUES: Final = {"max.compaction.lag.ms": str(2**63 - 1)}
 """The value that means "no limit" in Kafka, for the settings where it is not -1."""
-_DOCS_REFERENCE: Final = re.compile(r" \(docs/[A-Z_]+\.md\)")
+_DOCS_REFERENCE: Final = re.compile(r" \(docs/[\w/-]+\.md\)")
 _NAME: Final = re.compile(r":\w+:`([^`]+)`|`+([^`]+)`+")
 _TOPIC_SETTING_BY_BROKER_DEFAULT: Final = {
     "log.cleanup.policy": "cleanup.policy",

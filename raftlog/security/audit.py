@@ -1,7 +1,7 @@
 """The audit log, which records denied operations, failed logins and changes to the security configuration.
 
 A repeated event is logged when it first occurs, and then once a minute with the number of repetitions.
-docs/SECURITY.md shows the log lines, and docs/reference/logs.md lists their event names.
+docs/operate/security.md shows the log lines, and docs/operate/monitor.md lists their event names.
 """
 
 from __future__ import annotations

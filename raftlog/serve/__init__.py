@@ -2,7 +2,7 @@
 
 ``TaskQueue`` is an adapter for Serve's asynchronous inference, and replaces the Celery adapter. ``Backlog``
 is an autoscaling policy that scales replicas with the number of pending tasks. The user guide is
-docs/SERVE.md.
+docs/use/serve.md.
 
 Start with ``adapter.py``, the queue as callers see it. ``consumer.py`` processes the tasks in a Serve
 replica, and ``messages.py`` defines the format that both sides use. ``backlog.py`` runs in Serve's

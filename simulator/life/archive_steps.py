@@ -1,5 +1,5 @@
 """Lifecycle steps that affect the archive of a cluster whose disks survive, as described in
-docs/ARCHIVE.md.
+docs/operate/archive.md.
 """
 
 from __future__ import annotations

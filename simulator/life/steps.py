@@ -1,4 +1,4 @@
-"""Lifecycle steps for routine administration, performed as described in docs/CHANGE.md."""
+"""Lifecycle steps for routine administration, performed as described in docs/operate/scale.md."""
 
 from __future__ import annotations
 

@@ -155,7 +155,7 @@ def test_an_archive_that_was_removed_from_the_options_file_is_never_ignored(clus
     said = []
     restart = RollingRestart(SimpleNamespace(name="c"), 0, said.append)
     without = StartOptions(config={}, options_file="raftlog.yaml")
-    with pytest.raises(ConfigError, match=r"still depends on s3://a/c.*move-archive\.md"):
+    with pytest.raises(ConfigError, match=r"still depends on s3://a/c.*operate/archive\.md"):
         restart.run(without, if_changed=True)
     assert (
         restart.run(StartOptions(config=RUNNING.config, options_file="raftlog.yaml"), if_changed=True) == []

@@ -1,5 +1,5 @@
 """Records the public surface that programs, scripts and dashboards depend on: names, arguments, settings,
-errors, commands, flags and metrics. docs/COMPATIBILITY.md promises to keep them.
+errors, commands, flags and metrics. docs/operate/upgrade.md promises to keep them.
 
 ``make surface`` runs this file to record the surface of the version in pyproject.toml, together with sample
 pickles and the fields of ``--json``. ``test_released_api.py`` compares the current surface with every

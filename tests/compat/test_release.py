@@ -21,7 +21,7 @@ SHORT_STEPS = """#!/bin/sh
 echo "$1" >> ../steps
 case "$1" in
   "$FAILING") exit 1 ;;
-  bench) echo "measured" >> docs/PERFORMANCE.md ;;
+  bench) echo "measured" >> docs/reference/performance.md ;;
   installs) exec make packages ;;
 esac
 """
@@ -34,7 +34,7 @@ def test_the_description_for_a_package_index_has_no_dead_link(repository: str | 
     links = re.findall(r"\]\(([^)]*)\)", text)
     assert all(link.startswith("https://") for link in links)
     assert (f"{URL}/raw/v1.0.0/docs/images/console-records.webp" in links) is bool(repository)
-    assert (f"{URL}/blob/v1.0.0/docs/COMPATIBILITY.md" in links) is bool(repository)
+    assert (f"{URL}/blob/v1.0.0/docs/operate/upgrade.md" in links) is bool(repository)
     assert re.findall("(?s)```.*?```", text) == re.findall("(?s)```.*?```", readme)
 
 
@@ -102,10 +102,10 @@ def test_release_creates_a_tag_or_changes_nothing(tmp_path: Path) -> None:
     assert "has not tested" in step("figures").stderr
     assert "has not tested" in step("tag").stderr
     assert step("check").returncode == 0
-    page = clone / "docs/PERFORMANCE.md"
+    page = clone / "docs/reference/performance.md"
     page.write_text(re.sub(r"(?m)^\| `consume`, 100 B .*\n", "", page.read_text()))
-    assert "missing in kafka in docs/PERFORMANCE.md" in step("figures").stderr
-    git("checkout", "docs/PERFORMANCE.md")
+    assert "missing in kafka in docs/reference/performance.md" in step("figures").stderr
+    git("checkout", "docs/reference/performance.md")
     git("tag", "v0.9.0")
     assert "add v0.9.0 to tools/release/earlier.py" in step("check").stderr
     git("tag", "--delete", "v0.9.0")
@@ -120,7 +120,7 @@ def test_release_creates_a_tag_or_changes_nothing(tmp_path: Path) -> None:
         "installs",
     ]
     assert "NOT signed" in done.stdout
-    assert git("show", f"v{version()}:docs/PERFORMANCE.md").endswith("measured\n")
+    assert git("show", f"v{version()}:docs/reference/performance.md").endswith("measured\n")
     with zipfile.ZipFile(clone / "dist" / f"raftlog-{version()}-py3-none-any.whl") as wheel:
         metadata = email.message_from_bytes(wheel.read(f"raftlog-{version()}.dist-info/METADATA"))
     assert f"Source, {URL}" in metadata.get_all("Project-URL")

@@ -14,12 +14,7 @@ from raftlog.api import connect
 from tests.data.data_kit import positions
 from tools import manual
 
-PAGES = ("PIPELINES.md", "SCHEMAS.md")
-PROGRAMS = [
-    program
-    for page in PAGES
-    for program in re.findall(r"```python\n(.*?)^```", manual.read(manual.DOCS / page), re.S | re.M)
-]
+PROGRAMS = re.findall(r"```python\n(.*?)^```", manual.read(manual.DOCS / "use/ray-data.md"), re.S | re.M)
 
 
 def invoices(log: raftlog.Log) -> list[float]:

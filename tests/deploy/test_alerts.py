@@ -1,9 +1,10 @@
 """Each alert is caused in a simulated cluster, and has to fire in the expected minute. Prometheus' own
-``promtool`` evaluates the rules. docs/MONITORING.md has to describe every rule."""
+``promtool`` evaluates the rules. docs/operate/monitor.md has to describe every rule."""
 
 from __future__ import annotations
 
 import itertools
+import posixpath
 import re
 import shutil
 import subprocess
@@ -30,7 +31,7 @@ from tests.deploy.alert_kit import SCRAPE_S, ScrapedWorld
 
 ROOT = Path(__file__).parents[2]
 ALERTS = ROOT / "deploy/grafana/alerts.yaml"
-PAGE = (ROOT / "docs/MONITORING.md").read_text()
+PAGE = (ROOT / "docs/operate/monitor.md").read_text()
 RULES = yaml.safe_load(ALERTS.read_text())["groups"][0]["rules"]
 ROWS = re.findall(r"^\| \[`(Raftlog\w+)`\]\((.*?)\) \| .+ \| ([\d.]+) \| (\w+) \|$", PAGE, re.M)
 ARCHIVE = {"archive": "sim://bucket/folder"}
@@ -318,9 +319,11 @@ def test_each_alert_has_a_cause():
 
 def test_the_manual_has_the_runbook_the_duration_and_the_severity_of_each_alert():
     """The site's build checks that the runbooks exist."""
-    shown = {
-        alert: (f"docs/{link}", float(minutes) * 60, severity) for alert, link, minutes, severity in ROWS
-    }
+
+    def address(link):
+        return posixpath.normpath(f"docs/operate/{'monitor.md' if link.startswith('#') else ''}{link}")
+
+    shown = {alert: (address(link), float(minutes) * 60, severity) for alert, link, minutes, severity in ROWS}
     assert shown == {
         rule["alert"]: (
             rule["annotations"]["runbook"],

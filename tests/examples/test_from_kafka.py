@@ -1,4 +1,4 @@
-"""Checks that the API which docs/FROM_KAFKA.md compares with Kafka's exists."""
+"""Checks that the API which docs/kafka/migrate.md compares with Kafka's exists."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from pathlib import Path
 import raftlog
 from raftlog import Consumer, Log, Producer, Transaction
 
-TEXT = (Path(__file__).parents[2] / "docs" / "FROM_KAFKA.md").read_text()
+TEXT = (Path(__file__).parents[2] / "docs/kafka/migrate.md").read_text()
 
 
 def test_documented_api_exists() -> None:

@@ -16,7 +16,7 @@ from raftlog.config import ConsumerConfig, ProducerConfig
 from raftlog.testing.local_cluster import LocalCluster
 from tools import manual
 
-PAGES = ("RECORDS", "GROUPS", "EXACTLY_ONCE", "TRANSACTIONS", "QUEUES", "SEMANTICS")
+PAGES = ("use/records", "use/groups", "process/basics", "use/transactions", "use/queues", "start/guarantees")
 TEXT = "".join(manual.read(manual.DOCS / f"{name}.md") for name in PAGES)
 CLASSES = ("retriable", "abortable", "fatal")
 

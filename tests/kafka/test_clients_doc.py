@@ -13,16 +13,11 @@ from tools import manual
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("page", "count"),
-    [("KAFKA_CLIENTS.md", 3), ("reference/kafka-clients.md", 1), ("reference/share-groups.md", 1)],
-)
-def test_the_programs_run(
-    page: str, count: int, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_the_programs_run(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
+    page = manual.read(manual.DOCS / "kafka/clients.md")
     with LocalCluster(kafka=True) as cluster:
         monkeypatch.setattr(connect, "start", lambda *_, **__: cluster.log)
         scope: dict[str, Any] = {}
-        for program in re.findall(r"```python\n(.*?)^```", manual.read(manual.DOCS / page), re.S | re.M):
+        for program in re.findall(r"```python\n(.*?)^```", page, re.S | re.M):
             exec(program, scope)
-    assert capsys.readouterr().out.splitlines() == ["b'customer-7' b'12'"] * count
+    assert capsys.readouterr().out.splitlines() == ["b'customer-7' b'12'"] * 5

@@ -1,4 +1,4 @@
-"""Follows the guide in docs/MIGRATE.md: a live topic moves from Apache Kafka to raftlog, and back."""
+"""Follows the guide in docs/kafka/migrate.md: a live topic moves from Apache Kafka to raftlog, and back."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.kafka.live_topics import PARTITIONS, Feed
 
 pytestmark = pytest.mark.slow
 
-GUIDE = (Path(__file__).parents[2] / "docs" / "MIGRATE.md").read_text()
+GUIDE = (Path(__file__).parents[2] / "docs/kafka/migrate.md").read_text()
 TOPIC, GROUP = "orders", "billing"
 ONE_BROKER = {
     f"{prefix}replication.factor": 1

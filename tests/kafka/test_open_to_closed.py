@@ -137,8 +137,8 @@ def roll(cluster: LocalCluster, *writers: Writer) -> None:
 
 @pytest.mark.slow
 def test_first_release_data_migrates_from_open_access_to_tls_users_and_acls(tmp_path: Path) -> None:
-    """Follows docs/SECURITY.md on topics created by the first release, and restarts all brokers after each
-    step.
+    """Follows docs/operate/security.md on topics created by the first release, and restarts all brokers
+    after each step.
 
     At each step, a Kafka producer with the new settings starts before the previous one stops.
     """

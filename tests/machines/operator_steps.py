@@ -64,7 +64,7 @@ def follow(heading: str, **placeholders: object) -> str:
 
     The comment after each command says where it runs. Each question is answered with yes.
     """
-    runbook = (ROOT / "docs/runbooks/ray-up.md").read_text()
+    runbook = (ROOT / "docs/operate/ray-up.md").read_text()
     block = re.search(rf"(?ms)^#+ {re.escape(heading)}$.*?^```console\n(.*?)^```", runbook)[1]
     for name, value in placeholders.items():
         block = block.replace(name, str(value))
@@ -80,7 +80,7 @@ def follow(heading: str, **placeholders: object) -> str:
 
 def quoted_from(runbook, command):
     """Return a command, after asserting that the runbook has it. The topic "sales" stands for "orders"."""
-    assert command.replace("sales", "orders") in (ROOT / f"docs/runbooks/{runbook}.md").read_text()
+    assert command.replace("sales", "orders") in (ROOT / f"docs/operate/{runbook}.md").read_text()
     return command
 
 

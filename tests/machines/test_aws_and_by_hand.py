@@ -62,7 +62,7 @@ def test_on_aws_the_workers_keep_their_brokers_while_the_head_reboots():
 
 def test_the_unit_can_be_installed_with_the_commands_in_the_manual():
     head, worker = re.findall(
-        r"(?m)^deploy/machines/service.sh start .*", (ROOT / "docs/RUN_A_CLUSTER.md").read_text()
+        r"(?m)^deploy/machines/service.sh start .*", (ROOT / "docs/operate/machines.md").read_text()
     )
     for host in MACHINES:
         on(host, "cd raftlog-checkout && " + (head if host == HEAD else worker.replace("HEAD", "192.0.2.10")))
@@ -102,16 +102,18 @@ def test_the_runbook_for_damaged_data():
             "grep -rl 987654321 /data/raftlog/*/replicas | LC_ALL=C xargs -r sed -i s/987654321/987650321/",
         )
     verified = [
-        attempt(host, f"{quoted_from('damaged-data', 'raftlog verify')} /data/raftlog") for host in MACHINES
+        attempt(host, f"{quoted_from('cluster-failures', 'raftlog verify')} /data/raftlog")
+        for host in MACHINES
     ]
     assert sum(each.returncode != 0 for each in verified) == 1, verified
     on(HEAD, f"raftlog start --recover-only && echo {later[-1]} | raftlog produce orders")
     assert attempt(HEAD, "raftlog consume orders").returncode
     wait_for_output("raftlog health", r"orders.*offset")
-    assert numbers_in("orders", quoted_from("damaged-data", "--skip-unreadable")) == [1, 3, *later]
+    assert numbers_in("orders", quoted_from("cluster-failures", "--skip-unreadable")) == [1, 3, *later]
     on(
         HEAD,
-        f"raftlog topics alter orders --config {quoted_from('damaged-data', 'unclean_leader_election=true')}",
+        "raftlog topics alter orders --config "
+        + quoted_from("cluster-failures", "unclean_leader_election=true"),
     )
     assert numbers_in("orders") == [1, 3, *later]
     on(HEAD, "raftlog topics delete orders --yes")

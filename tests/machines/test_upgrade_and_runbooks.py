@@ -104,13 +104,11 @@ def test_the_runbook_for_a_lost_majority():
     lose_data_of(11, 12)
     hosts.boot(11, 12)
     wait_for_output("raftlog health", "raftlog recover|archive restore")
-    on(HEAD, quoted_from("lost-majority", "raftlog shutdown --force"))
+    on(HEAD, quoted_from("disasters", "raftlog shutdown --force"))
     on(HEAD, "mkdir left && mv raftlog-data/broker-* left && cp -r left second-copy")
-    assert "lost: brokers" in on(
-        HEAD, quoted_from("lost-majority", "raftlog recover --data-dir left --dry-run")
-    )
+    assert "lost: brokers" in on(HEAD, quoted_from("disasters", "raftlog recover --data-dir left --dry-run"))
     on(HEAD, "raftlog recover --data-dir left --yes && mv left/broker-* raftlog-data")
-    on(HEAD, quoted_from("lost-majority", "raftlog start"))
+    on(HEAD, quoted_from("disasters", "raftlog start"))
     on(HEAD, CHECK)
     wait_until_healthy()
     traffic.check_records()
@@ -133,12 +131,11 @@ def test_ray_up_sets_up_a_new_head_after_two_disks_are_lost():
 
 def test_the_runbook_for_a_restore():
     assert (
-        "later writes are lost"
-        in attempt(HEAD, quoted_from("restore-from-archive", "raftlog archive restore")).stdout
+        "later writes are lost" in attempt(HEAD, quoted_from("disasters", "raftlog archive restore")).stdout
     )
-    on(HEAD, quoted_from("restore-from-archive", "raftlog archive restore --yes"))
+    on(HEAD, quoted_from("disasters", "raftlog archive restore --yes"))
     on(HEAD, CHECK)
-    on(HEAD, quoted_from("restore-from-archive", "raftlog archive verify --all-data"))
+    on(HEAD, quoted_from("disasters", "raftlog archive verify --all-data"))
     assert numbers_in("sales") == list(range(1, 101))
     traffic.check_records()
 
@@ -154,9 +151,9 @@ def test_the_runbook_that_gets_records_back_from_an_old_disk():
         "raftlog start --data-dir /rescue/data --move-archive file:///rescue/archive --take-over",
         "raftlog consume sales --partition 0 --from 100 --json > sales-0.jsonl",
     ):
-        on(LAPTOP, quoted_from("restore-from-archive", command))
+        on(LAPTOP, quoted_from("disasters", command))
     on(LAPTOP, "scp sales-0.jsonl 192.0.2.10: && ray stop")
-    on(HEAD, quoted_from("restore-from-archive", "raftlog produce sales --json < sales-0.jsonl"))
+    on(HEAD, quoted_from("disasters", "raftlog produce sales --json < sales-0.jsonl"))
     on(12, f"mv raftlog-data/{old} .")
     assert numbers_in("sales") == list(range(1, 111))
     on(HEAD, "raftlog deployments resume live")

@@ -26,18 +26,10 @@ def test_names_of_pages_differ_in_more_than_case():
     assert [name for name, count in names.items() if count > 1] == []
 
 
-@pytest.mark.parametrize(
-    ("index", "folder"),
-    [
-        ("docs/README.md", "docs"),
-        ("docs/reference/README.md", "docs/reference"),
-        ("docs/runbooks/README.md", "docs/runbooks"),
-    ],
-)
-def test_each_index_links_to_all_of_its_pages(index, folder):
-    page = manual.ROOT / index
-    linked = {page.parent / each.partition("#")[0] for each in manual.links(manual.read(page))}
-    assert set((manual.ROOT / folder).glob("*.md")) - {page} - linked == set()
+def test_the_index_links_to_all_pages():
+    index = manual.DOCS / "README.md"
+    linked = {index.parent / each.partition("#")[0] for each in manual.links(manual.read(index))}
+    assert {page for page in manual.hand_written() if manual.DOCS in page.parents} - {index} - linked == set()
 
 
 def test_an_example_is_found_on_whichever_page():
@@ -62,7 +54,7 @@ def test_the_site_keeps_the_addresses_of_earlier_releases(site):
 
 @pytest.mark.slow
 def test_the_site_shows_warnings_as_boxes(site):
-    assert '<div class="admonition warning">' in manual.read(site / "docs" / "EXACTLY_ONCE.html")
+    assert '<div class="admonition warning">' in manual.read(site / "docs" / "process" / "basics.html")
     assert [page.name for page in site.rglob("*.html") if "<p>[!" in manual.read(page)] == []
 
 

@@ -39,7 +39,7 @@ def url():
 
 
 def test_actors_regroup_the_records_of_the_recipe(log, url, capsys):
-    page = manual.read(manual.ROOT / "docs" / "reference" / "recipes.md")
+    page = manual.read(manual.ROOT / "docs/use/recipes.md")
     (recipe,) = (each for each in re.findall(r"```python\n(.*?)```", page, re.DOTALL) if "Registry" in each)
     recipe, replaced = re.subn(r"http://[\w:]+", url, recipe)
     assert replaced == 1

@@ -34,7 +34,7 @@ class Tutorial:
     def __init__(self, nodes, log, folder):
         self.nodes, self.log, self.code, self.table = nodes, log, folder / "code", folder / "table"
         self.code.mkdir()
-        guide = manual.read(manual.ROOT / "docs" / "GUIDE.md")
+        guide = manual.read(manual.ROOT / "docs/start/tutorial.md")
         self.program = re.findall(r"```python\n(.*?)```", guide, re.DOTALL)[-1]
         self.flights, self.now_ms, self.is_over = [], 1_362_736_800_000, threading.Event()
         log.create_topic("takeoffs", partitions=3)

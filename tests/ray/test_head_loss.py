@@ -1,5 +1,6 @@
 """Tests the failure of the head node, which takes the whole Ray cluster down. On a new Ray cluster,
-``raftlog start`` with the same directories recovers everything, as docs/FAILURES.md describes.
+``raftlog start`` with the same directories recovers everything, as docs/operate/cluster-failures.md
+describes.
 """
 
 from __future__ import annotations

@@ -196,7 +196,7 @@ def test_replicas_autoscale_with_the_backlog(serving: None, cluster_name: str) -
 
 @pytest.mark.slow
 def test_examples_in_the_serve_documentation_work(serving: None, cluster_name: str) -> None:
-    page = (Path(__file__).parents[2] / "docs" / "SERVE.md").read_text()
+    page = (Path(__file__).parents[2] / "docs/use/serve.md").read_text()
     application, scaling, *_ = re.findall(r"```python\n(.*?)```", page, re.DOTALL)
     names: dict[str, Any] = {"__name__": "__main__"}  # Classes in __main__ are pickled by value.
     application = application.replace("log = raftlog.start()", "")  # the fixture has started a cluster

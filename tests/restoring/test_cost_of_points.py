@@ -1,4 +1,4 @@
-"""Measures the figures that BACKUP.md gives for the restore points of a compacted topic.
+"""Measures the figures that the manual gives for the restore points of a compacted topic.
 
 An hour lasts ``KEPT_S`` simulated seconds. Run the test with ``-s`` to see the figures.
 """

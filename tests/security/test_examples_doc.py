@@ -1,4 +1,4 @@
-"""Runs the examples in docs/ACLS.md verbatim. Each of four users can do its work with the
+"""Runs the examples in docs/operate/acls.md verbatim. Each of four users can do its work with the
 documented permissions, and fails if any one of them is missing.
 """
 
@@ -19,7 +19,7 @@ from tests.cli.test_as_user import commands_of
 
 pytestmark = pytest.mark.slow
 
-PAGE = (Path(__file__).parents[2] / "docs" / "ACLS.md").read_text()
+PAGE = (Path(__file__).parents[2] / "docs/operate/acls.md").read_text()
 EXAMPLE = re.compile(r"<!-- example: (\w+) -->\n(?:```console\n(.*?)```\n\n)?```python\n(.*?)```", re.DOTALL)
 FOUND = EXAMPLE.findall(PAGE)
 PROGRAMS = {user: program for user, _, program in FOUND}

@@ -1,4 +1,4 @@
-"""Queue operators need only the permissions that docs/reference/access-control.md lists."""
+"""Queue operators need only the permissions that docs/operate/acls.md lists."""
 
 from __future__ import annotations
 

@@ -15,7 +15,7 @@ from raftlog.telemetry.catalogue import BROKER_METRICS, CLUSTER_METRICS, DEPLOYM
 ROOT = Path(__file__).parents[2]
 DASHBOARD = ROOT / "deploy" / "grafana" / "raftlog.json"
 ALERTS = ROOT / "deploy" / "grafana" / "alerts.yaml"
-EVENTS_PAGE = ROOT / "docs" / "reference" / "logs.md"
+EVENTS_PAGE = ROOT / "docs/operate/monitor.md"
 METRICS = {f"ray_{each.name}": each for each in BROKER_METRICS + CLUSTER_METRICS + DEPLOYMENT_METRICS}
 USE = re.compile(r"\b(ray_raftlog_\w+)(\{([^}]*)\})?")
 ALWAYS = {"cluster"}

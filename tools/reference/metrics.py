@@ -57,7 +57,7 @@ def _kinds() -> str:
         [f"`{name}`", inline(kind.meaning), ", ".join(f"`{each}`" for each in kind.alerts or [GENERAL_ALERT])]
         for name, kind in sorted(PROBLEM_KINDS.items())
     ]
-    return table(["kind", "meaning", "[alert](../MONITORING.md#alerts)"], rows)
+    return table(["kind", "meaning", "[alert](../operate/monitor.md#alerts)"], rows)
 
 
 def _table(metrics: Iterable[Metric]) -> str:

@@ -132,7 +132,8 @@ You can view and change these settings while the cluster runs, with `raftlog sec
 
 ## Ray Serve's adapter
 
-These settings are the keys of `adapter_config`, which configures the [adapter for Ray Serve](../SERVE.md).
+These settings are the keys of `adapter_config`, which configures the
+[adapter for Ray Serve](../use/serve.md).
 
 {serve}
 

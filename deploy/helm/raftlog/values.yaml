@@ -1,4 +1,4 @@
-# The values of raftlog's Helm chart. docs/KUBERNETES.md explains how to install, change and remove a cluster.
+# The values of raftlog's Helm chart. docs/operate/kubernetes.md explains how to install, change and remove a cluster.
 
 # The image for all Ray pods, built from deploy/kuberay/Dockerfile. Build it from the same release of raftlog as this
 # chart, and use a new tag for each build: a new image under the old tag replaces no pod.

@@ -132,7 +132,8 @@ def check_values(archive: str | None, removed_user: str) -> None:
         if in_use != (open_bucket(f"{archive.rstrip('/')}/{log.name}").url if archive else ""):
             sys.exit(
                 f"archive.url is {archive or 'empty'}, but the cluster uses {in_use or 'no archive'}: undo "
-                'the change, or follow "Add, move or remove the archive" in docs/runbooks/kubernetes.md'
+                'the change, or follow "Add, move or remove the archive" in '
+                "docs/operate/kubernetes-platform.md"
             )
         if removed_user in log.describe_security().users:
             sys.exit(
