@@ -27,6 +27,7 @@ from datetime import datetime
 from pathlib import Path
 from types import TracebackType
 from typing import Any, Literal, Self, Unpack
+from uuid import UUID
 
 from raftlog.api import connect as clusters
 from raftlog.client.admin.groups import GroupMethods
@@ -40,11 +41,13 @@ from raftlog.client.cluster.cluster_client import Bootstrap, ClusterClient
 from raftlog.client.cluster.handle import FirstError, leaving
 from raftlog.client.cluster.process_client import process_client
 from raftlog.client.cluster.start_options import StartOptions
+from raftlog.client.cluster.task_retries import warn_of_retried_consumer, warn_of_retried_producer
 from raftlog.client.cluster.transports import transport_of
 from raftlog.client.consumer.aio_consumer import Consumer
 from raftlog.client.consumer.aio_table import Table
-from raftlog.client.producer.aio_producer import Producer, Transaction
+from raftlog.client.producer.aio_producer import OnceTransaction, Producer, Transaction
 from raftlog.client.producer.core import ProducerCore
+from raftlog.client.producer.once_manager import once_config
 from raftlog.client.runs import RETENTION_MS
 from raftlog.client.runs.aio_run import Run
 from raftlog.client.settings import (
@@ -79,6 +82,7 @@ from raftlog.util.units import Size, Span, seconds_of
 __all__ = [
     "Consumer",
     "Log",
+    "OnceTransaction",
     "Processing",
     "Producer",
     "Queue",
@@ -231,9 +235,20 @@ class Log(
     @documents_settings(ProducerSettings)
     def producer(self, **settings: Unpack[ProducerSettings]) -> Producer:
         """Create a producer, for use in an ``async with``. See :meth:`raftlog.Log.producer`."""
-        producer = Producer(self._connected(), ProducerConfig.model_validate(settings))
+        config = ProducerConfig.model_validate(settings)
+        warn_of_retried_producer(config)
+        producer = Producer(self._connected(), config)
         self._loop_state().producers[producer] = None
         return producer
+
+    @documents_settings(ProducerSettings)
+    def once(self, id: str | UUID, **settings: Unpack[ProducerSettings]) -> OnceTransaction:
+        """Create a transaction that commits at most once for its id, for use in an ``async with``. See
+        :meth:`raftlog.Log.once`.
+        """
+        producer = Producer(self._connected(), once_config(id, settings), is_once=True)
+        self._loop_state().producers[producer] = None
+        return OnceTransaction(producer)
 
     @documents_settings(ConsumerSettings)
     def consumer(
@@ -242,9 +257,9 @@ class Log(
         """Create a consumer, like :meth:`raftlog.Log.consumer`. An unknown topic is reported only on first
         use.
         """
-        consumer = Consumer(
-            self._connected(), flatten_topic_names(topics), ConsumerConfig.model_validate(settings)
-        )
+        config = ConsumerConfig.model_validate(settings)
+        warn_of_retried_consumer(config)
+        consumer = Consumer(self._connected(), flatten_topic_names(topics), config)
         self._loop_state().handles.append(consumer)
         return consumer
 

@@ -671,6 +671,17 @@ class UnknownTransactionalId(RaftlogError):
     )
 
 
+class TooManyOnceIds(RaftlogError):
+    """The cluster remembers as many ids of ``log.once`` as it may, so it rejects a new one. Nothing was
+    written. Repeats of known ids, and other transactions, are not affected.
+    """
+
+    hint = (
+        "try again when older ids have expired, send more records in each block, or restart the brokers with "
+        "a higher once_ids_max or a shorter once_id_expiry_ms"
+    )
+
+
 class StaleCoordinator(RaftlogError):
     """A newer transaction coordinator has taken over. Details: epoch (the newer coordinator's Raft term)."""
 

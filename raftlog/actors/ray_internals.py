@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, NamedTuple
 
 import ray
 
@@ -13,3 +13,28 @@ def ray_private(*names: str) -> Any:
     for name in ("_private", *names):
         found = getattr(found, name, None)
     return found
+
+
+class TaskRetry(NamedTuple):
+    """One repeated run of a Ray task."""
+
+    task_id: str
+    name: str
+    number: int
+    """1 for the task's second run."""
+
+
+def current_retry() -> TaskRetry | None:
+    """Return the retry that this thread is running, or None if it runs none or if Ray does not tell.
+
+    Ray does not tell in async actors, or in threads that the task has started.
+    """
+    worker = ray_private("worker", "global_worker")
+    try:
+        # Only a connected process has ``core_worker``, so a Ray Client or a plain program ends here.
+        number = worker.core_worker.get_current_task_attempt_number()
+        if number > 0:
+            return TaskRetry(worker.current_task_id.hex(), worker.current_task_name, number)
+    except (AttributeError, TypeError):  # Ray has changed its private API, which only costs a warning.
+        pass
+    return None

@@ -56,15 +56,10 @@ class ArchivedCoordinators:
         """
         async with self._lock:
             if self._committed is None:
-                committed = set()
+                committed: set[tuple[int, int, int]] = set()
                 for log in self._logs_of(_TRANSACTIONS):
                     state = restored_state(TransactionsState, *await self._pieces.contents(*log))
-                    committed |= {
-                        (*ended.identity, ended.number)
-                        for each in state.transactions.values()
-                        for ended in (each.ended, each.before)
-                        if ended is not None and ended.commit
-                    }
+                    committed.update(state.known_commits())
                 self._committed = committed
         return (producer_id, epoch, number) in self._committed
 

@@ -33,7 +33,10 @@ def list_transactions(
         ),
     ] = None,
     every: Annotated[
-        bool, flag_option("--all", "-a", help="Include transactional ids without an open transaction.")
+        bool,
+        flag_option(
+            "--all", "-a", help="Include ids without an open transaction, except committed ids of log.once."
+        ),
     ] = False,
     as_json: JsonOption = False,
 ) -> None:
@@ -101,7 +104,9 @@ def _list_open(ctx: typer.Context, cluster: str, topic: str, as_json: bool) -> N
 @app.command()
 def describe(
     ctx: typer.Context,
-    transactional_id: Annotated[str, typer.Argument(metavar="ID", help="The transactional id.")],
+    transactional_id: Annotated[
+        str, typer.Argument(metavar="ID", help="The transactional id, such as raftlog.once/order-7.")
+    ],
     cluster: ClusterOption = "default",
     as_json: JsonOption = False,
 ) -> None:

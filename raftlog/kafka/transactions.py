@@ -48,7 +48,7 @@ from raftlog.net.rpc_transactions import (
 )
 from raftlog.security.acls import Operation, Resource
 from raftlog.state.transactions import Identity, Target
-from raftlog.util.names import ID_LENGTH_MAX
+from raftlog.util.names import ID_LENGTH_MAX, ONCE_PREFIX
 
 logger = logging.getLogger("raftlog.kafka")
 
@@ -78,7 +78,7 @@ async def init_producer_id(session: Session, request: Any) -> Any:
             # The transactional id has expired, so initialise it as a new one.
             found = await _init(session, name, timeout_ms, Identity(-1, -1))
     except ConfigError:
-        is_name_wrong = not 1 <= len(name) <= ID_LENGTH_MAX
+        is_name_wrong = not 1 <= len(name) <= ID_LENGTH_MAX or name.startswith(ONCE_PREFIX)
         code = ErrorCode.invalid_request if is_name_wrong else ErrorCode.invalid_transaction_timeout
         return response_to(request, error_code=code, **none)
     except RaftlogError as error:

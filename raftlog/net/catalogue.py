@@ -86,6 +86,7 @@ REQUESTS: Final[dict[int, type[rpc.Request[Any]]]] = {
         rpc_schedules.DeleteScheduleRequest,
         rpc_schedules.DescribeSchedulesRequest,
         rpc_transactions.InitTransactionsRequest,
+        rpc_transactions.OpenOnceRequest,
         rpc_transactions.EnlistRequest,
         rpc_transactions.EndTransactionRequest,
         rpc_transactions.WriteMarkersRequest,

@@ -600,6 +600,10 @@ class ReplicaRow(Struct, frozen=True):
     """True if this replica is the leader, and its partition has a transaction that has been open for much
     longer than the maximum transaction timeout.
     """
+    once_ids: int = 0
+    """In a partition of ``__transactions``, the number of ids of ``log.once``."""
+    once_ids_max: int = 0
+    """How many of those ids the partition may hold."""
 
 
 class FormerDataRow(Struct, frozen=True):

@@ -67,6 +67,28 @@ class InitTransactionsRequest(Request[ProducerIdentity], frozen=True):
     response = ProducerIdentity
 
 
+class OpenOnceResponse(Struct, frozen=True):
+    identity: tuple[int, int] | None
+    """The producer id and epoch of the new attempt, or None if the id has committed before."""
+
+
+class OpenOnceRequest(Request[OpenOnceResponse], frozen=True):
+    """Opens an id of ``log.once`` like InitTransactionsRequest, unless the id has committed.
+
+    This is a request of its own, because a broker of release 1.4 would ignore a new field, and erase the id's
+    outcome. Such a broker rejects this request with IncompatibleVersion.
+    """
+
+    topic_id: bytes
+    partition: int
+    transactional_id: str
+    """The user's id with the prefix ``raftlog.once/``."""
+    timeout_ms: int
+
+    api = 69
+    response = OpenOnceResponse
+
+
 class EnlistRequest(Request[Empty], frozen=True):
     """Adds partitions ``(topic id, partition)`` and consumer groups to the transaction, before anything is
     sent to them.
@@ -190,7 +212,7 @@ class DescribeTransactionsResponse(Struct, frozen=True):
 
 class DescribeTransactionsRequest(Request[DescribeTransactionsResponse], frozen=True):
     """Describes the transactions with the given ``transactional_ids``. With None, it describes all those of
-    this coordinator partition.
+    this coordinator partition, except the ids of ``log.once`` that have committed.
     """
 
     topic_id: bytes

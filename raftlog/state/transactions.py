@@ -24,10 +24,15 @@ gets the same response as the first, and can never end the next transaction by m
 
 *Classic* Kafka producers keep their epoch when they end a transaction. Their transactions are numbered within
 the epoch. The number only distinguishes their markers, because the producer's requests do not carry it.
+
+An id of ``log.once`` is a transactional id only while an attempt holds it. When the attempt has committed, the
+id moves to a compact table (``once_ids``), where it stays unchanged until it expires. See
+``raftlog.broker.coordinators.once_coordinator``.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from enum import IntEnum
 from typing import Final, NamedTuple, TypeAlias
 
@@ -43,8 +48,10 @@ from raftlog.state.command import (
     SnapshotStruct,
     decode_snapshot,
 )
+from raftlog.state.once_ids import CommittedOnceIds, OnceCommit
 
 _SNAPSHOT_VERSION: Final = 2
+_ONCE_SNAPSHOT_VERSION: Final = 3
 
 
 class Identity(NamedTuple):
@@ -207,10 +214,39 @@ class RemoveTransaction(CommandStruct, frozen=True):
     transactional_id: str
 
 
-Command: TypeAlias = PutTransaction | RemoveTransaction
+class OpenOnceId(PutTransaction, frozen=True):
+    """Store the first state of a new attempt at an id of ``log.once``."""
+
+    type = 3
+    needs_level = 11
+
+
+class CloseOnceId(CommandStruct, frozen=True):
+    """Delete a finished attempt, whose markers are all written. If it has committed, remember its id."""
+
+    type = 4
+    needs_level = 11
+    transactional_id: str
+
+
+class ExpireOnceIds(CommandStruct, frozen=True):
+    """Forget the ids of ``log.once`` that were committed before this log time."""
+
+    type = 5
+    needs_level = 11
+    before_ms: int
+
+
+Command: TypeAlias = PutTransaction | RemoveTransaction | CloseOnceId | ExpireOnceIds
 
 _codec: Final[CommandCodec[Command]] = CommandCodec(
-    "transactions", PutTransaction, PutNumberedTransaction, RemoveTransaction
+    "transactions",
+    PutTransaction,
+    PutNumberedTransaction,
+    RemoveTransaction,
+    OpenOnceId,
+    CloseOnceId,
+    ExpireOnceIds,
 )
 
 
@@ -227,6 +263,12 @@ def decode_command(payload: Buffer) -> Command:
 class _Snapshot(SnapshotStruct, frozen=True):
     applied_index: int
     transactions: list[Transaction]
+
+
+class _OnceSnapshot(_Snapshot, frozen=True):
+    attempts: list[str]
+    once_digests: bytes
+    once_commits: bytes
 
 
 def _is_valid_successor(old: Transaction, new: Transaction) -> bool:
@@ -260,7 +302,7 @@ def _is_consistent(transaction: Transaction) -> bool:
 class TransactionsState:
     """The transactional ids of one ``__transactions`` partition, as of the entry at ``applied_index``."""
 
-    __slots__ = ("applied_index", "ongoing", "transactions")
+    __slots__ = ("applied_index", "attempts", "committed_once", "ongoing", "transactions")
 
     def __init__(self) -> None:
         self.applied_index = 0
@@ -270,6 +312,11 @@ class TransactionsState:
         """
         self.ongoing: dict[str, Transaction] = {}
         """The entries of ``transactions`` that have an open transaction."""
+        self.attempts: dict[str, None] = {}
+        """The ids in ``transactions`` that ``log.once`` has opened. The prefix alone does not tell, because
+        releases before 1.5 let any producer use it.
+        """
+        self.committed_once = CommittedOnceIds()
 
     # -- look up ---------------------------------------------------------------------------------------------
 
@@ -286,14 +333,43 @@ class TransactionsState:
         """
         return [each for each in self.transactions.values() if each.is_ending]
 
+    def has_committed_once(self, transactional_id: str) -> bool:
+        """Return True for an id of ``log.once`` whose commit is decided and has not expired."""
+        if transactional_id in self.attempts:
+            return self.transactions[transactional_id].phase is Phase.PREPARE_COMMIT
+        return self.committed_once.find(transactional_id) is not None
+
+    @property
+    def once_id_count(self) -> int:
+        """The number of ids of ``log.once`` that have committed, or that an attempt holds."""
+        return len(self.committed_once) + len(self.attempts)
+
+    def known_commits(self) -> Iterator[tuple[int, int, int]]:
+        """Yield the (producer id, epoch, number) of every committed transaction that is still remembered."""
+        for each in self.transactions.values():
+            for ended in (each.ended, each.before):
+                if ended is not None and ended.commit:
+                    yield *ended.identity, ended.number
+        for commit in self.committed_once.commits():
+            yield commit.producer_id, commit.epoch, 0
+
     # -- decide (leader, on its staged state) ----------------------------------------------------------------
 
     def check_command(self, command: Command) -> RaftlogError | None:
         """Return an error if no correct leader would propose this command, or else None."""
+        if isinstance(command, ExpireOnceIds):
+            return None
+        if isinstance(command, CloseOnceId):
+            name = command.transactional_id
+            if name not in self.attempts or name in self.ongoing:
+                return InvalidTransaction(f"cannot close {name!r}: it has no finished attempt")
+            return None
         if isinstance(command, RemoveTransaction):
             new, name = None, command.transactional_id
         else:
             new, name = command.transaction, command.transaction.transactional_id
+        if self.has_committed_once(name):
+            return InvalidTransaction(f"cannot change {name!r}: it has committed, and is final")
         old = self.transactions.get(name)
         before, after = (Phase.DEAD if each is None else each.phase for each in (old, new))
         if after not in TRANSITIONS[before]:
@@ -306,6 +382,8 @@ class TransactionsState:
             )
         if new is not None and not _is_consistent(new):
             return InvalidTransaction(f"phase {after.name} contradicts the other fields: {new}")
+        if name in self.attempts and new is not None and after is Phase.ONGOING and new.is_ending:
+            return InvalidTransaction(f"the commit of {name!r} cannot begin a second transaction")
         return None
 
     # -- apply (every replica) -------------------------------------------------------------------------------
@@ -314,8 +392,8 @@ class TransactionsState:
         """Apply the entry that follows ``applied_index``.
 
         Returns:
-            The stored transaction for PutTransaction, the removed one for RemoveTransaction, and otherwise
-            None.
+            The stored transaction for PutTransaction, the removed one for RemoveTransaction, the closed one
+            in phase DEAD for CloseOnceId, and otherwise None.
 
         Raises:
             ApplyMismatch, UnknownCommand: The replica must halt. The state is unchanged.
@@ -325,14 +403,19 @@ class TransactionsState:
         self.applied_index = entry.index
         return result
 
-    def _apply_command(self, entry: Entry, command: Command) -> Transaction:
+    def _apply_command(self, entry: Entry, command: Command) -> Transaction | None:
         refusal = self.check_command(command)
         if refusal is not None:
             raise ApplyMismatch(
                 f"cannot apply the change to a transactional id at index {entry.index}: {refusal}"
             ) from refusal
+        if isinstance(command, ExpireOnceIds):
+            self.committed_once.expire(command.before_ms)
+            return None
+        if isinstance(command, CloseOnceId):
+            return self._close(command.transactional_id, entry.leader_time_ms)
         if isinstance(command, RemoveTransaction):
-            return self.transactions.pop(command.transactional_id)
+            return self._remove(command.transactional_id)
         transaction = command.transaction
         if transaction.coordinator_epoch != entry.term:
             raise ApplyMismatch(
@@ -340,7 +423,22 @@ class TransactionsState:
                 f"but its entry has term {entry.term}"
             )
         self._put(transaction)
+        if isinstance(command, OpenOnceId):
+            self.attempts[transaction.transactional_id] = None
         return transaction
+
+    def _close(self, name: str, now_ms: int) -> Transaction:
+        closed = self._remove(name)
+        ended = closed.ended
+        if ended is not None:
+            if ended.commit:
+                self.committed_once.add(name, OnceCommit(now_ms, *ended.identity))
+            ended = msgspec.structs.replace(ended, partitions=(), groups=())
+        return msgspec.structs.replace(closed, phase=Phase.DEAD, ended=ended)
+
+    def _remove(self, name: str) -> Transaction:
+        self.attempts.pop(name, None)
+        return self.transactions.pop(name)
 
     def _put(self, transaction: Transaction) -> None:
         name = transaction.transactional_id
@@ -360,11 +458,17 @@ class TransactionsState:
         copied.applied_index = self.applied_index
         copied.transactions = self.transactions.copy()
         copied.ongoing = self.ongoing.copy()
+        copied.attempts = self.attempts.copy()
+        copied.committed_once = self.committed_once.copy()
         return copied
 
     def snapshot(self) -> bytes:
         """Encode the whole state for :meth:`restore`."""
-        state = _Snapshot(_SNAPSHOT_VERSION, self.applied_index, list(self.transactions.values()))
+        common = self.applied_index, list(self.transactions.values())
+        if not self.once_id_count:  # Older releases can read this version.
+            return msgspec.msgpack.encode(_Snapshot(_SNAPSHOT_VERSION, *common))
+        digests, commits = self.committed_once.encode()
+        state = _OnceSnapshot(_ONCE_SNAPSHOT_VERSION, *common, list(self.attempts), digests, commits)
         return msgspec.msgpack.encode(state)
 
     @classmethod
@@ -374,9 +478,12 @@ class TransactionsState:
         Raises:
             UnknownSnapshot: The data has an unknown version, or is not a snapshot of this state machine.
         """
-        state = decode_snapshot(data, _Snapshot, _SNAPSHOT_VERSION)
+        state = decode_snapshot(data, _Snapshot, _SNAPSHOT_VERSION, {_ONCE_SNAPSHOT_VERSION: _OnceSnapshot})
         restored = cls()
         restored.applied_index = state.applied_index
+        if isinstance(state, _OnceSnapshot):
+            restored.attempts = dict.fromkeys(state.attempts)
+            restored.committed_once = CommittedOnceIds.decode(state.once_digests, state.once_commits)
         # ``transactions`` must be ordered by last use, because the search for expired ids relies on that
         # order. Sort the entries here, because the snapshots of earlier releases store them in order of
         # creation.
@@ -387,4 +494,4 @@ class TransactionsState:
     def __eq__(self, other: object) -> bool:
         if not isinstance(other, TransactionsState):
             return False
-        return (self.applied_index, self.transactions) == (other.applied_index, other.transactions)
+        return all(getattr(self, name) == getattr(other, name) for name in self.__slots__)

@@ -54,6 +54,7 @@ PROBLEM_KINDS: Final = {
     "restore": ProblemKind("A topic is incomplete, because its restore is running or was interrupted."),
     "volumes": ProblemKind("A partition is approaching the limit on its archived volumes."),
     "transaction": ProblemKind("A transaction is still open long after its timeout, and blocks consumers."),
+    "once": ProblemKind("The ids of `log.once` have reached 80 % of their limit."),
     # Problems that may cause wrong results.
     "skipped": ProblemKind("Records were deleted before a processor or a queue had processed them."),
     "table": ProblemKind("A write to a table may have stored wrong values."),

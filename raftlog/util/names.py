@@ -13,6 +13,8 @@ ADDRESS: Final = re.compile(r"(?P<host>\[[0-9a-fA-F:]+\]|[^\s:/{}\[\]]+)(:(?P<po
 """Matches a host with an optional port."""
 ID_LENGTH_MAX: Final = 1_000
 """The maximum length of a group id, member id or transactional id. Any characters are allowed."""
+ONCE_PREFIX: Final = "raftlog.once/"
+"""The prefix that turns an id of ``log.once`` into a transactional id. No other producer may use it."""
 _TOPIC_NAME: Final = re.compile(r"[a-zA-Z0-9._-]{1,249}")
 _NAME_CHARS_MAX: Final = 249
 _DIGEST_CHARS: Final = 12

@@ -117,6 +117,11 @@ class Expiry:
             name = command.transactional_id
             span_ms = config.transactional_id_expiry_ms
             _check_age(group, row, used.pop(name, None), f"transactional id {name!r}", span_ms)
+        elif isinstance(command, transactions.ExpireOnceIds):
+            self._counts["removed for their age: ids of log.once"] += 1
+            _check_before(group, row, command.before_ms, "ids of log.once", config.once_id_expiry_ms)
+        elif isinstance(command, transactions.CloseOnceId):
+            used.pop(command.transactional_id, None)
         else:
             used[command.transaction.transactional_id] = row.created
 

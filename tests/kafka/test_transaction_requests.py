@@ -189,6 +189,7 @@ def test_a_later_producer_fences_the_earlier_one(cluster: LocalCluster, topic: s
 
 def test_invalid_transactional_ids_are_rejected(producer: Producer) -> None:
     assert producer.init(transactional_id="") == ErrorCode.invalid_request
+    assert producer.init(transactional_id="raftlog.once/x") == ErrorCode.invalid_request
     assert producer.init(producer_id=5) == ErrorCode.invalid_request
     assert producer.init(transaction_timeout=timedelta(days=1)) == ErrorCode.invalid_transaction_timeout
     assert producer.end(5) == ErrorCode.invalid_producer_id_mapping

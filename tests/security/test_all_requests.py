@@ -408,6 +408,12 @@ NATIVE: Final[dict[type[rpc.Request[Any]], list[Row]]] = {
     txn.InitTransactionsRequest: [
         Row(lambda ids: txn.InitTransactionsRequest(ids.transactions, 0, ID, 9_000), (on_id(WRITE),))
     ],
+    txn.OpenOnceRequest: [
+        Row(
+            lambda ids: txn.OpenOnceRequest(ids.transactions, 0, "raftlog.once/x", 9_000),
+            ((WRITE, Resource.TRANSACTIONAL_ID, "raftlog.once/x"),),
+        )
+    ],
     txn.EnlistRequest: [
         Row(
             lambda ids: txn.EnlistRequest(ids.transactions, 0, ID, 1, 0, [(ids.topic, 0)], [GROUP]),

@@ -26,7 +26,8 @@ SUBJECTS: Final = {
     "api-records.md": Subject(
         "API for producers and consumers",
         "how to write and read records, with transactions, serializers and lookup tables",
-        """Log.producer Log.consumer Log.table Producer Delivery BatchDelivery Transaction Consumer Table
+        """Log.producer Log.once Log.consumer Log.table Producer Delivery BatchDelivery Transaction
+        OnceTransaction Consumer Table
         Record RecordMetadata BatchRange TopicPartition serde""",
     ),
     "api-processing.md": Subject(

@@ -217,16 +217,7 @@ class TransactionCoordinator:
                 )
             if new_producer_id is None:
                 raise NeedsProducerId
-            first = Transaction(
-                transactional_id,
-                Identity(new_producer_id, 0),
-                Phase.EMPTY,
-                timeout_ms,
-                now_ms,
-                now_ms,
-                self.term,
-                history=self._timeline,
-            )
+            first = self._first_state(transactional_id, Identity(new_producer_id, 0), timeout_ms, now_ms)
             return Decision(PutTransaction(first), first.identity)
         if expected is not None:
             _check_producer_owns_id(old, expected)
@@ -248,6 +239,12 @@ class TransactionCoordinator:
             old, now_ms, identity=identity, phase=Phase.EMPTY, timeout_ms=timeout_ms, ended=ended, before=None
         )
         return Decision(_put_command(new), identity)
+
+    def _first_state(self, name: str, identity: Identity, timeout_ms: int, now_ms: int) -> Transaction:
+        """Return the state of a transactional id that did not exist before."""
+        return Transaction(
+            name, identity, Phase.EMPTY, timeout_ms, now_ms, now_ms, self.term, history=self._timeline
+        )
 
     def _check_settings(self, transactional_id: str, timeout_ms: int) -> None:
         if not 0 < len(transactional_id) <= ID_LENGTH_MAX:

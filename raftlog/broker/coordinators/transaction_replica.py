@@ -19,11 +19,13 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections.abc import Callable, Iterable, Sequence, Set
 from functools import partial
 from typing import Any, Final, TypeAlias
 
 from raftlog.broker.coordinators.coordinator_replica import CoordinatorReplica
+from raftlog.broker.coordinators.once_coordinator import OnceCoordinator
 from raftlog.broker.coordinators.transaction_coordinator import (
     ABORT_LATE_MS,
     EXPIRED_IDS_KEPT,
@@ -43,6 +45,7 @@ from raftlog.errors import (
     Busy,
     ConcurrentTransactions,
     InvalidTopic,
+    NeedsUpgrade,
     RaftlogError,
     StaleCoordinator,
     UnknownReplica,
@@ -57,6 +60,8 @@ from raftlog.net.rpc_transactions import (
     FindTransactionNumberRequest,
     InitTransactionsRequest,
     MarkerRow,
+    OpenOnceRequest,
+    OpenOnceResponse,
     OpenTransactionNumber,
     ProducerIdentity,
     TransactionRow,
@@ -64,10 +69,12 @@ from raftlog.net.rpc_transactions import (
 from raftlog.raft.types import Entry
 from raftlog.record.control import ANY_TRANSACTION_NUMBER, Marker
 from raftlog.state.metadata import MetadataState
+from raftlog.state.once_ids import OnceCommit
 from raftlog.state.transactions import (
     Cause,
     Ended,
     Identity,
+    OpenOnceId,
     Phase,
     PutNumberedTransaction,
     Target,
@@ -107,7 +114,7 @@ _DELAYED_REQUEST_TIMEOUT_S: Final = 2.0
 """How long a request may wait for the previous transaction to complete."""
 _DELAYED_REQUESTS_MAX: Final = 100
 """The maximum number of requests that may wait for one transaction to complete."""
-_Decide: TypeAlias = "Callable[[TransactionCoordinator, TransactionsState, int, int | None], Decision]"
+_Decide: TypeAlias = "Callable[[OnceCoordinator, TransactionsState, int, int | None], Decision]"
 
 
 class _DelayedRequest:
@@ -151,7 +158,7 @@ class TransactionReplica(CoordinatorReplica[TransactionsState]):
 
     machine_type = TransactionsState
 
-    _coordinator: TransactionCoordinator | None = None
+    _coordinator: OnceCoordinator | None = None
     """Makes the decisions. A new instance is created for each term in which this replica leads."""
     _unwritten_markers: dict[str, _UnwrittenMarkers]
     """The ended transactions that are not complete yet, by transactional id."""
@@ -171,7 +178,7 @@ class TransactionReplica(CoordinatorReplica[TransactionsState]):
 
     def began_serving(self, staged: TransactionsState) -> None:
         config = self.host.config
-        self._coordinator = TransactionCoordinator(
+        self._coordinator = OnceCoordinator(
             self.node.term,
             self.leader_time_ms(),
             timeout_ms_max=config.transaction_timeout_ms_max,
@@ -201,7 +208,7 @@ class TransactionReplica(CoordinatorReplica[TransactionsState]):
                     each.timer.cancel()
                     each.done(None, self._not_leader())
 
-    def _require_coordinator(self) -> tuple[TransactionCoordinator, TransactionsState]:
+    def _require_coordinator(self) -> tuple[OnceCoordinator, TransactionsState]:
         staged = self.check_serving()
         assert self._coordinator is not None
         return self._coordinator, staged
@@ -223,6 +230,47 @@ class TransactionReplica(CoordinatorReplica[TransactionsState]):
                 staged, now_ms, name, timeout_ms, expected, new_producer_id
             ),
             done,
+        )
+
+    def open_once(self, request: OpenOnceRequest, done: Done) -> None:
+        """Open an id of ``log.once`` for a new attempt, and call ``done(OpenOnceResponse, None)`` once the
+        decision is committed.
+        """
+        name, timeout_ms = request.transactional_id, request.timeout_ms
+        self.check_serving()
+        level, needed = self.host.feature_level, OpenOnceId.needs_level
+        if level < needed:
+            raise NeedsUpgrade(
+                f"log.once needs feature level {needed}; the cluster runs at {level}",
+                level=level,
+                needed=needed,
+            )
+        # A repeat tells the user that the records are stored, so it must meet the conditions of a commit.
+        self.host.check_archive_is_mine()
+
+        def reply(answer: Any, error: RaftlogError | None) -> None:
+            if error is not None:
+                done(None, error)
+            elif isinstance(answer, ProducerIdentity):
+                done(OpenOnceResponse((answer.producer_id, answer.epoch)), None)
+            elif self.host.archive_flush_topics:
+                self.archive_waiters.defer_until_archived(done)(OpenOnceResponse(None), None)
+            else:
+                done(OpenOnceResponse(None), None)
+
+        def open_unless_committed(
+            coordinator: OnceCoordinator, staged: TransactionsState, now_ms: int, new_producer_id: int | None
+        ) -> Decision:
+            return coordinator.open_once(staged, now_ms, name, timeout_ms, self.once_ids_max, new_producer_id)
+
+        self._decide(name, open_unless_committed, reply)
+
+    @property
+    def once_ids_max(self) -> int:
+        """This partition's share of the cluster's limit on ids of ``log.once``."""
+        config, topic = self.host.config, self.host.metadata.image.topic_by_id(self.log.spec.topic_id)
+        return math.ceil(
+            config.once_ids_max / (len(topic.partitions) if topic else config.internal_partitions)
         )
 
     def enlist(self, request: EnlistRequest, done: Done) -> None:
@@ -447,6 +495,8 @@ class TransactionReplica(CoordinatorReplica[TransactionsState]):
             self._schedule_markers_if_ended(coordinator, result, is_urgent)
             if result.phase is Phase.ONGOING:
                 self._schedule_timeout_scan(coordinator.due_ms(result))
+            elif result.phase is Phase.DEAD:
+                coordinator.reuse_producer_id(result)
         return result
 
     def _count_transaction(self, transaction: Transaction) -> None:
@@ -655,7 +705,7 @@ class TransactionReplica(CoordinatorReplica[TransactionsState]):
 
     @property
     def has_expiring_data(self) -> bool:
-        return bool(self.machine.transactions)
+        return bool(self.machine.transactions or self.machine.committed_once)
 
     def _expired_before_ms(self) -> int:
         return self.leader_time_ago(self.host.config.transactional_id_expiry_ms)
@@ -681,7 +731,11 @@ class TransactionReplica(CoordinatorReplica[TransactionsState]):
                 logger.info("%s: transaction of %r timed out and is aborted", self.name, name)
                 overdue = staged.transaction(name)
                 self._decide(name, partial(_time_out, overdue), ignore_result)
-            for command in coordinator.expired(staged, self._expired_before_ms(), EXPIRED_IDS_KEPT):
+            once_before_ms = self.leader_time_ago(self.host.config.once_id_expiry_ms)
+            for command in (
+                *coordinator.expired(staged, self._expired_before_ms(), EXPIRED_IDS_KEPT),
+                *coordinator.expired_once_ids(staged, once_before_ms),
+            ):
                 self.log_command(staged, command, ignore_result)
         except RaftlogError as error:
             logger.debug("%s: the scan for timed-out transactions is postponed: %s", self.name, error)
@@ -727,15 +781,20 @@ class TransactionReplica(CoordinatorReplica[TransactionsState]):
         self._send(coordinator, marker, target, on_written)
 
     async def describe(self, request: DescribeTransactionsRequest) -> DescribeTransactionsResponse:
-        """Describe the transactional ids of this partition that have not expired."""
+        """Describe the transactional ids of this partition that have not expired.
+
+        An id of ``log.once`` that has committed is described only if the request names it.
+        """
         await self.confirm_leadership()
         known = self.machine.transactions
         names = known if request.transactional_ids is None else dict.fromkeys(request.transactional_ids)
         found = [known[name] for name in names if name in known]
         before_ms = self._expired_before_ms()
-        return DescribeTransactionsResponse(
-            [_transaction_row(each) for each in found if not has_expired(each, before_ms)]
-        )
+        rows = [_transaction_row(each) for each in found if not has_expired(each, before_ms)]
+        for name in names:
+            if name not in known and (commit := self.machine.committed_once.find(name)) is not None:
+                rows.append(_committed_once_row(name, commit, self.node.term))
+        return DescribeTransactionsResponse(rows)
 
 
 def _marker_row(target: Target, marker: Marker) -> MarkerRow:
@@ -803,6 +862,11 @@ def _check_participants(image: MetadataState, partitions: Iterable[Target], grou
             "cannot add a consumer group to the transaction: this broker does not know the topic "
             f"{GROUPS_TOPIC} yet; try again"
         )
+
+
+def _committed_once_row(name: str, commit: OnceCommit, term: int) -> TransactionRow:
+    state = Phase.COMPLETE_COMMIT.name.lower()
+    return TransactionRow(name, commit.producer_id, commit.epoch, state, 0, 0, commit.time_ms, [], [], term)
 
 
 def _transaction_row(transaction: Transaction) -> TransactionRow:

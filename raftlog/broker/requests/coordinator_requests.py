@@ -52,6 +52,7 @@ class CoordinatorRequests:
             txn.InitTransactionsRequest: self._reply_when_committed(
                 TransactionReplica, TransactionReplica.init
             ),
+            txn.OpenOnceRequest: self._reply_when_committed(TransactionReplica, TransactionReplica.open_once),
             txn.EnlistRequest: self._reply_when_committed(TransactionReplica, TransactionReplica.enlist),
             txn.EndTransactionRequest: self._reply_when_committed(TransactionReplica, TransactionReplica.end),
             txn.DescribeTransactionsRequest: self._reply_when_confirmed(

@@ -756,6 +756,7 @@ PERMISSIONS: Final[dict[type[rpc.Struct], PerPartition | Needs | TrustedOnly]] =
     schedules.DescribeSchedulesRequest: Needs(partition(DESCRIBE), show=_filter_schedules),
     # Requests about transactions.
     txn.InitTransactionsRequest: Needs(transaction(WRITE)),
+    txn.OpenOnceRequest: Needs(transaction(WRITE)),
     txn.EnlistRequest: Needs(
         transaction(WRITE),
         topics(WRITE, "partitions"),

@@ -48,7 +48,9 @@ class ProducerClaims:
         self._access = access
         self._enlistments = enlistments
         self._owners: dict[int, str] = {}
-        """A cache of the transactional id of each producer id. That mapping never changes."""
+        """A cache of the transactional id of each producer id. That mapping changes only among the ids of
+        ``log.once``, whose producers make no claims.
+        """
 
     async def confirm(self, client: Client, claim: ProducerClaim) -> None:
         """Raise unless the claimed transaction is open and the user may write to it.

@@ -13,6 +13,7 @@ import asyncio
 from typing import Any, Final
 
 from raftlog.broker.broker import Broker
+from raftlog.broker.coordinators.transaction_replica import TransactionReplica
 from raftlog.broker.partitions.partition_replica import PartitionReplica
 from raftlog.broker.queues.custom_task_ids import forgets_ids_early
 from raftlog.broker.replication.replica import Replica
@@ -113,6 +114,9 @@ def replica_row(broker: Broker, replica: Replica[Any]) -> ReplicaRow:
         markers -= sum(end - first for first, end in log.missing_ranges(start) if first < log.start_offset)
         if replica.settings.is_compacted:
             clean_bytes, dirty_bytes = replica.compaction.clean_bytes, replica.compaction.dirty_bytes
+    once_ids, once_ids_max = 0, 0
+    if isinstance(replica, TransactionReplica):
+        once_ids, once_ids_max = replica.machine.once_id_count, replica.once_ids_max
     followers = []
     if node.role is Role.LEADER:
         for member, progress in node.progress.items():
@@ -155,6 +159,8 @@ def replica_row(broker: Broker, replica: Replica[Any]) -> ReplicaRow:
         forgets_task_ids=forgets_task_ids(broker, replica),
         listed_volumes=len(log.volumes.listed),
         has_overdue_transaction=_has_overdue_transaction(broker, replica),
+        once_ids=once_ids,
+        once_ids_max=once_ids_max,
     )
 
 

@@ -28,7 +28,7 @@ from raftlog.util.names import name_with_suffix
 
 _TAIL_OFFSETS: Final = 64
 """How many of a partition's last offsets are searched for a progress record, which ends every transaction."""
-_GUIDE: Final = "See *Add partitions to a topic* in docs/CHANGE.md"
+_GUIDE: Final = "See *Add partitions to a topic* in docs/operate/scale.md"
 
 
 class Hazard(NamedTuple):

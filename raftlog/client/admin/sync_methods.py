@@ -518,7 +518,10 @@ class BlockingMethods(ABC):
         return self._call(self._admin().delete_schedule(topic, name))
 
     def transactions(self) -> list[TransactionDescription]:
-        """Describe all transactional ids and their open transactions, sorted by id."""
+        """Describe all transactional ids and their open transactions, sorted by id.
+
+        The ids of ``log.once`` that have committed are omitted, but :meth:`describe_transaction` finds them.
+        """
         return self._call(self._admin().transactions())
 
     def describe_transaction(self, transactional_id: str) -> TransactionDescription:
@@ -533,6 +536,7 @@ class BlockingMethods(ABC):
         """Abort the open transaction of a transactional id. Its producer gets TransactionAborted.
 
         Raises:
+            InvalidTransaction: The id belongs to ``log.once``, and has committed.
             UnknownTransactionalId, ConcurrentTransactions, ConnectionLost, RequestTimeout.
         """
         self._call(self._admin().abort_transaction(transactional_id, timeout))

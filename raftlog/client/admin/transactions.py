@@ -17,6 +17,7 @@ from raftlog.net.rpc_transactions import (
     AbortTransactionRequest,
     DescribeTransactionsRequest,
     HangingTransaction,
+    OpenTransactionRow,
     OpenTransactionsRequest,
     TransactionRow,
 )
@@ -71,7 +72,10 @@ class TransactionMethods(ClusterMethods):
     """The methods of a Log that administer transactions."""
 
     async def transactions(self) -> list[TransactionDescription]:
-        """Describe all transactional ids and their open transactions, sorted by id."""
+        """Describe all transactional ids and their open transactions, sorted by id.
+
+        The ids of ``log.once`` that have committed are omitted, but :meth:`describe_transaction` finds them.
+        """
         topic = await self._topic()
         if topic is None:
             return []
@@ -108,6 +112,7 @@ class TransactionMethods(ClusterMethods):
         """Abort the open transaction of a transactional id. Its producer gets TransactionAborted.
 
         Raises:
+            InvalidTransaction: The id belongs to ``log.once``, and has committed.
             UnknownTransactionalId, ConcurrentTransactions, ConnectionLost, RequestTimeout.
         """
         await self.describe_transaction(transactional_id)
@@ -122,6 +127,8 @@ class TransactionMethods(ClusterMethods):
         Raises:
             UnknownTopic, ConnectionLost, RequestTimeout.
         """
+        views = (await self._cluster.current_topic(topic, timeout=CALL_TIMEOUT_S)).partitions
+        found = await self._open_in(views)
         known = {
             identity: each.transactional_id
             for each in await self.transactions()
@@ -131,7 +138,27 @@ class TransactionMethods(ClusterMethods):
             for identity in ((each.producer_id, each.epoch), (each.producer_id, each.epoch - 1), each.ending)
             if identity is not None
         }
-        views = (await self._cluster.current_topic(topic, timeout=CALL_TIMEOUT_S)).partitions
+        if any((row.producer_id, row.epoch) not in known for _, row in found):
+            # A coordinator forgets a transaction that has ended, which would then seem to be hanging. It is
+            # hanging only if it was open both before and after the coordinators were asked.
+            still_open = {(index, row.first_offset) for index, row in await self._open_in(views)}
+            found = [(index, row) for index, row in found if (index, row.first_offset) in still_open]
+        return [
+            OpenTransaction(
+                topic,
+                index,
+                row.producer_id,
+                row.epoch,
+                row.first_offset,
+                row.start_ms,
+                known.get((row.producer_id, row.epoch)),
+            )
+            for index, row in found
+        ]
+
+    async def _open_in(self, views: list[PartitionView]) -> list[tuple[int, OpenTransactionRow]]:
+        """Return the transactions that are open in these partitions, each with its partition's number."""
+        views = list(views)  # The cache appends to its list when partitions are added.
         answers = await asyncio.gather(
             *(
                 self._cluster.call_leader(
@@ -141,17 +168,7 @@ class TransactionMethods(ClusterMethods):
             )
         )
         return [
-            OpenTransaction(
-                topic,
-                view.index,
-                row.producer_id,
-                row.epoch,
-                row.first_offset,
-                row.start_ms,
-                known.get((row.producer_id, row.epoch)),
-            )
-            for view, (answer, _) in zip(views, answers, strict=True)
-            for row in answer.open
+            (view.index, row) for view, (answer, _) in zip(views, answers, strict=True) for row in answer.open
         ]
 
     async def abort_hanging_transaction(

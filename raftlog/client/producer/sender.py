@@ -475,6 +475,14 @@ class Sender:
             self._outbox.add(connection, queue.target or self._target(queue), batch)
             self._resolve(batch, NO_OFFSET)
 
+    def discard_records(self) -> None:
+        """From now on, complete every batch without an offset instead of sending it."""
+        self._advance = self._advance_discarding
+
+    def _advance_discarding(self, queue: PartitionQueue) -> None:
+        while not self.stopped and (batch := self.accumulator.next_batch(queue, self._loop.time())):
+            self._resolve(batch, NO_OFFSET)
+
     async def _drain(self, queue: PartitionQueue, connection: RpcConnection) -> None:
         await connection.drain()
         self._resume(queue)

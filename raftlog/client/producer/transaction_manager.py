@@ -277,14 +277,17 @@ class TransactionManager:
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout
         place = await coordinator(self._cluster, TRANSACTIONS_TOPIC, self.transactional_id, timeout=timeout)
+        self._coordinator = place
+        await self._open_id(place, max(deadline - loop.time(), 0.001))
+        self._move(State.READY, State.NEW)
+
+    async def _open_id(self, place: PartitionView, timeout: float) -> None:
+        """Take over the transactional id from its previous producer, and keep it from expiring."""
         request = InitTransactionsRequest(
             place.topic_id, place.index, self.transactional_id, self._timeout_ms
         )
-        left = max(deadline - loop.time(), 0.001)
-        answer, _ = await self._cluster.call_leader(place, request, timeout=left)
-        self._coordinator = place
+        answer, _ = await self._cluster.call_leader(place, request, timeout=timeout)
         self._identity = Identity(answer.producer_id, answer.epoch)
-        self._move(State.READY, State.NEW)
         self._schedule_renewal()
 
     # -- for the sender --------------------------------------------------------------------------------------

@@ -107,6 +107,7 @@ from raftlog.net.rpc_transactions import (
     HangingTransaction,
     InitTransactionsRequest,
     MarkerRow,
+    OpenOnceRequest,
     OpenTransactionsRequest,
     OutcomesRequest,
     WriteMarkersRequest,
@@ -271,6 +272,9 @@ STRATEGIES: dict[type[Any], st.SearchStrategy[Any]] = {
     ),
     InitTransactionsRequest: st.builds(
         InitTransactionsRequest, topic_ids, numbers, names, numbers, producers, epochs
+    ),
+    OpenOnceRequest: st.builds(
+        OpenOnceRequest, topic_ids, numbers, names | names.map("raftlog.once/{}".format), numbers
     ),
     EnlistRequest: st.builds(
         EnlistRequest,

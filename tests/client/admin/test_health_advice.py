@@ -55,6 +55,7 @@ def reports_on_brokers(cluster: d.ClusterDescription) -> Iterator[Health]:
     yield judge(minority, [replace(TOPIC, partitions=[leaderless])])
     for fields in (
         {"controller_silent_s": LONG_S},
+        {"internal": [replace(TOPIC, partitions=[replace(PARTITION, once_ids=8, once_ids_max=10)])]},
         {"client_certificates": [ClientCertificateDescription(NAME, 0)]},
         {"former_data": [FormerDataDescription("old", ["h:/data"], 1, [], "")]},
         {"removed_folders": [RemovedFolderDescription(3, "h:/data", 1)]},

@@ -50,6 +50,7 @@ RULES: Final[tuple[Rule, ...]] = (
     topics.incomplete_topics,
     archive.long_volume_lists,
     topics.overdue_transactions,
+    topics.many_once_ids,
     wrong_results.stored_losses,
     wrong_results.unstored_skipped_records,
     wrong_results.unstored_table_findings,

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from typing import Final
 
 from raftlog.client.admin.health.report import Problem
 from raftlog.client.admin.health.survey import Survey
 from raftlog.util.visible import visible
+
+_ONCE_IDS_WARNING_SHARE: Final = 0.8
 
 
 def incomplete_topics(survey: Survey) -> Iterator[Problem]:
@@ -39,6 +42,23 @@ def overdue_transactions(survey: Survey) -> Iterator[Problem]:
                 f"find it with {listing}, and pass its --topic, --partition, --producer-id and --epoch to "
                 f"{survey.command('raftlog transactions abort')}",
             )
+
+
+def many_once_ids(survey: Survey) -> Iterator[Problem]:
+    """Report that the ids of ``log.once`` are near their limit. The fullest coordinator decides, because each
+    rejects new ids when its own share is used up.
+    """
+    limited = [each for topic in survey.cluster.internal for each in topic.partitions if each.once_ids_max]
+    share = max((each.once_ids / each.once_ids_max for each in limited), default=0.0)
+    if share >= _ONCE_IDS_WARNING_SHARE:
+        yield Problem(
+            "once",
+            "attention",
+            f"the cluster remembers {sum(each.once_ids for each in limited):,} ids of log.once, and its "
+            f"fullest coordinator is at {int(share * 100)} % of its limit, at which new ids are rejected",
+            "send more records in each block, or start the brokers with a higher once_ids_max or a shorter "
+            "once_id_expiry_ms",
+        )
 
 
 def mixed_partitioners(survey: Survey) -> Iterator[Problem]:

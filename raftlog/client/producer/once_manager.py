@@ -1,0 +1,149 @@
+"""The producer's side of ``log.once``: one transaction, under an id that commits at most once.
+
+The guarantee is the coordinator's (``raftlog.broker.coordinators.once_coordinator``). The producer opens the
+id with a request of its own. If the id has committed before, the producer accepts records as usual, but
+discards them instead of sending them.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Mapping
+from typing import Any, Final
+from uuid import UUID
+
+from raftlog.client.cluster.metadata_cache import PartitionView
+from raftlog.client.cluster.producer_id_pool import Identity
+from raftlog.client.producer.transaction_manager import LEAVE_TIMEOUT_S, TransactionManager
+from raftlog.client.producer.transaction_states import State
+from raftlog.config import ProducerConfig
+from raftlog.errors import (
+    CommitInDoubt,
+    ConfigError,
+    IncompatibleVersion,
+    InvalidTransaction,
+    NeedsUpgrade,
+    ProducerFenced,
+    RaftlogError,
+    TransactionAborted,
+    TransactionTimedOut,
+)
+from raftlog.net.rpc_transactions import OpenOnceRequest
+from raftlog.util.commands import for_cluster
+from raftlog.util.names import ID_LENGTH_MAX, ONCE_PREFIX
+
+log = logging.getLogger("raftlog.client")
+
+ONCE_ID_LENGTH_MAX: Final = ID_LENGTH_MAX - len(ONCE_PREFIX)
+_FEATURE_LEVEL: Final = 11
+_HINTS: Final[Mapping[type[RaftlogError], str]] = {
+    ProducerFenced: "leave the work to the other attempt, or run the block again; unrelated blocks need "
+    "different ids",
+    CommitInDoubt: "run the block again with the same id, which writes the records only if they are missing",
+    TransactionAborted: "run the block again with the same id",
+    TransactionTimedOut: "do slow work before the first send, or pass a higher transaction_timeout_ms",
+}
+"""Replaces the errors' usual hints, which assume a producer that continues with another transaction."""
+
+
+def once_config(once_id: object, settings: Mapping[str, Any]) -> ProducerConfig:
+    """Check the arguments of ``log.once``, and return the settings of its producer.
+
+    Raises:
+        ConfigError: The id or a setting is invalid.
+    """
+    if not isinstance(once_id, str | UUID):
+        raise ConfigError(
+            f"the id of log.once must be a string or a UUID, got {type(once_id).__name__}",
+            hint='all programs of a cluster share these ids, so name the kind of work, as in f"order-{number}"',
+        )
+    name = str(once_id) if isinstance(once_id, UUID) else once_id
+    if not 0 < len(name) <= ONCE_ID_LENGTH_MAX:
+        raise ConfigError(
+            f"the id of log.once must have 1 to {ONCE_ID_LENGTH_MAX} characters, got {len(name)}"
+        )
+    given = ProducerConfig.given_in(settings)
+    if given.get("transactional_id") is not None:
+        raise ConfigError("log.once takes no transactional_id, because its first argument is the id")
+    return ProducerConfig.model_validate({**given, "transactional_id": ONCE_PREFIX + name})
+
+
+def input_not_allowed(action: str) -> ConfigError:
+    """Build the error for a call that would make a block of ``log.once`` consume its input."""
+    return ConfigError(
+        f"cannot {action} in log.once: a retry would read other input, and lose it when its sends are "
+        "discarded",
+        hint="use log.process, or a transaction of log.producer(transactional_id=…)",
+    )
+
+
+class OnceManager(TransactionManager):
+    """Runs one attempt at an id of ``log.once``. Used only on the event loop."""
+
+    is_repeat = False
+    """True if the id had committed before this attempt opened it."""
+    _has_begun = False
+    _must_release = False
+    """True if the coordinator keeps the id for this attempt until it gets a request to commit or abort."""
+
+    @property
+    def once_id(self) -> str:
+        """The id that the user passed."""
+        return self.transactional_id.removeprefix(ONCE_PREFIX)
+
+    def begin(self) -> bool:
+        """Begin the only transaction. Return False if :meth:`recover` must be called first."""
+        if self._has_begun:
+            raise InvalidTransaction(
+                f"this transaction of log.once({self.once_id!r}) has already begun",
+                hint="call log.once again for each attempt",
+            )
+        self._has_begun = super().begin()
+        return self._has_begun
+
+    async def _open_id(self, place: PartitionView, timeout: float) -> None:
+        request = OpenOnceRequest(place.topic_id, place.index, self.transactional_id, self._timeout_ms)
+        try:
+            answer, _ = await self._cluster.call_leader(place, request, timeout=timeout)
+        except IncompatibleVersion as error:
+            too_old = NeedsUpgrade(
+                f"log.once needs feature level {_FEATURE_LEVEL}: {error.message}", needed=_FEATURE_LEVEL
+            )
+            raise for_cluster(too_old, self._cluster.name) from error
+        if answer.identity is not None:
+            self._identity, self._must_release = Identity(*answer.identity), True
+            return
+        self.is_repeat = True
+        self._sender.discard_records()
+        log.warning(
+            "log.once(%r) has committed before, so the records that this block sends are discarded. That is "
+            "expected in a retry. If these are new records, give them an id of their own.",
+            self.once_id,
+        )
+
+    async def commit(self, timeout: float | None) -> None:
+        """Deliver all records, and commit them. Without any, the id stays unused."""
+        try:
+            await super().commit(timeout)
+        except RaftlogError as error:
+            _replace_hint(error)
+            raise
+
+    def _refusal(self) -> RaftlogError:
+        return _replace_hint(super()._refusal())
+
+    async def leave(self) -> None:
+        """Prepare to close the producer. Release the id if nothing was sent, so that it takes no room."""
+        await super().leave()
+        if self._must_release and self.state is State.READY:
+            await self._abort_unused(LEAVE_TIMEOUT_S)
+
+    async def _end(self, commit: bool, timeout: float, retriable: Callable[[BaseException], bool]) -> None:
+        self._must_release = False
+        await super()._end(commit, timeout, retriable)
+
+
+def _replace_hint(error: RaftlogError) -> RaftlogError:
+    if "hint" not in error.details:
+        error.hint = _HINTS.get(type(error), error.hint)
+    return error

@@ -1,0 +1,445 @@
+"""``log.once`` on production brokers in virtual time: each id commits once, whatever happens around it."""
+
+from __future__ import annotations
+
+import asyncio
+import uuid
+
+import pytest
+
+from raftlog import serde
+from raftlog.broker.archiving.access.archive_waiters import ArchiveWaiters
+from raftlog.broker.coordinators.transaction_replica import TransactionReplica
+from raftlog.client.admin.health import judge
+from raftlog.errors import (
+    CommitInDoubt,
+    ConfigError,
+    InvalidTransaction,
+    NeedsUpgrade,
+    ProducerFenced,
+    RequestTimeout,
+    TooManyOnceIds,
+    TransactionAborted,
+    TransactionTimedOut,
+    UnknownTransactionalId,
+)
+from raftlog.net.rpc_transactions import OpenOnceRequest
+from raftlog.state.metadata import MetadataState
+from raftlog.testing import LocalCluster
+from tests.broker.archiving.archive_kit import Site, close_clusters  # noqa: F401
+from tests.client.idle_world import HOUR, IdleWorld
+
+
+@pytest.fixture
+def world(request):
+    with IdleWorld(**getattr(request, "param", {})) as made:
+        made.topics("out", "other")
+        yield made
+
+
+def with_world(**options):
+    return pytest.mark.parametrize("world", [options], indirect=True, ids=["custom"])
+
+
+def block(world, once_id, *values, node="app", topic="out", **settings):
+    """Run a whole block, and return whether it was a repeat."""
+
+    async def run():
+        async with world.log_of(node).once(once_id, **settings) as txn:
+            for value in values:
+                await txn.send(topic, value)
+        return txn.is_repeat
+
+    return world.run(run(), node)
+
+
+def enter(world, once_id, *values, node="first", **settings):
+    """Begin a block, wait until its records are written, and leave it open."""
+
+    async def run():
+        txn = await world.log_of(node).once(once_id, **settings).__aenter__()
+        for value in values:
+            await (await txn.send("out", value))
+        return txn
+
+    return world.run(run(), node)
+
+
+def leave(world, txn, node="first"):
+    world.run(txn.__aexit__(None, None, None), node)
+
+
+def coordinator(world):
+    return next(each for broker in world.cluster.brokers.values() for each in broker.replicas.coordinators())
+
+
+def remembered(world):
+    world.wait(1)
+    return coordinator(world).machine.once_id_count
+
+
+def test_a_repeat_runs_but_its_records_are_discarded_with_one_warning(world, caplog):
+    assert not block(world, "order-1", b"a", b"b")
+    assert not caplog.text
+
+    async def repeat():
+        async with world.log_of("app").once("order-1", value_serializer=serde.json) as txn:
+            assert txn.is_repeat
+            one = await (await txn.send("out", {"n": 1}))
+            many = await txn.send_batch("other", iter([1, 2, 3]))
+            unchecked = await txn.send("out", 4)
+        return one, await many, await unchecked
+
+    one, (many,), unchecked = world.run(repeat(), "app")
+    assert (one.offset, many.base_offset, many.count, unchecked.offset) == (-1, -1, 3, -1)
+    assert (world.values("out"), world.values("other")) == ([b"a", b"b"], [])
+    assert ["'order-1'" in each.getMessage() for each in caplog.records] == [True]
+
+
+def test_a_repeat_may_send_more_than_its_buffer_holds(world):
+    block(world, "big", b"a")
+    assert block(world, "big", *[bytes(10_000)] * 50, buffer_bytes=64 << 10)
+
+
+def test_an_exception_or_an_empty_block_leaves_the_id_unused_and_takes_no_room(world):
+    async def fail():
+        async with world.log_of("app").once("x") as txn:
+            await (await txn.send("out", b"failed"))
+            raise KeyError
+
+    with pytest.raises(KeyError):
+        world.run(fail(), "app")
+    assert remembered(world) == 0
+    assert not block(world, "x")
+    assert remembered(world) == 0
+    assert not block(world, "x", b"real")
+    assert world.values("out") == [b"real"]
+
+
+@pytest.mark.parametrize("sent", [(), (b"early",)])
+@pytest.mark.parametrize("second", ["commits", "is open", "is empty"])
+def test_a_new_attempt_fences_an_open_one(world, sent, second):
+    first = enter(world, "x", *sent)
+    txn = enter(world, "x", *([] if second == "is empty" else [b"second"]), node="second")
+    if second != "is open":
+        leave(world, txn, "second")
+        world.wait(1)
+    world.run(first.send("other", b"late"), "first")
+    with pytest.raises(ProducerFenced, match="leave the work to the other attempt"):
+        leave(world, first)
+    if second == "is open":
+        leave(world, txn, "second")
+    assert (world.values("out"), world.values("other")) == ([] if second == "is empty" else [b"second"], [])
+
+
+def test_a_fenced_attempt_neither_commits_nor_releases_the_id_of_its_successor(world):
+    loser, empty = enter(world, "x", b"loser"), enter(world, "x", node="empty")
+    winner = enter(world, "x", node="winner")
+    leave(world, empty, "empty")
+    world.run(winner.send("out", b"winner"), "winner")
+    leave(world, winner, "winner")
+    world.wait(1)
+    with pytest.raises(ProducerFenced, match="another attempt has committed"):
+        leave(world, loser)
+    assert world.values("out") == [b"winner"]
+
+
+def test_an_attempt_that_begins_before_the_markers_are_written_is_a_repeat(world, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr(TransactionReplica, "_send", lambda *_: None)
+        block(world, "x", b"a")
+        assert world.run(world.log.describe_transaction("raftlog.once/x")).state == "prepare_commit"
+        assert block(world, "x", b"b")
+        with pytest.raises(InvalidTransaction, match="is final"):
+            world.run(world.log.abort_transaction("raftlog.once/x"))
+    world.cluster.kill_broker(0)
+    world.cluster.start_broker(0)
+    assert block(world, "x", b"c")
+    assert world.values("out") == [b"a"]
+
+
+@pytest.mark.parametrize("delay_ms", range(0, 12, 2))
+def test_of_two_attempts_that_race_exactly_one_commits(world, delay_ms):
+    first = enter(world, "x", b"first")
+
+    async def commit():
+        await asyncio.sleep(delay_ms / 1000)
+        await first.__aexit__(None, None, None)
+
+    committing = world.start(commit(), "first")
+    is_repeat = block(world, "x", b"second")
+    world.wait(1)
+    assert isinstance(committing.exception(), ProducerFenced) != is_repeat
+    assert world.values("out") == [b"first" if is_repeat else b"second"]
+
+
+@pytest.mark.parametrize("is_patient", [True, False])
+def test_a_commit_whose_response_is_lost_is_not_repeated(world, monkeypatch, is_patient):
+    txn = enter(world, "x", b"a", delivery_timeout_ms=60_000 if is_patient else 2000)
+    decide, lost = TransactionReplica._decide, []
+
+    def lose_response(replica, name, decision, done):
+        if is_patient:
+            monkeypatch.undo()
+        decide(replica, name, decision, lambda *response: lost.append(response))
+
+    monkeypatch.setattr(TransactionReplica, "_decide", lose_response)
+    if is_patient:
+        leave(world, txn)
+    else:
+        with pytest.raises(CommitInDoubt, match="run the block again"):
+            leave(world, txn)
+    monkeypatch.undo()
+    assert lost
+    assert block(world, "x", b"b")
+    assert world.values("out") == [b"a"]
+
+
+def test_nothing_changes_a_committed_id(world):
+    txn = enter(world, "x", b"a")
+    world.run(txn.commit(), "first")
+    with pytest.raises(InvalidTransaction, match="has already begun"):
+        world.run(txn.begin(), "first")
+    with pytest.raises(InvalidTransaction, match="is final"):
+        world.run(world.log.abort_transaction("raftlog.once/x"))
+
+    async def take_over():
+        await world.log.producer(transactional_id="raftlog.once/x").__aenter__()
+
+    with pytest.raises(ConfigError, match="reserved for log.once"):
+        world.run(take_over())
+    world.run(world.log.delete_topic("out"))
+    world.topics("out")
+    world.loop.leap(2 * HOUR)  # An ordinary producer would renew its id by now.
+    assert block(world, "x", b"b")
+    assert world.values("out") == []
+    assert world.run(world.log.describe_transaction("raftlog.once/x")).state == "complete_commit"
+    assert world.run(world.log.transactions()) == []
+
+
+@pytest.mark.parametrize("cause", ["timeout", "operator"])
+def test_an_aborted_attempt_learns_why_and_leaves_the_id_unused(world, cause):
+    txn = enter(world, "x", b"slow", transaction_timeout_ms=5000)
+    assert [each.transactional_id for each in world.run(world.log.open_transactions("out"))] == [
+        "raftlog.once/x"
+    ]
+    if cause == "operator":
+        world.run(world.log.abort_transaction("raftlog.once/x"))
+    world.wait(6)
+    with pytest.raises(
+        TransactionTimedOut if cause == "timeout" else TransactionAborted, match=r"operator|5000"
+    ):
+        leave(world, txn)
+    assert remembered(world) == 0
+    assert not block(world, "x", b"again")
+    assert world.values("out") == [b"again"]
+
+
+def test_a_block_that_ends_while_transactions_are_listed_is_not_reported_as_hanging(world, monkeypatch):
+    txn, listed = enter(world, "x", b"a"), type(world.log).transactions
+
+    async def commit_first(log):
+        await txn.commit()
+        await asyncio.sleep(1)
+        return await listed(log)
+
+    monkeypatch.setattr(type(world.log), "transactions", commit_first)
+    assert world.run(world.log.open_transactions("out")) == []
+
+
+def test_an_id_is_remembered_for_a_day_in_which_the_cluster_runs(world):
+    block(world, "x", b"a")
+    world.wait(1)
+    world.cluster.stop_broker(0)
+    world.loop.leap(100 * HOUR)
+    world.cluster.start_broker(0)
+    assert block(world, "x", b"after the stop")
+    world.loop.leap(23.9 * HOUR)
+    block(world, "younger", b"y")
+    world.wait(20)
+    assert block(world, "x", b"just in time")
+    world.loop.leap(0.1 * HOUR)
+    world.wait(20)
+    assert not block(world, "x", b"too late")
+    assert block(world, "younger", b"z")
+    assert world.values("out") == [b"a", b"y", b"too late"]
+
+
+def test_an_abandoned_attempt_expires(world):
+    enter(world, "x")
+    world.loop.kill("first")
+    assert remembered(world) == 1
+    world.pass_days(8)
+    with pytest.raises(UnknownTransactionalId):
+        world.run(world.log.describe_transaction("raftlog.once/x"))
+    assert remembered(world) == 0
+
+
+@with_world(brokers=3)
+def test_ids_and_open_attempts_survive_a_change_of_leader_and_a_power_cut(world):
+    block(world, "done", b"done")
+    txn = enter(world, "open", b"open")
+    leader = coordinator(world).host.broker_id
+    world.cluster.kill_broker(leader)
+    assert block(world, "done", b"again")
+    leave(world, txn)
+    world.cluster.start_broker(leader)
+    for broker_id in range(3):
+        world.cluster.cut_power(broker_id)
+    world.cluster.start_all()
+    assert block(world, "done", b"again")
+    assert block(world, "open", b"again")
+    assert world.values("out") == [b"done", b"open"]
+
+
+@with_world(config={"once_ids_max": 5})
+def test_health_warns_at_80_percent_and_a_full_cluster_rejects_only_new_ids(world):
+    def kinds():
+        return [each.kind for each in judge(world.run(world.log.describe_cluster()), []).problems]
+
+    for number in range(4):
+        assert kinds() == []
+        block(world, f"id-{number}", b"%d" % number)
+    assert kinds() == ["once"]
+    enter(world, "last", b"abandoned")
+    with pytest.raises(TooManyOnceIds, match="once_ids_max"):
+        block(world, "beyond", b"beyond")
+    assert block(world, "id-0", b"repeat")
+    assert not block(world, "last", b"last")
+
+    async def ordinary():
+        async with world.log.producer(transactional_id="t") as producer, producer.transaction() as txn:
+            await txn.send("out", b"ordinary")
+
+    world.run(ordinary())
+    world.pass_days(2)
+    assert kinds() == []
+    block(world, "beyond", b"beyond")
+    assert world.values("out") == [b"0", b"1", b"2", b"3", b"last", b"ordinary", b"beyond"]
+
+
+def test_blocks_share_producer_ids_so_that_partitions_do_not_fill_up(world):
+    for number in range(30):
+        block(world, f"empty-{number}")
+        block(world, f"id-{number}", b"%d" % number)
+    assert world.values("out") == [b"%d" % number for number in range(30)]
+    (partition,) = [each for each in world.cluster.brokers[0].replicas if each.name == "out/0"]
+    assert len(partition.machine.producers) <= 3
+
+
+def test_a_block_cannot_consume_its_input(world):
+    txn = enter(world, "x")
+    for call in (txn.send_offsets(None), txn.finish()):
+        with pytest.raises(ConfigError, match="a retry would read other input"):
+            world.run(call, "first")
+
+
+@pytest.mark.parametrize(
+    ("once_id", "settings", "message"),
+    [
+        (7, {}, "a string or a UUID, got int"),
+        (None, {}, "got NoneType"),
+        (b"x", {}, "got bytes"),
+        ("", {}, "1 to 987 characters, got 0"),
+        pytest.param("x" * 988, {}, "got 988", id="long"),
+        ("\ud800", {}, "(?i)utf-8|unicode"),
+        ("x", {"transactional.id": "t"}, "takes no transactional_id"),
+        ("x", {"semantics": "at-most-once"}, "needs acknowledgements"),
+        ("x", {"lingr_ms": 0}, "linger_ms"),
+    ],
+)
+def test_invalid_arguments_are_rejected(world, once_id, settings, message):
+    with pytest.raises(ConfigError, match=message):
+        block(world, once_id, b"a", **settings)
+
+
+def test_any_text_and_a_uuid_are_ids(world):
+    token = uuid.UUID(int=7)
+    for once_id in ("é" * 987, "a b/\n\0", token):
+        assert [block(world, once_id, b"a") for _ in range(2)] == [False, True]
+    assert block(world, str(token), b"a")
+
+
+def test_a_cluster_below_level_11_rejects_blocks_until_it_is_upgraded(monkeypatch):
+    monkeypatch.setattr(MetadataState, "level_max", 10)
+    with IdleWorld() as world:
+        world.topics("out")
+        with pytest.raises(NeedsUpgrade, match=r"level 11.*raftlog upgrade"):
+            block(world, "x", b"a")
+        assert coordinator(world).machine.transactions == {}
+        world.cluster.stop_broker(0)
+        monkeypatch.undo()
+        world.cluster.start_broker(0)
+        world.wait(5)
+        world.run(world.log.upgrade())
+        assert [block(world, "x", b"a") for _ in range(2)] == [False, True]
+
+
+def test_a_broker_that_lacks_the_request_is_reported_as_needing_an_upgrade(world, monkeypatch):
+    monkeypatch.setattr(OpenOnceRequest, "api", 255)
+    with pytest.raises(NeedsUpgrade, match="log.once needs feature level 11"):
+        block(world, "x", b"a")
+
+
+@pytest.mark.usefixtures("close_clusters")
+def test_a_restored_cluster_has_the_ids_of_exactly_the_records_that_it_has():
+    def write(once_id):
+        async def run(log):
+            async with log.once(once_id) as txn:
+                await txn.send("t", b"", key=once_id.encode())
+            return txn.is_repeat
+
+        return run
+
+    site = Site(1)
+    site.create("t", flush="archive")
+    site.ask(write("1"))
+    site.ask(lambda log: log.alter_topic("t", config={"flush": "commit"}))
+    site.ask(write("2"))  # The archive has not got this one yet.
+    site.cluster.close()
+    heir = Site(2, store=site.store)
+    heir.restore()
+    assert heir.read("t")[0] == [1]
+    assert [heir.ask(write(once_id)) for once_id in "12"] == [True, False]
+    assert heir.read("t")[0] == [1, 2]
+
+
+@pytest.mark.usefixtures("close_clusters")
+def test_a_repeat_waits_until_the_commit_is_in_the_archive(monkeypatch):
+    async def write(log):
+        async with log.once("x", max_block_ms=20_000, delivery_timeout_ms=3000) as txn:
+            await (await txn.send("t", b"", key=b"1"))
+            monkeypatch.setattr(ArchiveWaiters, "saved", lambda *_: None)
+
+    site = Site(1)
+    site.create("t", flush="archive")
+    with pytest.raises(CommitInDoubt):
+        site.ask(write)
+    with pytest.raises(RequestTimeout):
+        site.ask(write)
+    monkeypatch.undo()
+    assert site.ask(lambda log: log.once("x").begin()).is_repeat
+
+
+def test_the_blocking_interface(caplog):
+    with LocalCluster() as cluster:
+        log = cluster.log
+        log.create_topic("out")
+        with pytest.raises(KeyError), log.once("x") as txn:  # noqa: PT012
+            txn.send("out", b"failed").result()
+            raise KeyError
+        offsets = []
+        for _ in range(2):
+            with log.once("x") as txn:
+                sent = txn.send("out", b"a"), txn.send_batch("out", [b"b", b"c"])
+                for call in (lambda: txn.send_offsets(None), txn.finish):
+                    with pytest.raises(ConfigError, match="a retry would read other input"):
+                        call()
+            offsets.append((txn.is_repeat, sent[0].result().offset, sent[1].result()[0].base_offset))
+            assert txn._producer.closed
+        assert offsets == [(False, 2, 3), (True, -1, -1)]
+        with pytest.raises(InvalidTransaction, match="has not begun"):
+            log.once("y").send("out", b"outside a block")
+        with log.consumer("out") as consumer:
+            assert [record.value for record in consumer.records(until="end")] == [b"a", b"b", b"c"]
+    assert caplog.text.count("has committed before") == 1
