@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 import textwrap
 from collections.abc import Callable, Iterable, Sequence
 from statistics import median
@@ -79,13 +80,22 @@ def paragraph(text: str) -> str:
     return textwrap.fill(text, PAGE_WIDTH, break_on_hyphens=False)
 
 
+def machine(conditions: Figures) -> str:
+    """Describe the machine on which a part was measured."""
+    processor = re.sub(r"\((R|TM)\)| Processor| @", "", conditions["processor"])
+    return f"{conditions['cores']} cores of {processor}, syncs of {number(conditions['sync_ms'], 2)} ms"
+
+
 def section(part: str, content: Callable[[Figures], str]) -> Block:
-    """Return a block that shows the figures of one part, and ends with their date and versions."""
+    """Return a block that shows the figures of one part, and ends with their machine, date and versions."""
 
     def render(results: Results) -> str:
         found = results[part]["conditions"]
         versions = ", ".join(f"{_NAMES.get(name, name)} {each}" for name, each in found["versions"].items())
-        source = paragraph(f"*Measured with `make bench ARGS={part}` on {found['date']}, with {versions}.*")
+        source = paragraph(
+            f"*`make bench ARGS={part}`, {found['date']}: {machine(found)}, {found['memory_gb']} GB, "
+            f"Python {found['python']}, {versions}.*"
+        )
         return f"{content(results[part]['figures'])}\n\n{source}"
 
     return Block((part,), render)
@@ -95,73 +105,74 @@ def section(part: str, content: Callable[[Figures], str]) -> Block:
 
 
 def headline(results: Results) -> str:
-    """Return the main figures, with their version and conditions."""
-    parts = [results[name] for name in BLOCKS["headline"].parts]
-    latency, throughput, failover, pipeline = (each["figures"] for each in parts)
-    rates, found = throughput["rates"]["tcp"], parts[0]["conditions"]
-    versions = " and ".join(sorted({each["conditions"]["versions"]["raftlog"] for each in parts}))
-    ack_ms = mid(latency["latency"]["raftlog"]["ack_p50_ms"], 2)
-    sync_ms = mid([each["conditions"]["sync_ms"] for each in parts], 2)
-    killed_ms = mid(failover["faults"]["killed"]["stall_ms"], 2)
-    silent_s = number(median(failover["faults"]["silent"]["stall_ms"]) / 1e3, 2)
-    to_flink = ratio(pipeline["backlog"]["raftlog"]["per_s"], pipeline["backlog"]["flink"]["per_s"])
-    return paragraph(
-        f"With default settings and JSON records of about {number(throughput['value_bytes'], 1)} bytes, one "
-        f"Python process sends {mid(rates['send'], 2)} records a second, or reads {mid(rates['poll'], 2)}. A "
-        f"single record is replicated, synced to disk and acknowledged in {ack_ms} ms. Writes resume "
-        f"{killed_ms} ms after the leader's process is killed, and {silent_s} s after its node falls silent. "
-        f"These are medians for raftlog {versions} on one machine, where the client and the brokers share "
-        f"{found['cores']} cores ({found['processor']}) and a sync takes {sync_ms} ms. With a backlog, the "
-        f"pipeline above handles {to_flink:.2f} times as many records a second in one process as the same "
-        "job on Apache Flink."
+    """Return a table of the main figures, each with the machine on which it was measured."""
+    latency, throughput, failover, kafka, pipeline = (
+        results[name]["figures"] for name in BLOCKS["headline"].parts
+    )
+    rates, faults, backlog = throughput["rates"]["tcp"], failover["faults"], pipeline["backlog"]
+    kafka_version = results["kafka"]["conditions"]["versions"]["Kafka"]
+    rows = [
+        (
+            "throughput",
+            f"one Python process sends, or reads, JSON of {number(throughput['value_bytes'], 1)} bytes",
+            f"{mid(rates['send'], 2)} or {mid(rates['poll'], 2)} records/s",
+        ),
+        (
+            "latency",
+            "one record is replicated, synced and acknowledged",
+            f"{mid(latency['latency']['raftlog']['ack_p50_ms'], 2)} ms",
+        ),
+        (
+            "failover",
+            "writes resume after the leader is killed, or falls silent",
+            f"{mid(faults['killed']['stall_ms'], 2)} or {mid(faults['silent']['stall_ms'], 2)} ms",
+        ),
+        (
+            "kafka",
+            f"throughput beside Kafka {kafka_version} with the same client, if both sync, or neither",
+            f"{kafka_ratios(kafka, 'synced')}, or {kafka_ratios(kafka, 'unsynced')} times",
+        ),
+        (
+            "pipeline",
+            "the pipeline above beside Apache Flink, with one broker and records of 100 bytes",
+            f"{ratio(backlog['raftlog']['per_s'], backlog['flink']['per_s']):.2f} times",
+        ),
+    ]
+    versions = " and ".join(sorted({results[part]["conditions"]["versions"]["raftlog"] for part, *_ in rows}))
+    return table(
+        [f"raftlog {versions}", "median", "machine"],
+        [[what, figure, machine(results[part]["conditions"])] for part, what, figure in rows],
     )
 
 
-def kafka_ratios(results: Results) -> str:
-    """Return one sentence on the throughput beside Kafka's."""
-    loads = results["kafka"]["figures"]["loads"]
-
-    def span(durability: str) -> str:
-        ratios = [
-            ratio(
-                loads[name][f"raftlog-{durability}"]["mb_per_s"],
-                loads[name][f"kafka-{durability}"]["mb_per_s"],
-            )
-            for name in LOAD_ROWS
-        ]
-        return f"{min(ratios):.1f} to {max(ratios):.1f}"
-
-    version = results["kafka"]["conditions"]["versions"]["Kafka"]
-    return paragraph(
-        f"With the same Kafka client and three replicas on one machine, and no network delay, raftlog has "
-        f"{span('synced')} times the throughput of Kafka {version} when both sync before they acknowledge, "
-        f"and {span('unsynced')} times when neither does."
-    )
+def kafka_ratios(figures: Figures, durability: str) -> str:
+    """Return the range of raftlog's throughput divided by Kafka's, over all loads."""
+    loads = [figures["loads"][name] for name in LOAD_ROWS]
+    ratios = [
+        ratio(load[f"raftlog-{durability}"]["mb_per_s"], load[f"kafka-{durability}"]["mb_per_s"])
+        for load in loads
+    ]
+    return f"{min(ratios):.1f} to {max(ratios):.1f}"
 
 
 # -- the manual
 
 
-def machine(results: Results) -> str:
-    """Describe the machine, or each machine if the parts were measured on different ones."""
-    groups: dict[str, dict[str, float]] = {}
-    for part, result in results.items():
-        found = result["conditions"]
-        text = "{cores} cores ({processor}), {memory_gb} GB of memory, {system} and Python {python}".format(
-            **found
-        )
-        groups.setdefault(text, {})[part] = found["sync_ms"]
-    lines = []
-    for text, syncs in groups.items():
-        subject = (
-            "The machine" if len(groups) == 1 else f"The machine of {', '.join(f'`{x}`' for x in syncs)}"
-        )
-        lines.append(
-            paragraph(
-                f"{subject} has {text}. Its disk syncs a small write in {mid([*syncs.values()], 2)} ms."
-            )
-        )
-    return "\n\n".join(lines) or "Nothing has been measured yet."
+def request_sizing(results: Results) -> str:
+    """Work out the number of brokers for many small producers, by the two rules of the page on sizing."""
+    most = results["producers"]["figures"]["loads"]["most"]["raftlog"]
+    requests_per_s, cores_max = 2000, 0.6
+    cores = requests_per_s * median(most["cpu_us"]) / 1e6
+    by_time = max(3, math.ceil(cores / cores_max) + 1)
+    half_rate = median(most["per_s"]) / 2
+    by_rate = max(3, math.ceil(3 * requests_per_s / half_rate))
+    return paragraph(
+        f"For example, 50 web servers that each send 40 records of 200 bytes a second write only 0.4 MB/s, "
+        f"but make {requests_per_s:,} requests a second. At {mid(most['cpu_us'], 2)} µs each, those take "
+        f"{number(cores, 2)} cores, for which the formula gives {by_time} brokers. Three brokers may take "
+        f"{number(half_rate)} requests a second, so the second rule gives {by_rate}. You need "
+        f"{max(by_time, by_rate)} brokers."
+    )
 
 
 def latency_table(figures: Figures, title: str, names: Iterable[str]) -> str:
@@ -594,9 +605,8 @@ def partitions(figures: Figures) -> str:
 
 
 BLOCKS: Final = {
-    "headline": Block(("latency", "throughput", "failover", "pipeline"), headline),
-    "kafka-ratios": Block(("kafka",), kafka_ratios),
-    "machine": Block((), machine),
+    "headline": Block(("latency", "throughput", "failover", "kafka", "pipeline"), headline),
+    "request-sizing": Block(("producers",), request_sizing),
     "latency": section("latency", latency),
     "throughput": section("throughput", throughput),
     "kafka": section("kafka", kafka),

@@ -17,7 +17,7 @@ from _conditions import ROOT
 
 RESULTS: Final = "bench/results"
 MANUAL: Final = "docs/reference/performance.md"
-PAGES: Final = ("README.md", MANUAL)
+PAGES: Final = ("README.md", MANUAL, "docs/operate/sizing.md")
 IMAGES: Final = "docs/performance"
 MARKED: Final = re.compile(r"<!-- bench:(\S+) -->\n.*?<!-- /bench -->", re.DOTALL)
 
@@ -49,7 +49,7 @@ def publish(root: Path) -> None:
     texts = render(results)
     (root / IMAGES).mkdir(parents=True, exist_ok=True)
     for page in PAGES:
-        (root / page).parent.mkdir(exist_ok=True)
+        (root / page).parent.mkdir(parents=True, exist_ok=True)
         (root / page).write_text(fill((ROOT / page).read_text(), texts))
     for part, draw in CHARTS.items():
         if part in results:

@@ -79,6 +79,10 @@ def distinct(field: str, *, optional: bool = False) -> Aggregate:
     """Count the different strings and integers in a field exactly. ``7`` and ``"7"`` are the same.
 
     The window stores all values, so use :func:`approx_distinct` if a key can have many thousands of them.
+
+    Each commit writes all values of the changed windows, and they must fit into one record of the state
+    topic. That is about 215,000 UUIDs in a tumbling window, but only 3,500 in ``hopping("1h", "1m")``.
+    Further values become dead letters.
     """
     return aggregates.Distinct(field, optional)
 
@@ -92,5 +96,7 @@ def quantile(field: str, q: float, *, optional: bool = False) -> Aggregate:
     """Estimate the ``q``-quantile of the numbers in a field, within 1%.
 
     The quantile is the lowest number that is greater than or equal to a fraction ``q`` of the numbers.
+
+    This is the definition of SQL's ``percentile_disc``. The result is a float.
     """
     return aggregates.Quantile(field, q, optional)

@@ -32,6 +32,18 @@ def interval(
     A pair is written as soon as both of its records have arrived, with the later of their timestamps. A
     record that is older than the watermarks of both topics is late.
 
+    The join keeps a record until the watermark passes the time of its last possible match. A left join
+    forwards a watermark that is ``after`` behind its own, so that its outputs are not late in a next stage.
+    Swapping the topics, or changing ``before``, ``after`` or ``how``, raises StateMismatch.
+
+    Serializers and ``EventTime(timestamp=...)`` apply to both topics. Outputs keep the key, and with
+    ``inherit_metadata=True`` the headers of the left record.
+
+    If ``combine`` keeps failing for a pair, the record that arrived second becomes a dead letter, and none of
+    its pairs are written. Only another call of ``combine`` shows that there is no outage, so the pair waits
+    until a later one is complete, or for 8 seconds. If ``combine`` fails for an unmatched left record, that
+    record becomes a dead letter with a ``dead.offset`` of -1, which is its only copy and cannot be retried.
+
     Args:
         combine: Called with the left and the right record. It returns outputs, like any function of
             ``log.process``.
@@ -53,6 +65,13 @@ def as_of(combine: Callable[[Record[Any], Any], Any], *, how: Literal["inner", "
     and a record whose value is None deletes the key. A left record is joined when the watermarks of both
     topics have passed it, and the output has its timestamp. If the table rarely changes, set
     ``EventTime(idle=...)``, so that the table does not hold the join back.
+
+    Of several rows with the same key and time, the last one counts. A ``timestamp`` function must handle
+    tombstones, whose value is None. With the name of a field, a tombstone keeps its record's timestamp.
+
+    The join keeps each key's current value, and the records that the watermark has not passed. At the first
+    start, that includes every version in the table's topic. Serializers work as in :func:`interval`, and a
+    failure is treated like that of an unmatched record there.
 
     Args:
         combine: Called with the left record and the table's record. It returns outputs, like any function of

@@ -73,6 +73,19 @@ class KeyState:
 class State:
     """Gives each key a value and a timer. ``fn`` is then called with the record and its :class:`KeyState`.
 
+    With the default serde, these types come back as they were stored: None, bool, int, float, str, list, dict
+    (also with keys such as integers or tuples), bytes, bytearray, set, frozenset, Counter, OrderedDict,
+    datetime, date, time, timedelta, Decimal and UUID. A tuple or a NumPy array comes back as a list, and a
+    NumPy number, IntEnum or StrEnum as a plain value. A dataclass, a msgspec or attrs class, or another
+    subclass of dict comes back as a dict. Any other type, NaN and infinity make the call fail.
+
+    A timer that is set to a time in the past fires when the watermark next advances. If ``on_timer`` keeps
+    failing for a key, the worker clears the timer, and copies the key and its value to the dead-letter topic,
+    with a ``dead.offset`` of -1.
+
+    Without event time, the watermark waits for a clock that was set back to catch up, but follows a
+    correction of more than 3 hours at once. A timer that was set while the clock was wrong keeps its time.
+
     Args:
         on_timer: Called with the key and its state when the key's timer fires. It returns outputs, like
             ``fn``. If it is None, a timer deletes its key.
@@ -101,6 +114,14 @@ def check_serde(serde: serdes.Serde[Any]) -> serdes.Serde[Any]:
 
 class EventTime:
     """Makes timers and windows follow the timestamps of the records instead of the clock.
+
+    Stages that you build by hand, with ``forward=True`` and ``lateness="upstream"``, follow the same rules as
+    those of :func:`raftlog.regroup`, but you manage the topic between them. Its watermarks are empty records
+    with the header ``raftlog.watermark``, which other consumers receive too. A second stage that forwards to
+    the same topic stops the reader with StateMismatch. The later stage drains when the first has drained. If
+    the first has only run with ``until="end"``, the drain waits ten seconds for it to start again. To rewind,
+    rewind the first stage, and give the later ones new groups and topics. If you rewind only a later stage
+    after a drain, start the previous one again too, so that it repeats its watermarks.
 
     Args:
         lateness: How far a record may lag behind the newest one of its partition, such as "10s", before the

@@ -43,6 +43,21 @@ def tumbling(
 ) -> Window:
     """Return windows of a fixed size that do not overlap. By default, they are aligned to the epoch in UTC.
 
+    The epoch was a Thursday, so ``tumbling("7d", …, offset="4d")`` begins on Mondays. With ``timezone``,
+    windows of up to an hour keep their length, provided that their size or step divides both an hour and the
+    amount by which the clocks change. A later stage receives ``early`` results too, and must skip them with a
+    function of your own. The early results of a session show its start and end so far.
+
+    A dict of aggregates gives a dict as the result's ``value``, and a single aggregate gives a bare one.
+    Aggregates take no ``initial``, ``merge`` or ``serde``. Tumbling and hopping windows add thousands of JSON
+    records to them in one pass. Sessions, ``early``, several sources, a ``timestamp`` function and any
+    ``value_deserializer`` but ``raftlog.serde.json`` take one record at a time, at about the speed of a
+    function of your own.
+
+    In a deserialized value, dates, times and UUIDs count as strings, an enum as its value, and an unset
+    optional field of Protobuf as null. A Decimal is rejected, because a float would round it, so convert it
+    in the deserializer, for example to cents.
+
     Args:
         size: The length of a window, such as "1m".
         add: An aggregate from ``raftlog.agg``, or a dict of them. It may also be a function, which is called

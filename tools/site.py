@@ -6,6 +6,7 @@ host also work on the site. Other files that pages link to, such as examples, ar
 
 from __future__ import annotations
 
+import json
 import posixpath
 import re
 import sys
@@ -13,7 +14,6 @@ from pathlib import Path
 from typing import Final
 
 from mkdocs.config.defaults import MkDocsConfig
-from mkdocs.exceptions import PluginError
 from mkdocs.structure.files import File, Files, InclusionLevel
 from mkdocs.structure.pages import Page
 
@@ -33,7 +33,7 @@ _ALERT: Final = re.compile(
 _REDIRECT_PAGE: Final = """<!doctype html>
 <meta charset="utf-8">
 <title>This page has moved</title>
-<script>location.replace("{url}" + location.hash)</script>
+<script>location.replace({sections}[location.hash] ?? "{url}" + location.hash)</script>
 <p>This page has <a href="{url}">moved</a>.</p>
 """
 
@@ -74,13 +74,16 @@ def on_page_markdown(markdown: str, page: Page, **_: object) -> str:
 
 
 def on_post_build(config: MkDocsConfig) -> None:
-    """Write a page that redirects the browser at each former address that ``extra.redirects`` lists."""
-    for old, new in config.extra["redirects"].items():
-        if not Path(config.site_dir, new).is_file():
-            raise PluginError(f"{old} redirects to {new}, which is not a page of the site")
-        url = posixpath.relpath(new, posixpath.dirname(old))
-        Path(config.site_dir, old).parent.mkdir(exist_ok=True)
-        Path(config.site_dir, old).write_text(_REDIRECT_PAGE.format(url=url), encoding="utf-8")
+    """Write a page that redirects the browser at each former address in docs/reference/moved.md."""
+    redirects: dict[str, dict[str, str]] = {}
+    for old, new in manual.moved().items():
+        page, separator, section = old.replace(".md", ".html").partition("#")
+        url = posixpath.relpath(new.replace(".md", ".html"), posixpath.dirname(page))
+        redirects.setdefault(page, {})[separator + section] = url
+    for page, urls in redirects.items():
+        path = Path(config.site_dir, page)
+        path.parent.mkdir(exist_ok=True)
+        path.write_text(_REDIRECT_PAGE.format(url=urls.pop(""), sections=json.dumps(urls)), encoding="utf-8")
 
 
 def _to_admonition(found: re.Match[str]) -> str:

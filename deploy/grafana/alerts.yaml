@@ -165,7 +165,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The archive of cluster {{ $labels.cluster }} lacks the newest records"
-          runbook: docs/operate/archive.md#the-store-is-away
+          runbook: docs/operate/archive.md#the-object-store-is-unreachable
           description: >-
             They would be lost with the disks. `raftlog archive status --cluster '{{ $labels.cluster }}'` says how
             many seconds, and the log of the broker that leads the metadata says why.
@@ -311,7 +311,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "The health check reports that cluster {{ $labels.cluster }} is failing"
-          runbook: docs/operate/monitor.md#what-raftlog-health-checks
+          runbook: docs/operate/monitor.md#is-the-cluster-healthy
           description: >-
             A broker's certificate has expired, the archive is far behind, or another cluster has taken the archive
             over. `raftlog health --cluster '{{ $labels.cluster }}'` says which, and what to do.

@@ -1,5 +1,17 @@
 #!/bin/bash
 # Installs or removes the systemd unit that keeps Ray running on this machine. docs/operate/machines.md is the manual.
+#
+# The script needs sudo without a password, or a recent `sudo -v`. Without that or without systemd, it starts Ray once and warns.
+# The unit runs as your user, with a copy of your environment in ~/.raftlog-service. Run the script again to change the command or
+# the environment. Change the unit with `sudo systemctl edit raftlog`, for example to add RequiresMountsFor= for a disk that is
+# mounted with nofail.
+#
+# `sudo journalctl -u raftlog` shows Ray's output. On an overloaded machine, Ray may need several attempts, because it gives its
+# agents only 15 seconds. The unit discards the head's RocksDB store when the version of Ray or Python changes, or when the head
+# keeps failing with it. Ray then restarts on all nodes, and raftlog recovers from its disks.
+#
+# /tmp/ray is exempt from systemd's cleanup, because a running node needs its files. Ray's old logs stay there too, and you may
+# delete the folder while the unit is stopped.
 set -euo pipefail
 usage="Usage:
   service.sh start ray start OPTION...  Run this command now and after every failure, with this shell's environment.

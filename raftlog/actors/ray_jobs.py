@@ -1,6 +1,10 @@
 """Runs the programs of deployments through Ray's Jobs API, which is part of Ray's dashboard.
 
 Ray's own client does the HTTP requests, and adds the token if Ray requires authentication.
+
+Only the dashboard of this process's own Ray cluster is used, regardless of RAY_API_SERVER_ADDRESS,
+RAY_ADDRESS and proxies. Every ``LIVENESS_INTERVAL_S``, the jobs that Ray lists as running are checked to
+still exist.
 """
 
 from __future__ import annotations

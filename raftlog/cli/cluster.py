@@ -114,6 +114,13 @@ def start(
 
     The cluster is recovered from its data, or bootstrapped if there is no data. If it is already running, the
     command attaches to it. The output says which of these happened, and where the data is.
+
+    Your shell expands ~ in the data directory, unless you quote it. Each node then expands ~ and variables
+    itself, and a node that lacks a variable gets no broker. A relative path starts at the current directory.
+    It is rejected through Ray Client, where the default is the head's directory, and in a Ray job with a
+    working_dir, which Ray may delete.
+
+    While an ephemeral cluster runs, starting one of the same name with a data directory or an archive fails.
     """
     if tls not in (None, "auto"):
         raise ConfigError(f"--tls must be 'auto', got {tls}")
@@ -204,6 +211,13 @@ def shutdown(
 ) -> None:
     """Stop a cluster's brokers. Unless the cluster is ephemeral, its data is kept for the next `raftlog
     start`. The cluster does not start by itself until then, even if Ray restarts.
+
+    The command fails while other processes are producing or consuming, and names them. A client counts for
+    one minute after its last write, read or heartbeat, or until it has closed its producers and consumers. A
+    stream also counts while it works on a batch. Idle clients, such as finished Ray tasks and the console, do
+    not. A forced shutdown loses nothing on the disks, but the archive may lack the last few seconds.
+
+    Brokers on a local Ray that a program has started stop with that program.
     """
     data_dir = session.session(ctx).shutdown(cluster, force)
     console().print(f"cluster {cluster} is stopped")
@@ -226,6 +240,12 @@ def drain(
 ) -> None:
     """Move all leaders, and then all replicas, off brokers that you want to remove. `raftlog status` shows
     what they still hold.
+
+    A metadata voter is empty only when another broker has taken its place. The replication factor of internal
+    topics is adjusted automatically. A drained broker is removed once its node has been gone for
+    replace_after, or as soon as it is empty if the node runs other brokers too. Until then, --undo or a
+    restart of Ray on that node cancels the drain. A removed broker is never started again, but its node can
+    get a new, empty one.
     """
     from raftlog.client.admin.health import look_at
 
@@ -271,7 +291,12 @@ def rebalance(
     dry_run: Annotated[bool, flag_option("--dry-run", help="Only show what would move.")] = False,
     as_json: JsonOption = False,
 ) -> None:
-    """Show which replicas the controller will move, and make it start now."""
+    """Show which replicas the controller will move, and make it start now.
+
+    Replicas and leaders are spread evenly without this command too. Each broker sends or receives at most 4
+    replicas at a time, or 32 if they leave a lost or draining broker. Together they may have 1 GiB, although
+    a single larger replica is still copied. While a broker is down, moves that only improve the balance wait.
+    """
     moves = session.session(ctx).plan(cluster, not dry_run)
     if as_json:
         print_json(moves)

@@ -1,4 +1,4 @@
-"""``raftlog dead-letters``: lists, shows, retries and removes tasks that have failed permanently."""
+"""``raftlog dead-letters``: lists, shows, retries and removes records that have failed permanently."""
 
 from __future__ import annotations
 
@@ -22,7 +22,8 @@ if TYPE_CHECKING:
     from raftlog.queues.dead_letter_admin import LetterOutcome
 
 app = typer.Typer(
-    help="List, show, retry and remove tasks that have failed permanently.", no_args_is_help=True
+    help="List, show, retry and remove the records of processors and queues that have failed permanently.",
+    no_args_is_help=True,
 )
 
 LettersArgument = Annotated[
@@ -119,6 +120,22 @@ def retry(
 ) -> None:
     """Retry dead letters, each only once. Those of log.process run again in their own group only. Those of a
     queue become new tasks with a full set of attempts.
+
+    A processor's function receives the original record, with its topic, partition, offset and timestamp. If
+    the record fails again, it becomes a new dead letter, even during an outage, and counts towards
+    failures_max if that or retries is set.
+
+    Retries wait in the queue raftlog.retry.GROUP.SOURCE, which the first retry creates. They count as the
+    processor's lag, and wake a pool that has no workers. Delete that topic when you retire the group. A
+    rewind or deletion of the group does not repeat finished retries, and drops a waiting one whose record the
+    group will read anyway. With the order none or key, a result belongs to the new task, and the original
+    task stays failed.
+
+    With state, the record is applied to its key's current state, and is late if the watermark has passed it.
+    A window's dead letter (its header dead.timer is window) is the only copy of the window. Retrying it
+    writes the result with its old timestamp, which is late in a next stage. Another timer's dead letter
+    (dead.offset is -1) cannot be retried. With your own on_timer, the key has kept its state, so write a
+    record that sets the timer again.
     """
     chosen = _selected_dead_letters(letters, every)
     with connected(ctx, cluster) as log:

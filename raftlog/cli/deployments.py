@@ -230,7 +230,13 @@ def logs(
     replica: Annotated[int, typer.Option(metavar="N", min=0, help="Number of the replica.")] = 0,
     cluster: ClusterOption = "default",
 ) -> None:
-    """Print the end of the output of a deployment's current run."""
+    """Print the end of the output of a deployment's current run.
+
+    Every 10 seconds, output above 16 MiB is moved to a second file, so a run keeps about twice that size.
+    This command reads both files, whereas Ray's dashboard shows only the newer one. A line that is written
+    during the rotation can be lost, and --follow says if output was deleted unread. The last two ended runs
+    of each replica are kept. Older ones are deleted, with the log files of their Ray workers.
+    """
     deployment = _deployment(ctx, cluster, name)
     for text in deployment.logs(lines=lines, follow=follow, previous=previous, replica=replica):
         write_out(text.encode())
@@ -280,7 +286,11 @@ def rollback(
     cluster: ClusterOption = "default",
     as_json: JsonOption = False,
 ) -> None:
-    """Deploy a stored version again. Outputs, offsets and state are not rolled back."""
+    """Deploy a stored version again. Outputs, offsets and state are not rolled back.
+
+    Five versions are stored. The oldest is dropped first, but never the current one or the one to which a
+    rollback would return. Repeated rollbacks go further back.
+    """
     deployment = _deployment(ctx, cluster, name)
     with warn_if_interrupted(_still_deploying):
         ticket = deployment._submit_rollback(to, timeout, stop_first, replace)

@@ -92,6 +92,13 @@ def health(
     The exit code is 0 if the cluster is healthy. It is 3 if something cannot be written or changed, a
     certificate has expired, or the archive is far behind. It is 4 if everything works but something needs
     attention, and 1 if there is no cluster or no broker responds.
+
+    --ready ignores groups, processors, queues, deployments, dead letters, certificates, the archive and the
+    forecast for the disks. While an automatic start waits, no machine is ready. If RAFTLOG_DATA_DIR or the
+    options file names the data directory, a machine that holds the data of a stopped broker is not ready
+    either, unless the cluster has removed that broker. If Ray has no raftlog cluster at all, such a machine
+    is ready for its Ray node's first 5 minutes, because KubeRay runs the RayJob that may start the cluster
+    only when all pods are ready.
     """
     if ready:
         if probe:

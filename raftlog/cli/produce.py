@@ -192,6 +192,20 @@ def produce(
     The command fails if it cannot connect when it starts. If the brokers become unreachable later, it waits,
     and stops reading once its buffer is full. If the brokers reject a record, the command stops with an error
     that says which lines were written.
+
+    With --csv, a title or comments above the header are skipped and reported. If the separator or the header
+    line is ambiguous, nothing is written. Spaces around column names are removed, rows with only empty cells
+    are skipped, and a row with the wrong number of cells stops the command. Spaces around cells are trimmed
+    if the header has a space after each separator, and the first 50 rows after at least half of theirs.
+    Otherwise they are kept, with a warning. With --typed, the input is first copied to a temporary file, and
+    --key spells integers and booleans as regroup does, so TRUE gives the key true.
+
+    --time accepts Unix times in seconds, milliseconds, microseconds or nanoseconds, and dates that begin with
+    the year, name the month in English, or end with the year. Other forms, such as a two-digit year, need
+    --time-format, and names of zones such as CET are not accepted. All dates must have the day and the month
+    in the same order, which the command reports. It looks for that order in the whole file if stdin is a file
+    whose first time is such a date, and otherwise in the earlier rows and the next 50. In the second case, a
+    date in the other order stops the command.
     """
     # Imported here, because importing the client would slow down the start of every command.
     from raftlog.client.cluster.outages import ENDLESS_DELIVERY

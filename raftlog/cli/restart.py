@@ -48,6 +48,12 @@ def restart(
     A broker is stopped only while all replicas are in sync, so replicated topics stay available. With an
     options file, the file replaces the cluster's options. Without one, the cluster keeps the options that
     you do not give. If a broker does not start with the new options, the previous ones are restored.
+
+    If the file lacks the cluster's archive, the command warns, and with --if-changed it fails.
+
+    If the command is interrupted, the cluster keeps running. Repeat it with --if-changed. While it replaces
+    the metadata actor, Ctrl-C takes a few seconds. If it is killed during that step, other commands cannot
+    find the cluster until you run `raftlog start --recover-only` with your options.
     """
     from raftlog.api.connect import checked_options
     from raftlog.client.cluster.start_options import StartOptions

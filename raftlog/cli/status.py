@@ -75,6 +75,11 @@ def status(
 ) -> None:
     """Show the cluster's health, with advice on any problems. Then list the brokers, each partition's leader,
     term and commit position, and how far and why replicas are lagging.
+
+    The column "behind by" counts offsets or, if those are unknown, entries of the Raft log, each of which
+    holds one batch. In Python, this is in the replica_states of each partition of log.describe_topic. On
+    Kubernetes, the command also names each broker's pod and worker group, and for a lost broker its last
+    known pod.
     """
     if seconds is not None and not watch:
         raise typer.BadParameter("TIME can only be used with --watch")

@@ -38,6 +38,29 @@ def deploy(
     The call returns when the new version has run for 30 seconds, and each of its groups has shown progress.
     It does nothing if the files, the command and the options are unchanged. See docs/process/deployments.md.
 
+    The deploy continues if this call is interrupted. A pause, a shutdown or ``replace`` makes it fail, but
+    its version stays current if a record has succeeded. If the Ray cluster is lost while the version
+    prepares, the version gets its full ``timeout`` again. Deploying a paused deployment only stores the
+    version.
+
+    A pool of workers is ready when its first worker has loaded. A loop with ``until`` needs no progress once
+    it has ended, and raises SystemExit if a deploy or a pause interrupts it. A stream yields its first batch
+    after 5 seconds, whatever its ``max_seconds``, and collecting a later batch counts as progress. A queue
+    with only delayed tasks is idle.
+
+    A deploy waits up to 2 minutes, or a shorter ``timeout``, for each group of the old version. A new group
+    on the topic of a missing one stays at the gate meanwhile. If such a group appears only later, or in a
+    version that was stored during a pause, the deployment is stalled until you repeat the deploy with
+    ``replace_groups``. A rollback may always replace groups.
+
+    A version keeps its ``timeout``, also for a rollback. To change it, repeat the deploy, which restarts
+    nothing. Time without progress is counted across restarts of the program, but not of the supervisor.
+
+    A list of packages that refers to the uploaded folder is installed again whenever the folder changes. With
+    pip or uv, a console script of the node's Python, such as ``raftlog``, runs with the installed packages.
+    Ray deletes unused code and packages on a node once they take 10 GB. To lower that limit, set
+    ``RAY_RUNTIME_ENV_WORKING_DIR_CACHE_SIZE_GB`` and ``RAY_RUNTIME_ENV_PIP_CACHE_SIZE_GB`` for ``ray start``.
+
     Args:
         name: the deployment's name, 1 to 63 of the characters a-z A-Z 0-9 . _ -
         command: the program and its arguments. No shell interprets them.

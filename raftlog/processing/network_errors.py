@@ -8,6 +8,9 @@ Rejected credentials count too, because an expired key or an exhausted quota fai
 service, whatever its record.
 
 A false positive only makes the failure policy more patient, so the patterns are generous.
+
+The patterns cover requests, httpx, aiohttp, urllib3, botocore, gRPC, the SDKs that are built on them, and the
+usual database drivers.
 """
 
 from __future__ import annotations

@@ -41,6 +41,17 @@ class Processing(ABC):
     def wait(self, timeout: float | None = None) -> ProcessStats:
         """Block until all workers have ended.
 
+        With ``until``, a terminal shows a progress bar.
+
+        Actors that die are replaced. If a worker and 10 + ``retries`` replacements in a row die within two
+        minutes each, without a successful record, this method raises ProcessingFailed. If workers exit
+        because of ``failures_max``, it raises after ten such replacements. A worker also exits when 256 of
+        its threads hang beyond ``time_limit``.
+
+        If the constructor or the ``runtime_env`` fails before any worker has loaded, this method raises that
+        error. Later, the worker is restarted with a backoff of up to 30 seconds, and a call with ``until``
+        gives up after a minute without any worker.
+
         Args:
             timeout: seconds to wait, or None to wait indefinitely.
 

@@ -8,7 +8,7 @@ import _charts
 import page
 import pytest
 import run
-from _blocks import BLOCKS, LATENCY_ROWS, LOAD_ROWS, number
+from _blocks import BLOCKS, LATENCY_ROWS, LOAD_ROWS, kafka_ratios, number
 from _conditions import ROOT
 
 TABLE = {"keys": 1000, "load": {"raftlog": {"keys_per_s": [412_345], "extra_bytes_per_key": [111]}}}
@@ -95,9 +95,10 @@ def test_every_block_is_on_one_page_and_every_part_is_shown():
     assert {part for block in BLOCKS.values() for part in block.parts} == set(run.PARTS)
 
 
-def test_the_manual_shows_the_stored_results():
+@pytest.mark.parametrize("name", page.PAGES)
+def test_the_pages_show_the_stored_results(name):
     """If this fails, run `python bench/run.py --pages`."""
-    text = (ROOT / page.MANUAL).read_text()
+    text = (ROOT / name).read_text()
     assert page.fill(text, page.render(page.read_results(ROOT))) == text
 
 
@@ -106,16 +107,22 @@ def test_text_outside_the_blocks_is_kept():
     assert page.fill(text, {"table": "new"}) == text.replace("old", "new")
 
 
-def test_the_sentence_on_kafka_spans_the_ratios_of_the_medians():
-    sentence = page.render({"kafka": result(kafka_figures())})["kafka-ratios"].replace("\n", " ")
-    assert "1.0 to 1.5 times the throughput of Kafka 4.1.0 when both sync" in sentence
-    assert "0.9 to 0.9 times when neither" in sentence
+def test_the_range_beside_kafka_spans_the_ratios_of_the_medians():
+    assert kafka_ratios(kafka_figures(), "synced") == "1.0 to 1.5"
+    assert kafka_ratios(kafka_figures(), "unsynced") == "0.9 to 0.9"
 
 
-def test_parts_from_different_machines_are_told_apart():
-    text = page.render({"kafka": result(kafka_figures()), "table": result(TABLE, cores=64)})["machine"]
-    assert "The machine of `kafka` has 2 cores" in text
-    assert "The machine of `table` has 64 cores" in text
+def test_each_table_names_its_own_machine():
+    texts = page.render({"kafka": result(kafka_figures()), "table": result(TABLE, cores=64, sync_ms=3)})
+    assert "2 cores of x86_64, syncs of 0.20 ms" in texts["kafka"].replace("\n", " ")
+    assert "64 cores of x86_64, syncs of 3.0 ms" in texts["table"].replace("\n", " ")
+
+
+@pytest.mark.parametrize(("per_s", "cpu_us", "brokers"), [(8080, 160, 3), (3560, 360, 4), (8080, 1400, 6)])
+def test_the_sizing_example_follows_the_measurement(per_s, cpu_us, brokers):
+    figures = {"loads": {"most": {"raftlog": {"per_s": [per_s], "cpu_us": [cpu_us]}}}}
+    text = BLOCKS["request-sizing"].render({"producers": result(figures)})
+    assert text.replace("\n", " ").endswith(f"You need {brokers} brokers.")
 
 
 @pytest.mark.parametrize(

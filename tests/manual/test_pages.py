@@ -12,9 +12,6 @@ import pytest
 
 from tools import manual
 
-RELEASED = """ARCHITECTURE ARCHIVE CONSOLE DIVERGENCE FORMAT FROM_KAFKA GLOSSARY GUIDE KAFKA_CLIENTS LAYOUTS
-DEPLOY OPERATIONS PERFORMANCE PIPELINES PUBLISHED SECURITY SEMANTICS SERVE SETTINGS TESTING"""
-"""The pages in docs/ that earlier releases had."""
 FOREIGN = re.compile(
     r"<(?!a\b)\w+\b[^>]*\b(?:src|href)=\"(?:https?:)?//[^>]*|(?:url\(|@import )[\"']?(?:https?:)?//"
 )
@@ -24,6 +21,11 @@ def test_names_of_pages_differ_in_more_than_case():
     """Otherwise a clone on a case-insensitive file system (macOS, Windows) would have only one of them."""
     names = Counter(manual.name_of(page).lower() for page in manual.pages())
     assert [name for name, count in names.items() if count > 1] == []
+
+
+def test_the_pages_for_users_have_lower_case_names_in_a_folder():
+    names = [manual.name_of(page) for page in manual.for_users() if page.name != "README.md"]
+    assert [name for name in names if not re.fullmatch(r"docs/[a-z]+/[a-z-]+\.md", name)] == []
 
 
 def test_the_index_links_to_all_pages():
@@ -48,8 +50,11 @@ def site(tmp_path_factory):
 
 @pytest.mark.slow
 def test_the_site_keeps_the_addresses_of_earlier_releases(site):
-    assert [name for name in RELEASED.split() if not (site / "docs" / f"{name}.html").exists()] == []
-    assert 'location.replace("contributing/FORMAT.html"' in manual.read(site / "docs" / "FORMAT.html")
+    pages = {old.partition("#")[0].replace(".md", ".html") for old in manual.moved()}
+    assert len(pages) > 100
+    assert [page for page in pages if not (site / page).exists()] == []
+    assert '?? "contributing/FORMAT.html"' in manual.read(site / "docs" / "FORMAT.html")
+    assert '"#the-store-is-away": "operate/archive.html#' in manual.read(site / "docs" / "ARCHIVE.html")
 
 
 @pytest.mark.slow
@@ -72,6 +77,8 @@ def test_the_search_takes_names_questions_and_beginnings(site):
     questions = {
         "What do I do about NotRunning?": "docs/reference/errors.html#notrunning",
         "retention_ms": "docs/reference/settings.html#retention_ms",
+        "production checklist": "docs/operate/machines.html#production-checklist",
+        "poison pill": "docs/process/failures.html",
         "UnstableOff": "docs/reference/errors.html#unstableoffsets",
     }
     command = ["node", str(manual.ROOT / "tests/manual/ask_search.js"), str(site), *questions]

@@ -22,7 +22,7 @@ _FOREIGN: Final = {
     ("RAY_API_SERVER_ADDRESS",): "The deployment supervisor ignores this variable and `RAY_ADDRESS`, and "
     "always uses the dashboard of its own Ray cluster.",
     ("RAY_memory_usage_threshold",): "The share of a node's memory at which Ray kills workers. raftlog "
-    "[restarts a leaking deployment](../process/deployments.md#memory) before that.",
+    "[restarts a leaking deployment](../process/deployments.md#restarts-and-failures) before that.",
     ("RAY_gcs_rpc_server_reconnect_timeout_s",): "How long a process outlives Ray's head. `raftlog console` "
     "and `raftlog status --watch` raise it for themselves, so that they keep running during an outage.",
     ("RAY_USE_TLS",): "Whether Ray's own connections use TLS. If they do, raftlog skips its check that the "

@@ -45,7 +45,7 @@ _LIMITS: Final = {
         "Number of entries in a partition's list of archived volumes": (
             "{record.volume.LISTED_VOLUMES_MAX}. One entry describes up to "
             "{storage.config.StorageConfig.volumes_per_bundle} "
-            "[volumes](../operate/archive.md#how-many-volumes-can-a-partition-have)."
+            "[volumes](../operate/archive.md#what-is-stored-in-the-archive)."
         ),
         "Number of brokers that raftlog starts automatically": "One on each node, up to "
         "{sizing.USUAL_NODES} brokers. If the amount of data or the load requires more, raftlog uses up to "
@@ -86,6 +86,9 @@ _LIMITS: Final = {
         "Number of stored versions of a deployment": "{declaration.VERSIONS_KEPT}",
         "Size of a deployment's folder": "{packages.ZIP_BYTES_MAX} as a zip file, and "
         "{packages.UNPACKED_BYTES_MAX} before compression",
+        "Size of a deployment's zip files on Ray's head, which keeps one for each replica": (
+            "{declaration.COPIES_BYTES_MAX}"
+        ),
         "Size of a deployment's `runtime_env`, as JSON": "{packages.RUNTIME_ENV_BYTES_MAX}",
         "Size of a deployment's command and options, as JSON": "{declaration.PROGRAM_BYTES_MAX}",
     },

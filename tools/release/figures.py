@@ -7,7 +7,7 @@ from typing import Final
 
 from tools.release.checkout import ROOT, run
 
-PAGES: Final = ("README.md", "docs/reference/performance.md")
+PAGES: Final = ("README.md", "docs/reference/performance.md", "docs/operate/sizing.md")
 PATHS: Final = (*PAGES, "docs/performance", "bench/results")
 _MARKED: Final = re.compile(r"<!-- bench:(\S+) -->\n(.*?)<!-- /bench -->", re.DOTALL)
 _FIGURE: Final = re.compile(r"\| \d")

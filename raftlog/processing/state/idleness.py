@@ -5,6 +5,16 @@ partition's leader responds only after it has reached a quorum, so a timely resp
 could have written to the partition.
 
 This module does no I/O.
+
+Lookups are a second apart. While all of a worker's partitions are quiet, the interval grows to
+``QUIET_LOOKUP_MS``, but to at most half the lateness, unless a later stage may also receive records from
+elsewhere. New records are still read at once. A lookup is overdue if it is delayed by more than a second, and
+by more than a fifth of the lateness or of the idle time. A failed or overdue lookup restarts the idle time,
+and the worker warns if that keeps happening.
+
+A later stage waits for an idle partition's open windows and timers. So that these do not delay a replay, the
+partition's watermark rises to the lowest one among the stage's active partitions, or to the highest if all
+are idle.
 """
 
 from __future__ import annotations
