@@ -126,4 +126,3 @@ nav:
       - docs/contributing/LAYOUTS.md
       - docs/contributing/REQUESTS.md
       - docs/contributing/TESTING.md
-      - docs/contributing/FAULT_TESTS.md

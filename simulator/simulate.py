@@ -258,7 +258,7 @@ exit codes:
   7  a planted bug was not found, or a run without it fails, too
   130  Ctrl-C
 
-docs/contributing/TESTING.md describes runs and faults."""
+simulator/README.md describes runs and faults."""
 
 
 def _fault_numbers(text: str) -> frozenset[int]:

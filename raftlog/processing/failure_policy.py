@@ -15,7 +15,34 @@ some later records.
 A record with an invalid field fails in the same way every time, so one failure and one witness are enough.
 
 Some settings replace this procedure with *counting*, where a record is bad once it has used up its retries.
-Queues always count. docs/contributing/PROCESSING.md gives the reasons for the rules.
+Queues always count.
+
+These are the further rules, each with its reason:
+
+- After a network failure (``network_errors.py``), a witness must have had an output. If the code never has
+  outputs, ten successes beyond three for each failure count as one witness. A call that skips its record
+  succeeds during an outage too.
+- After several failures in a row, the worker *probes* in rounds: a backoff, the oldest suspect, and up to 32
+  later records. Calls that succeed, or that fail at once and not because of the network, are not counted.
+  Later records get past a run of bad ones. The oldest suspect goes first, so that calls stay in order when an
+  outage ends.
+- When a suspect succeeds, the others start afresh, and for 30 s a suspect must keep failing four times as
+  long as that recovery took, up to 4 s. Under a rate limit, good records fail between successes, just as bad
+  ones do.
+- Each success allows one more simultaneous call, and each recovery four fewer. After an outage, the worker
+  starts with one. A rate-limited or recovering service is not flooded. Bad records cost no concurrency,
+  because they never recover.
+- Up to five suspects since the code's last success are bad without a witness if no other record arrives for 8
+  s, or 3 min after a network failure. Windows are exempt until one has been written. A quiet topic must not
+  wait for ever, but broken code must not drain it record by record.
+- A deserializer or a timestamp function takes its last good record as the witness, within the failed call.
+  Such code has no side effects, so a burst of malformed records needs no backoff.
+- An ``InvalidField`` needs no retry, and one witness, which is a later record of the same topic. Until that
+  topic has had a valid record, no such record is bad without it, and a call with ``until`` stops. Validation
+  has no outages, but a name may be misspelt, or a producer may have renamed the field.
+- A retried dead letter needs no witness, and neither does a call whose trial was judged to be bad. Both have
+  been judged before, and many in a row would look like an outage.
+- With ``until``, the policy counts after 60 s without a success. The call must end.
 """
 
 from __future__ import annotations

@@ -35,6 +35,14 @@ _OLD_PROGRAM: Final = ROOT / "tests" / "compat" / "programs" / "for_0_1_0.py"
 _RUN_SCRIPTS_PROGRAM: Final = (
     "import runpy, sys\nfor each in sys.argv[1:]: runpy.run_path(each, None, '__main__')"
 )
+_FIRST_WRITE_PROGRAM: Final = """
+import raftlog
+log = raftlog.start()
+log.create_topic("orders", partitions=6)
+with log.producer() as producer:
+    print("offset", producer.send("orders", b'{"amount": 12}', key=b"customer-7").result().offset)
+"""
+"""Writes the README's first record with the previous release, which may lack what the README uses."""
 _RAY_HEAD_PROGRAM: Final = """
 import ray, sys
 print(ray.init("local", include_dashboard=False).address_info["gcs_address"], flush=True)
@@ -121,7 +129,7 @@ def _upgrade(user: _UserEnvironment) -> None:
     with user.process(["python", "-c", _RAY_HEAD_PROGRAM]) as head:
         assert head.stdout is not None
         user.environment["RAY_ADDRESS"] = head.stdout.readline().strip()
-        user.expect(["python", "readme.py"], f"0 {_README_RECORD}")
+        user.expect(["python", "-c", _FIRST_WRITE_PROGRAM], "offset 0")
         for line in _upgrade_commands():
             user.expect(["sh", "-c", f"cd clone && {line}"])
         both = (f"0 {_README_RECORD}", f"1 {_README_RECORD}")

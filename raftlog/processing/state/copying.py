@@ -2,6 +2,8 @@
 
 The outputs must be the same as with one call for each record. The fast path therefore stops before any record
 that might fail, or whose timestamp might be an outlier.
+
+One item holds the outputs of the whole run as lists (``OutputRun``), which the producer encodes directly.
 """
 
 from __future__ import annotations
