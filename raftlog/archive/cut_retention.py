@@ -14,6 +14,9 @@ attempt, or belongs to the cut that is being prepared. It is a leftover if a cut
 preparation started after the tail was seen. Of all concurrent attempts at the next cut only one can succeed,
 so whatever the others wrote is garbage.
 
+A cut that cannot be read may reference any tail, and the fault may pass. The leader therefore reads such a
+cut again in each scan, and removes nothing until it has been unreadable for an hour.
+
 Takeover cuts are kept forever, to reserve their numbers. A cluster that was taken over and wakes up a year
 later therefore still finds its next cut number in use. Old takeover cuts are rewritten so that they reference
 no tails.
@@ -100,6 +103,8 @@ class KeptCuts:
         """
         self._unreferenced_tails: set[str] = set()
         """The archived log files (tails) that no cut referenced at the time of the last listing."""
+        self._unreadable_since_s: dict[int, float] = {}
+        """When this leader first failed to read each listed cut that it still tries to read, by number."""
         self._listed_s = 0.0
         self._garbage: set[str] = set()
         """The archived log files (tails) that no cut will ever reference."""
@@ -142,6 +147,9 @@ class KeptCuts:
         newest = max(there, default=0)
         for number in [each for each in self._cuts if each not in there and each < newest]:
             del self._cuts[number]  # Another leader has removed this cut.
+        self._unreadable_since_s = {
+            number: since_s for number, since_s in self._unreadable_since_s.items() if number in there
+        }
         await self._read(sorted(there - self._cuts.keys()))
         self._first_recent = self._find_first_recent_cut(listed)
         stored_ms = {cut_number(each.name): each.modified_ms for each in listed}
@@ -163,10 +171,13 @@ class KeptCuts:
         async def read(number: int) -> None:
             try:
                 self._add(await read_cut(self._bucket, cut_name(number)), None)
-            except DamagedData:
+            # If the cut is not found, the next listing shows whether another leader has just removed it.
+            except (DamagedData, FileNotFoundError):
+                now_s = asyncio.get_running_loop().time()
+                if now_s - self._unreadable_since_s.setdefault(number, now_s) < KEPT_MS / 1000:
+                    return
                 self._cuts[number] = _CutInfo()
-            except FileNotFoundError:
-                pass  # The object was removed after it was listed.
+            self._unreadable_since_s.pop(number, None)
 
         for start in range(0, len(numbers), _CONCURRENT_READS):
             await asyncio.gather(*map(read, numbers[start : start + _CONCURRENT_READS]))
@@ -222,7 +233,7 @@ class KeptCuts:
             # listing during an ``await``. With a newer listing, the last step could delete the files of
             # cluster snapshots that the earlier steps have kept.
             listed, first_recent = self._listed, self._first_recent
-            if not listed:
+            if not listed or self._unreadable_since_s:
                 return
             policy, marks = await read_policy(self._bucket), await read_marks(self._bucket)
             if confirm_leadership is not None:

@@ -184,11 +184,29 @@ def test_a_damaged_cut_does_not_prevent_removal_of_the_others(world: World) -> N
         await world.bucket.put(cut_name(2), b"damaged")
         await asyncio.sleep(4000)
         await world.make(4, ["tails/4"])
+        await world.clean()
         await asyncio.sleep(4000)
         await world.make(5, ["tails/4"])
         assert await world.clean() == 4
         # Damaged cut 2 is kept, because it might record a change of the archive's owner.
         assert world.cuts() == [2, 4, 5]
+
+    world.cluster.run(scenario(), seconds=10_000.0)
+
+
+def test_a_cut_that_cannot_be_read_for_a_while_keeps_its_tails(world: World) -> None:
+    async def scenario() -> None:
+        for number in (1, 2, 3):
+            await world.make(number, [f"tails/{number}"], own=False)
+        intact = await world.bucket.read(cut_name(2))
+        await world.bucket.put(cut_name(2), b"damaged")
+        for number in (4, 5, 6):
+            await world.clean()
+            await asyncio.sleep(60)
+            await world.make(number, ["tails/4"])
+        await world.bucket.put(cut_name(2), intact)
+        assert await world.clean() == 1
+        await world.check()
 
     world.cluster.run(scenario(), seconds=10_000.0)
 
