@@ -16,9 +16,11 @@ recent_failures() { find "$state/ray-head" -name "failure-$1-*" -mmin -30 | wc -
 # Keep the head's state in RocksDB, so that the workers can continue with a restarted head. The store holds no records.
 # With an empty store, the head begins a new Ray cluster, the workers restart, and raftlog recovers from its own disks.
 use_rocksdb() {
-  local store=$state/ray-head versions reason=
+  local store=$state/ray-head versions stored= reason=
   versions="$(ray --version) on $(python3 --version)" || exit
-  if [[ $(cat "$store/versions" 2> /dev/null) != "$versions" ]]; then
+  # A file that exists but cannot be read says nothing about the store, so fail and let systemd try again.
+  [[ ! -e $store/versions ]] || stored=$(cat "$store/versions") || exit
+  if [[ $stored != "$versions" ]]; then
     reason="there is none for $versions"
   # A head that gets as far as its raylet has opened the store, and has probably failed for another reason. Such failures
   # get more attempts, because an empty store interrupts all brokers.
@@ -27,7 +29,13 @@ use_rocksdb() {
   fi
   if [[ $reason ]]; then
     echo "Ray's head starts with an empty store, because $reason."
-    rm -rf "$store" && mkdir -p "$store/rocksdb" && echo "$versions" > "$store/versions" && sync -f "$store" || exit
+    # The head may have failed for a passing reason, so keep the last store with which it has worked.
+    if [[ -d $store && ! -e $store/unused ]]; then
+      rm -rf "$store.previous" && mv "$store" "$store.previous" || exit
+      echo "The old store is now $store.previous."
+    fi
+    rm -rf "$store" && mkdir -p "$store/rocksdb" && touch "$store/unused" || exit
+    echo "$versions" > "$store/versions" && sync -f "$store" || exit
   fi
   find "$store" -name 'failure-*' -mmin +30 -delete
   export RAY_gcs_storage=rocksdb RAY_gcs_storage_path=$store/rocksdb
@@ -64,7 +72,7 @@ end_ray_after raylet &
 if is_head; then
   end_ray_after gcs_server &
   # As ExecStartPost, this command would delay the restart of a failed head for as long as it waits for that head.
-  until raftlog autostart; do sleep 10; done &
+  { until raftlog autostart; do sleep 10; done; rm -f "$state/ray-head/unused"; } &
 fi
 wait "$ray"
 if were_agents_too_slow; then
