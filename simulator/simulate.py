@@ -80,6 +80,7 @@ EVENTS_EXPECTED: Final = (
     "clusters restored",
     "records acknowledged in lives",
     "tables read",
+    "records kept through read errors",
     "volumes",
     "Kafka sends ok",
     "Kafka records polled",

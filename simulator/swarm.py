@@ -73,6 +73,9 @@ HALF_WORKING: Final = {
 }
 """Faults of brokers that only half work, which are added to two fifths of the runs."""
 
+PASSING_READ_ERRORS: Final = {"passing read errors": 2.5}
+"""A fault that is added to 30 % of runs. Those runs end with the scenario of ``checks.passing_faults``."""
+
 LAST_VOTERS: Final = 0.16
 """The probability that a run with at least three brokers includes the scenario of ``faults.last_voters``.
 That is about a seventh of all runs."""
@@ -274,6 +277,8 @@ def draw(seed: int) -> Profile:
         profile = replace(profile, weights=profile.weights | LOST_DATA)
     if random.Random(f"half working {seed}").random() < 0.4:
         profile = replace(profile, weights=profile.weights | HALF_WORKING)
+    if random.Random(f"read errors {seed}").random() < 0.3:
+        profile = replace(profile, weights=profile.weights | PASSING_READ_ERRORS)
     clocks = random.Random(f"clocks {seed}")
     if clocks.random() < 0.3:
         profile = replace(

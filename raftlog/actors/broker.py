@@ -55,6 +55,7 @@ from raftlog.net.network import ignore_exception, real_runtime
 from raftlog.net.tunnel_serve import Tunnels
 from raftlog.storage.identity import Identity, find_identity
 from raftlog.storage.real_disk import RealDisk
+from raftlog.storage.unreadable import is_unreadable
 from raftlog.util.shielding import shield
 from raftlog.version import software_version
 
@@ -122,14 +123,14 @@ def broker_folder(data_dir: str, broker_id: int) -> Path:
     return resolve_data_dir(data_dir) / f"broker-{broker_id}"
 
 
-async def _identities(folders: list[Path]) -> tuple[dict[int, Identity], tuple[str, ...]]:
+async def _identities(folders: list[Path]) -> tuple[dict[int, Identity], dict[str, DamagedData]]:
     """Read the identity files in these broker folders.
 
     Returns:
-        The identities by broker id, and the paths of the folders whose identity file is damaged.
+        The identities by broker id, and the error of each folder whose identity file is damaged, by path.
     """
     found_here: dict[int, Identity] = {}
-    damaged = []
+    damaged = {}
     for folder in folders:
         if not folder.name.removeprefix("broker-").isdecimal():
             continue  # ignore folders that were renamed, such as "broker-1.old"
@@ -138,13 +139,13 @@ async def _identities(folders: list[Path]) -> tuple[dict[int, Identity], tuple[s
             identity = await find_identity(disk)
         except DamagedData as error:
             logger.error("%s: %s", folder, error)
-            damaged.append(str(folder))
+            damaged[str(folder)] = error
             continue
         finally:
             await disk.close()
         if identity is not None:
             found_here[int(folder.name.removeprefix("broker-"))] = identity
-    return found_here, tuple(damaged)
+    return found_here, damaged
 
 
 def probe_here(data_dir: str, cluster: str) -> NodeProbe:
@@ -155,8 +156,26 @@ def probe_here(data_dir: str, cluster: str) -> NodeProbe:
     node_id = ray.get_runtime_context().get_node_id()
     identities, damaged = asyncio.run(_identities(folders))
     known = recorded_data_dirs(cluster, data_dir)
-    unsafe = _check_access(resolve_data_dir(data_dir)) or check_location(data_dir)
-    return NodeProbe(node_id, software_version(), identities, damaged, known, unsafe)
+    folder = resolve_data_dir(data_dir)
+    unsafe = _check_access(folder) or _check_readable(folder, damaged) or check_location(data_dir)
+    return NodeProbe(node_id, software_version(), identities, tuple(damaged), known, unsafe)
+
+
+def _check_readable(folder: Path, damaged: dict[str, DamagedData]) -> str:
+    """Return the reason why the disk cannot read a data directory or its identity files, or "" if it can.
+
+    Without this check, a node whose disk fails for a moment would look empty. It would get a new broker, and
+    its own broker would be replaced.
+    """
+    reasons = [
+        f"{path}/{error.message}" for path, error in damaged.items() if "is_unreadable" in error.details
+    ]
+    try:
+        os.listdir(folder)  # ``Path.glob`` ignores read errors since Python 3.13.
+    except OSError as error:
+        reasons += [str(error)] if is_unreadable(error) else []
+    where = f"the data directory {folder} on {socket.gethostname()}"
+    return f"{where} is not accessible: {reasons[0]}" if reasons else ""
 
 
 def _check_access(folder: Path) -> str:

@@ -15,6 +15,8 @@ WAITS_FOR_BROKERS: Final = "waits for brokers that are down and may have them"
 """A phrase in the error message of a replica whose repair is waiting for brokers that are down. The health
 check searches ``ReplicaRow.fault`` for this phrase, to detect that the repair needs an operator.
 """
+WAITS_FOR_DISK: Final = "no replica can read them from its disk"
+"""The corresponding phrase for a replica whose repair is waiting for a disk's read errors to end."""
 
 
 class LogFramesResponse(Struct, frozen=True):
@@ -74,6 +76,9 @@ class SegmentBytesResponse(Struct, frozen=True):
     may be damaged. It is empty if the replica has nothing at that position.
     """
 
+    is_unreadable: bool = False
+    """True if the replica's disk could not read a part of the chunk, which may therefore be intact."""
+
 
 class SegmentBytesRequest(Request[SegmentBytesResponse], frozen=True):
     """Requests a chunk of a segment file, which may be partly damaged.
@@ -116,6 +121,9 @@ class VolumeBytesResponse(Struct, frozen=True):
     """The response to a VolumeBytesRequest. The payload is a chunk of the volume file, or empty if the
     replica does not have the file.
     """
+
+    is_unreadable: bool = False
+    """True if the replica's disk could not read a part of the chunk, which may therefore be intact."""
 
 
 class VolumeBytesRequest(Request[VolumeBytesResponse], frozen=True):

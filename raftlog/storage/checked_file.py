@@ -18,6 +18,7 @@ from crc32c import crc32c
 
 from raftlog.errors import DamagedData, IncompatibleVersion
 from raftlog.record.frame import Buffer
+from raftlog.storage.unreadable import unreadable_error, unreadable_ranges
 
 _HEAD = struct.Struct(">8sHHI")
 _CRC = struct.Struct(">I")
@@ -38,6 +39,8 @@ def checked_section_length(magic: bytes, data: Buffer, path: str) -> int:
     Raises:
         DamagedData: ``data`` does not start with such a header.
     """
+    if unreadable := unreadable_ranges(data):
+        raise unreadable_error(path, unreadable[0].start)
     if len(data) < CHECKED_HEADER_BYTES:
         raise DamagedData(
             f"{path}: the file has only {len(data)} bytes, which is too short for its header",

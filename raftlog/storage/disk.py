@@ -13,9 +13,11 @@ Errors:
   covered may be lost even if a read still returns it, and so may data that is rewritten at the same position
   in the same file. ``commit`` and ``write`` each report every failure that affects them, even if the other
   has already reported it.
+- UnreadablePage: A kind of StorageFailed after which nothing is lost. A write or truncation had to change a
+  part of a page that the device cannot read.
 - FileNotFoundError: A path that must exist does not.
 
-Two failures are not errors. A page that the device cannot read is returned as wrong bytes
+Two failures are not errors. A page that the device cannot read is returned as filler
 (:mod:`raftlog.storage.unreadable`), and an operation waits while the process is short of file descriptors or
 memory (:mod:`raftlog.storage.disk_watchdog`). Only ``begin_commit`` reports such a shortage at once.
 """

@@ -2,11 +2,16 @@
 
 Both problems have the same symptom: the broker is alive, but its consumers receive no records. While either
 problem lasts, the broker therefore transfers the leadership of its partitions to other brokers.
+
+A problem may also come from the load that the leadership brings, on disks that are all equally slow. Handing
+over then only moves the problem. A broker whose problem returns therefore declines new leaderships for a
+while, so that the leaders stay where they are once every broker has had its turn.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Awaitable, Callable
 from typing import Final, TypeVar
 
@@ -19,6 +24,10 @@ OVERDUE_S: Final = 5
 SHORTAGE_S_MAX: Final = 300
 """How long to retry a disk operation that lacks file descriptors or memory, before it fails."""
 HUNG_READ: Final = "a read from its disk hangs"
+RELAPSE_S: Final = 600
+"""A problem that begins within this time of the previous one is a relapse. The broker then declines new
+leaderships until it has had no problem for this time.
+"""
 _RETRY_S: Final = 0.1
 
 
@@ -47,6 +56,14 @@ class DiskWatchdog:
         the process is paused, so after a pause every read in flight would seem to have hung.
         """
         self._is_ticking = False
+        self._recent_until = -math.inf
+        """The loop time until which a new problem counts as a relapse."""
+        self._has_relapsed = False
+
+    @property
+    def is_unreliable(self) -> bool:
+        """True if the disk has had several problems, the last of them recently."""
+        return self._has_relapsed and asyncio.get_running_loop().time() < self._recent_until
 
     def begin(self, problem: str) -> Callable[[], object]:
         """Start watching an operation, and return the function to call when it has ended.
@@ -87,5 +104,9 @@ class DiskWatchdog:
         began, problem = next(iter(self._in_flight.values()), (self._ticks, ""))
         problem = problem if self._ticks - began >= OVERDUE_S else ""
         if problem != self.problem:
+            now = asyncio.get_running_loop().time()
+            if not self.problem:
+                self._has_relapsed = now < self._recent_until
+            self._recent_until = now + RELAPSE_S
             self.problem = problem
             self.on_change()

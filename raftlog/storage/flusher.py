@@ -4,15 +4,22 @@ snapshots.
 Only the removal of old journal (WAL) files waits for the flush, so it runs alongside the journal and is not
 latency-critical. It never writes an entry that could still be truncated, or one that is not yet durable in
 the journal.
+
+If the disk cannot read a segment's last page, nothing can be appended to that file. The flush of that log is
+then *held*: its entries stay in the journal, and the other logs are not affected. The hold ends when the page
+is readable again, or when a repair has rewritten it from a verified copy. If neither happens in time, the log
+continues in a new segment.
 """
 
 from __future__ import annotations
 
 import asyncio
+import logging
 from bisect import bisect_left, insort
 from collections import deque
-from collections.abc import Callable
-from typing import Final
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from typing import Final, NamedTuple
 from weakref import ReferenceType, ref
 
 from raftlog.errors import RaftlogError, StorageFailed, StorageFull
@@ -26,7 +33,14 @@ from raftlog.storage.replica_log import ReplicaLog
 from raftlog.storage.segments.index import SparseIndex, write_index
 from raftlog.storage.segments.segment import Segment
 from raftlog.storage.snapshot_file import snapshot_path, write_snapshot
+from raftlog.storage.unreadable import UnreadablePage, round_up_to_page
+from raftlog.telemetry.logs import log_event
 
+logger = logging.getLogger("raftlog.broker")
+
+HOLD_S_MAX: Final = 30.0
+"""How long a log's flush waits for an unreadable page, before the log continues in a new segment."""
+_HOLD_RETRY_S_MIN: Final = 1.0
 _PAUSE_S: Final = 0.001
 """The pause between two chunks of a background write to a segment file, during which the device can serve the
 journal (WAL). It limits background writes to about 100 MB/s.
@@ -37,12 +51,20 @@ _CACHE_ITEM_BYTES: Final = 112
 """The memory that one item of the ``Flusher._eviction_queue`` queue uses."""
 
 
+class _Hold(NamedTuple):
+    """The loop times at which the flush of a log first met an unreadable page, and at which it is retried."""
+
+    since: float
+    retry_at: float
+
+
 class Flusher:
     """Flushes committed entries from memory to segments for all replicas of a broker, in one background task.
 
     Args:
         memory: Counts the memory that in-memory entries use.
         on_fault: Called with StorageFull or StorageFailed, and with None once the fault has cleared.
+        on_unreadable: Called with a segment whose last page has to be repaired before the flush can continue.
     """
 
     def __init__(
@@ -52,12 +74,15 @@ class Flusher:
         journal: Journal,
         memory: TailMemory,
         on_fault: Callable[[RaftlogError | None], None],
+        on_unreadable: Callable[[Segment], None],
     ) -> None:
         self._disk = disk
         self._config = config
         self._journal = journal
         self._memory = memory
         self._on_fault = on_fault
+        self._on_unreadable = on_unreadable
+        self._holds: dict[int, _Hold] = {}
         self._dirty_logs: dict[int, ReplicaLog] = {}
         self._eviction_queue: deque[tuple[ReferenceType[ReplicaLog], int]] = deque()
         """The order in which cached entries are evicted from memory, oldest first. An item (log, index)
@@ -146,6 +171,7 @@ class Flusher:
         snapshot.
         """
         self._dirty_logs.pop(log.spec.replica_id, None)
+        self._holds.pop(log.spec.replica_id, None)
         memory = log.tail
         unflushed = memory.entries[max(0, log.flushed_index + 1 - memory.first_index) :]
         self.unflushed_bytes -= sum(len(entry.frame) for entry in unflushed)
@@ -206,7 +232,9 @@ class Flusher:
             if log.flushed_index == log.last_index and not log.pending_snapshots:
                 self._dirty_logs.pop(log.spec.replica_id, None)
         self._unflushable_backlog, self._unflushable_memory = self._backlog, self._measure_unflushable()
-        self._has_waiting_snapshots = any(log.pending_snapshots for log in self._dirty_logs.values())
+        self._has_waiting_snapshots = any(
+            log.pending_snapshots and not self.is_held(log) for log in self._dirty_logs.values()
+        )
         if self.is_behind:
             self._flush_requested = (
                 # Flush again immediately. The broker is rejecting records, so there may be no further append
@@ -236,8 +264,14 @@ class Flusher:
                 # An earlier attempt to seal the segment may have failed on a full device.
                 await self._seal_if_due(log, log.segment_of(log.flushed_index))
             target = log.flushable_index
-            while log.flushed_index < target and not log.removed:
-                await self._flush_some(log, target)
+            while log.flushed_index < target and not log.removed and not self._must_wait(log):
+                try:
+                    await self._flush_some(log, target)
+                except UnreadablePage as error:
+                    if not log.removed:
+                        await self._hold_or_end_segment(log, error)
+                else:
+                    self._holds.pop(log.spec.replica_id, None)
             if log.removed:
                 return
             await self._write_snapshots(log)
@@ -341,7 +375,7 @@ class Flusher:
         """
         if await self._disk.file_size(segment.path) > segment.end_position:
             assert segment.file is not None
-            await self._disk.truncate(segment.file, segment.end_position)
+            await segment.trim(self._disk, segment.file)
         await self._save_index(segment)
         log.on_segment_sealed(segment)
 
@@ -360,6 +394,78 @@ class Flusher:
         """Wait until no flush is running."""
         async with self._flush_lock:
             pass
+
+    # -- unreadable pages ------------------------------------------------------------------------------------
+
+    def is_held(self, log: ReplicaLog) -> bool:
+        """Return whether the log's flush is waiting for a page that the disk cannot read."""
+        return log.spec.replica_id in self._holds
+
+    @asynccontextmanager
+    async def paused(self, log: ReplicaLog) -> AsyncIterator[None]:
+        """Keep all other writers away from the log's segment files. Within the block, these files hold
+        nothing of value after their flushed entries.
+        """
+        async with self._flush_lock:
+            await self._journal.stop_direct_writes(log)
+            yield
+
+    @property
+    def _is_urgent(self) -> bool:
+        """True if no flush may stay held, because the journal or the memory would fill up."""
+        return self.is_behind or self._journal.files.must_release_oldest
+
+    def _must_wait(self, log: ReplicaLog) -> bool:
+        hold = self._holds.get(log.spec.replica_id)
+        return hold is not None and asyncio.get_running_loop().time() < hold.retry_at and not self._is_urgent
+
+    async def _hold_or_end_segment(self, log: ReplicaLog, error: UnreadablePage) -> None:
+        """Decide how a flush continues after it has met an unreadable page."""
+        loop, replica_id = asyncio.get_running_loop(), log.spec.replica_id
+        segment, hold = log.segment_of(log.flushed_index + 1), self._holds.get(replica_id)
+        is_empty, now = segment.last_index < segment.base_index, loop.time()
+        if hold is None:
+            # The page may lie after the flushed entries, where only large entries have been written. Move
+            # those to the journal, cut off their pages, and retry at once.
+            await self._journal.stop_direct_writes(log)
+            kept = 0 if is_empty else round_up_to_page(segment.end_position)
+            if await self._disk.file_size(segment.path) > kept:
+                segment.header_written = not is_empty
+                await self._disk.truncate(await segment.open(self._disk), kept)
+            if not log.removed:
+                self._holds[replica_id] = _Hold(now, now)
+        elif now - hold.since < HOLD_S_MAX and not self._is_urgent:
+            delay = max(now - hold.since, _HOLD_RETRY_S_MIN)
+            self._holds[replica_id] = _Hold(hold.since, now + delay)
+            loop.call_later(delay, self.request_flush)
+            if not is_empty:
+                log.wants_segment_end = True
+                self._on_unreadable(segment)
+        elif is_empty:
+            raise error  # A new file cannot be written either, so the disk has failed.
+        else:
+            del self._holds[replica_id]
+            await self._end_segment(log, segment)
+
+    async def _end_segment(self, log: ReplicaLog, segment: Segment) -> None:
+        spec = log.spec
+        log.wants_segment_end = True
+        unused = log.end_segment_early()
+        self._on_unreadable(segment)
+        message = "%s/%d continues in a new segment, because the disk cannot read the last page of %s"
+        log_event(
+            logger,
+            logging.WARNING,
+            "segment_unreadable",
+            message,
+            spec.topic,
+            spec.partition,
+            segment.path,
+            path=segment.path,
+        )
+        for each in unused:
+            await self._disk.remove(each.path)
+        await self._seal(log, segment)
 
     # -- what stays in memory --------------------------------------------------------------------------------
 

@@ -202,6 +202,7 @@ class RealDisk:
         self._pool = ThreadPoolExecutor(_POOL_THREADS, thread_name_prefix="raftlog-disk")
         self._sync_pool = ThreadPoolExecutor(_SYNC_THREADS, thread_name_prefix="raftlog-sync")
         self._read_pool = ThreadPoolExecutor(_POOL_THREADS, thread_name_prefix="raftlog-read")
+        self._idle_readers = asyncio.Semaphore(_POOL_THREADS)
         self.watchdog: Final = DiskWatchdog()
         self._lock_fd = -1
         self._closed = False
@@ -221,13 +222,30 @@ class RealDisk:
         """
 
         async def attempt() -> T:
-            future = _start_in_thread(self._read_pool, files, function, *args)
+            # Wait for a free thread before the watchdog's timer starts. Otherwise a long queue of reads on a
+            # busy disk would count as a read that hangs.
+            for file in files:
+                file.acquire()
+            try:
+                await self._idle_readers.acquire()
+                if self._closed:
+                    self._idle_readers.release()
+                    raise StorageFailed("the disk is closed")
+            except BaseException:  # Release the files, also on cancellation, and then re-raise.
+                _release(files)
+                raise
+            future = asyncio.get_running_loop().run_in_executor(self._read_pool, function, *args)
             end = self.watchdog.begin(HUNG_READ)
             # The watchdog must track this read until its thread finishes, and not just until the caller stops
             # waiting. If the caller is cancelled, a read that hangs is still hanging, and must still be
             # reported.
-            future.add_done_callback(lambda _: end())
+            future.add_done_callback(lambda _: finish(end))
             return await shield(future)
+
+        def finish(end: Callable[[], object]) -> None:
+            end()
+            _release(files)
+            self._idle_readers.release()
 
         return await self.watchdog.retry_shortages(attempt)
 
@@ -342,7 +360,7 @@ class RealDisk:
         await self.watchdog.retry_shortages(attempt)
 
     async def file_size(self, path: str) -> int:
-        return (await self._run(os.stat, self.root / path)).st_size
+        return await self._run(system_calls.file_size, self.root, path)
 
     async def read_file(self, path: str) -> bytes:
         return await self.run_read([], system_calls.read_file, self.root, path)
@@ -360,7 +378,7 @@ class RealDisk:
         return await self._run(system_calls.list_names, self.root / folder)
 
     async def exists(self, path: str) -> bool:
-        return await self._run((self.root / path).exists)
+        return await self._run(system_calls.exists, self.root, path)
 
     async def remove(self, path: str) -> None:
         await self._run(system_calls.remove, self.root, path, self._is_closed)

@@ -88,6 +88,7 @@ class ReplicaLog:
 
     __slots__ = (
         "__weakref__",
+        "_allows_direct_writes",
         "_direct_barrier",
         "_direct_write_locations",
         "_memory",
@@ -115,7 +116,9 @@ class ReplicaLog:
         "snapshots",
         "spec",
         "tail",
+        "unreadable_offsets",
         "volumes",
+        "wants_segment_end",
     )
 
     def __init__(
@@ -167,6 +170,12 @@ class ReplicaLog:
         """True if the replica is only suspected of having lost acknowledged entries (see ``amnesiac``). It
         lost them only if its data was corrupted after it had been synced.
         """
+        self.wants_segment_end = False
+        """True if this replica may end a segment where the other replicas do not. A SEGMENT_END entry makes
+        all replicas begin their next segment at the same entry again.
+        """
+        self.unreadable_offsets = range(0)
+        """The offsets of the records that no disk has been able to read for a long time."""
         last = segments[-1]
         base_time = max(segment.max_timestamp for segment in segments)
         self.tail = LogTail(memory, flushed.index + 1, last.end_offset, base_time)
@@ -183,6 +192,7 @@ class ReplicaLog:
         entries.
         """
         self._direct_write_locations: dict[int, FrameLocation] = {}
+        self._allows_direct_writes = True
         self._direct_barrier = 0
         """After Raft truncates the log, the number of pending appends that must complete before the
         truncation is durable.
@@ -305,7 +315,8 @@ class ReplicaLog:
             end = self.tail.last_index + 1
         if first != end:
             raise AssertionError("an append leaves a gap", first, self.last_index)
-        direct_bytes = _NO_DIRECT_WRITES if self._direct_barrier else self.config.direct_bytes
+        may_write_directly = self._allows_direct_writes and not self._direct_barrier
+        direct_bytes = self.config.direct_bytes if may_write_directly else _NO_DIRECT_WRITES
         direct = self._append_entries(entries, direct_bytes)
         self._pending_appends.append((first, entries[-1].index))
         return dropped, direct
@@ -327,6 +338,31 @@ class ReplicaLog:
         """Record that recovery found this large entry already written to its segment."""
         self._direct_write_locations[index] = place
 
+    def stop_direct_writes(self) -> None:
+        """Treat large entries like small ones until the next flush, including those already appended."""
+        self._allows_direct_writes = False
+        self._direct_write_locations.clear()
+
+    def end_segment_early(self) -> list[Segment]:
+        """End the segment that is being flushed after its last flushed entry, and move the later entries to
+        new segments. Direct writes must have been stopped.
+
+        Returns:
+            The unflushed segments that the log no longer uses.
+        """
+        ensure(not self._allows_direct_writes)
+        first = self.flushed_index + 1
+        segment = self.segment_of(first)
+        kept = self.segments.index(segment) + 1
+        unused, entries = self.segments[kept:], self.tail.entries[first - self.tail.first_index :]
+        del self.segments[kept:]
+        for each in unused:
+            self._reader.close_segment(each)
+        segment.limit = segment.append_position = segment.end_position
+        self.tail.truncate(first)
+        self._append_entries(entries, _NO_DIRECT_WRITES)
+        return unused
+
     def _append_entries(self, entries: Sequence[Entry], direct_bytes: int) -> dict[int, Segment] | None:
         """Append entries to the log in memory.
 
@@ -345,6 +381,7 @@ class ReplicaLog:
                 self.confs.append((entry.index, decode_conf(entry.payload)))
             elif entry.kind == SEGMENT_END:
                 segment.limit = segment.append_position
+                self.wants_segment_end = False
             if size >= direct_bytes:
                 direct = {} if direct is None else direct
                 direct[entry.index] = segment
@@ -463,6 +500,7 @@ class ReplicaLog:
         )
         for large in [i for i in self._direct_write_locations if i <= segment.last_index]:
             del self._direct_write_locations[large]
+        self._allows_direct_writes = True
 
     def on_segment_sealed(self, segment: Segment) -> None:
         """Mark the segment as sealed. From now on, its in-memory index and its open file are subject to the
@@ -565,6 +603,18 @@ class ReplicaLog:
         ``missing`` attribute of a segment has changed.
         """
         self._missing = [part for segment in self.segments for part in segment.missing]
+
+    async def mark_unreadable(self, start: int, end: int) -> None:
+        """Set :attr:`unreadable_offsets` to a range within one segment.
+
+        The range is extended to the next item of the sparse index, because reads can begin only there.
+        """
+        if self.start_offset <= start < min(end, self.flushed.offset):
+            segment = self._segment_by_offset(start)
+            offsets = (await self._reader.load_index(segment)).offsets
+            following = bisect_left(offsets, end)
+            stop = offsets[following] if following < len(offsets) else segment.end_offset
+            self.unreadable_offsets = range(start, stop)
 
     def term_before(self, offset: int) -> int | None:
         """Return the term of the last record below ``offset``, or None if finding it requires reading the

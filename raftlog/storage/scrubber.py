@@ -137,8 +137,7 @@ class Scrubber:
 
     async def _finish_pass(self, after: _Place) -> None:
         loop, progress = asyncio.get_running_loop(), self._progress
-        size = sum(log.size_bytes for log in self._store.logs.values())
-        self._paced.bytes_per_s = min(max(size / PASS_S, BYTES_PER_S_MIN), BYTES_PER_S_MAX)
+        self._set_pace()
         save_at = loop.time()
         for file in self._files():
             if file.place > after and file.is_needed():
@@ -146,9 +145,16 @@ class Scrubber:
                 progress.checked = file.place
                 if loop.time() >= save_at:
                     save_at = loop.time() + _SAVE_INTERVAL_S
+                    # The pass also reads the files that were written after it began. At its first pace, a
+                    # pass that began on a nearly empty disk would take weeks.
+                    self._set_pace()
                     await self._save()
         progress.checked, progress.finished_ms = None, self._wall_ms()
         await self._save()
+
+    def _set_pace(self) -> None:
+        size = sum(log.size_bytes for log in self._store.logs.values())
+        self._paced.bytes_per_s = min(max(size / PASS_S, BYTES_PER_S_MIN), BYTES_PER_S_MAX)
 
     async def _save(self) -> None:
         data = encode_checked(_MAGIC, _VERSION, msgspec.msgpack.encode(self._progress))
@@ -267,9 +273,16 @@ class Scrubber:
         )
 
     async def _check_segment(self, segment: Segment) -> None:
-        """Verify a segment's header and flushed entries, except those that are known to be lost."""
+        """Verify a segment's header and flushed entries."""
+        if segment.missing:
+            # The repair checks the whole segment, and whether its lost records can now be read here or on a
+            # peer.
+            await self._disk.drop_cache(segment.path)
+            self._store.damage.add_damaged_segment(segment)
+            return
         if await self._paced.read(segment.path, 0, SEGMENT_HEADER_BYTES) != segment.header.encode():
-            raise DamagedData(f"{segment.path}: the header is corrupt", path=segment.path, position=0)
-        for part in await SealedSegment.parts_of(self._device, segment):
-            async for _ in read_segment(self._device, part, part.last_index, READ_BYTES):
-                pass
+            raise DamagedData(
+                f"{segment.path}: the header is corrupt or unreadable", path=segment.path, position=0
+            )
+        async for _ in read_segment(self._device, SealedSegment.of(segment), segment.last_index, READ_BYTES):
+            pass

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable
+from contextlib import AbstractAsyncContextManager
 from typing import Final, TypeAlias
 
 from raftlog.errors import Closed, DamagedData, RaftlogError, StorageFailed, StorageFull
@@ -94,7 +95,7 @@ class BrokerStore:
         self._disk_id = disk_id
         self._specs: dict[int, ReplicaSpec] = {}
         self._losses = self._stored_losses = SuspectReplicas()
-        self.damage = DamageRegistry(disk, config, self.logs, self._reopen_replica)
+        self.damage = DamageRegistry(disk, config, self.logs, self._reopen_replica, self._pause_flush)
         self._reader = SegmentReader(disk, config, self.damage.add_damaged_segment)
         self._volume_reader = VolumeReader(disk, config, self.damage.add_damaged_volume)
         self._memory = TailMemory()
@@ -278,6 +279,11 @@ class BrokerStore:
         return self.fault is not None or bool(self.watchdog.problem)
 
     @property
+    def declines_leadership(self) -> bool:
+        """True if other brokers should not transfer their leaderships to this one."""
+        return self.should_hand_over or self.damage.has_damaged_segments or self.watchdog.is_unreliable
+
+    @property
     def is_behind(self) -> bool:
         """True if the entries waiting to be flushed to segments have reached their memory limit."""
         return self._flusher.is_behind
@@ -320,9 +326,18 @@ class BrokerStore:
             self.logs[replica_id].spec, volume
         )
 
-    async def seal(self, log: ReplicaLog) -> None:
-        """Flush the log's committed entries to its segments, which also seals the segments that are full."""
-        await self._flusher.flush(log)
+    async def seal(self, log: ReplicaLog, *, save_index: bool = False) -> None:
+        """Flush the log's committed entries to its segments, which also seals the segments that are full.
+        Entries stay unflushed while the flush is held (:meth:`is_held`).
+
+        Args:
+            save_index: Also write the index file of the last segment, so that recovery need not scan it.
+        """
+        await self._flusher.flush(log, save_index=save_index)
+
+    def is_held(self, log: ReplicaLog) -> bool:
+        """Return whether the log's flush is waiting for a page that the disk cannot read."""
+        return self._flusher.is_held(log)
 
     async def disk_used_fraction(self) -> float:
         """Return the fraction of the device that is in use, from 0 to 1."""
@@ -503,6 +518,7 @@ class BrokerStore:
             self._journal,
             self._memory,
             lambda error: self._set_fault("segments", error),
+            self.damage.add_damaged_segment,
         )
         for log in self.logs.values():
             self._flusher.on_recovered(log)
@@ -713,6 +729,9 @@ class BrokerStore:
         )
         await store_manifest(self._disk, manifest)
         self._stored_losses = losses
+
+    def _pause_flush(self, log: ReplicaLog) -> AbstractAsyncContextManager[None]:
+        return self._flusher.paused(log)
 
     def _on_durable(self) -> None:
         self._flusher.on_write_durable()

@@ -2,7 +2,7 @@
 
 They raise StorageFull (nothing was lost, so retry when there is space) or StorageFailed. A failed sync of a
 file or folder that is kept always raises StorageFailed, whatever the cause. A call that fails for lack of
-file descriptors or memory is safe to repeat.
+file descriptors or memory is safe to repeat, and so is one that raises UnreadablePage.
 """
 
 from __future__ import annotations
@@ -13,7 +13,6 @@ import fcntl
 import mmap
 import os
 import shutil
-import threading
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from functools import partial
@@ -24,7 +23,7 @@ from raftlog.errors import DataDirLocked, RaftlogError, StorageFailed, StorageFu
 from raftlog.record.frame import Buffer
 from raftlog.storage.disk import Write
 from raftlog.storage.removal import remove_file
-from raftlog.storage.unreadable import PAGE_BYTES, is_unreadable, overwrite_unreadable, read_with_filler
+from raftlog.storage.unreadable import PAGE_BYTES, UnreadablePage, is_unreadable, read_with_filler
 from raftlog.util import portable_calls
 
 FOLDER_MODE: Final = 0o700
@@ -33,10 +32,6 @@ _IOV_MAX: Final = 1024
 _READ_CHUNK: Final = 1 << 30
 """The size limit for one read call. Linux transfers at most 2 GiB per call."""
 _SHORTAGES: Final = (errno.EMFILE, errno.ENFILE, errno.ENOMEM)
-_OVERWRITE_LOCK: Final = threading.Lock()
-"""Lets only one thread at a time overwrite unreadable disk pages with filler bytes. Without the lock, one
-thread could write filler over data that another thread has just written to the same page.
-"""
 
 
 def storage_error(error: OSError, path: str) -> OSError:
@@ -44,6 +39,15 @@ def storage_error(error: OSError, path: str) -> OSError:
         return StorageFull(f"no space on the device of {path}", path=path)
     message, is_shortage = f"{path}: {error.strerror or error}", error.errno in _SHORTAGES
     return StorageFailed(message, path=path, errno=error.errno, is_shortage=is_shortage)
+
+
+def change_error(error: OSError, path: str, *edges: int) -> OSError:
+    """Return the error for a failed write or truncation. ``edges`` are the file positions at which the change
+    begins and ends.
+    """
+    if is_unreadable(error) and any(edge % PAGE_BYTES for edge in edges):
+        return UnreadablePage(f"{path}: cannot change a page that the disk cannot read", path=path)
+    return storage_error(error, path)
 
 
 def _sync_error(error: OSError, path: str) -> StorageFailed:
@@ -88,10 +92,7 @@ def write_all(
         except OSError as error:
             if not is_unreadable(error):
                 raise storage_error(error, write.file.path) from error
-            with _storage_errors(write.file.path):
-                end = write.position + sum(map(len, write.buffers))
-                _overwrite_unreadable(fd, write.file.path, write.position, end)
-                _pwritev(fd, write.buffers, write.position)
+            _write_again(fd, write)
     if not sync:
         return
     if helpers is None or len(paths) == 1:
@@ -109,16 +110,16 @@ def write_all(
         each.result()
 
 
-def _overwrite_unreadable(fd: int, path: str, start: int, end: int) -> None:
-    def write_page(position: int, page: bytes) -> None:
-        # The page to overwrite is unreadable on the device. An earlier failed read may have left it in the
-        # page cache, as part of a multi-page unit (a folio). The kernel would try to read that whole unit
-        # before writing the page, and would fail again. Drop the file's cached pages to prevent that.
-        portable_calls.drop_pages(fd)
-        _pwritev(fd, [page], position)
-
-    with _OVERWRITE_LOCK:
-        overwrite_unreadable(path, partial(_pread, fd), write_page, start, end)
+def _write_again(fd: int, write: Write) -> None:
+    # A failed read may have left an unreadable page in the page cache, as part of a multi-page unit (a
+    # folio). The kernel would try to read that whole unit even for a write that covers the page. Drop the
+    # file's cached pages to prevent that.
+    portable_calls.drop_pages(fd)
+    try:
+        _pwritev(fd, write.buffers, write.position)
+    except OSError as error:
+        end = write.position + sum(map(len, write.buffers))
+        raise change_error(error, write.file.path, write.position, end) from error
 
 
 def _sync_data(fd: int, path: str) -> None:
@@ -292,10 +293,10 @@ def open_file(root: Path, path: str, create: bool, allocate: int) -> int:
 
 def truncate(fd: int, path: str, size: int) -> None:
     with _storage_errors(path):
-        # To truncate a file, the kernel reads what will be the last page, and zeroes the end of that page.
-        # The truncation would fail if that page is unreadable on the device, so overwrite such a page first.
-        _overwrite_unreadable(fd, path, size, size)
-        os.ftruncate(fd, size)
+        try:
+            os.ftruncate(fd, size)  # The kernel reads what will be the last page, to zero the end of it.
+        except OSError as error:
+            raise change_error(error, path, size) from error
         try:
             portable_calls.sync(fd)
         except OSError as error:
@@ -322,6 +323,22 @@ def replace_file(root: Path, path: str, data: bytes) -> None:
                 temp_path.unlink()
             raise
         _sync_folder(full.parent)
+
+
+def exists(root: Path, path: str) -> bool:
+    # ``Path.exists`` returns False for any error since Python 3.14. A disk that fails for a moment would then
+    # look empty, and its broker would count as lost.
+    with _storage_errors(path):
+        try:
+            os.stat(root / path)
+        except (FileNotFoundError, NotADirectoryError):
+            return False
+    return True
+
+
+def file_size(root: Path, path: str) -> int:
+    with _storage_errors(path):
+        return os.stat(root / path).st_size
 
 
 def list_names(folder: Path) -> list[str]:

@@ -1,11 +1,13 @@
-"""Makes unreadable disk pages look like corrupted data, so that checksums detect them and the usual repair
-applies.
+"""Describes the disk pages that a device cannot read.
 
 A failing device often returns an error instead of wrong bytes. A read then returns filler in place of each
-unreadable page. Everything that raftlog stores has a checksum, so the filler is detected and repaired like
-any other wrong bytes, and the data around it stays usable.
+unreadable page. Everything that raftlog stores has a checksum, so the filler is detected like any other wrong
+bytes, and the data around it stays usable.
 
-These functions take the system calls as arguments, so that the simulated disk runs the same code.
+The two cases differ in one way: an unreadable page may be intact, because many faults pass. Code that is
+about to give up data therefore checks :func:`unreadable_ranges` first, and filler is never written to a disk.
+
+:func:`read_with_filler` takes the system call as an argument, so that the simulated disk runs the same code.
 """
 
 from __future__ import annotations
@@ -14,6 +16,8 @@ import errno
 import mmap
 from collections.abc import Callable
 from typing import Final, TypeAlias
+
+from raftlog.errors import DamagedData, StorageFailed
 
 PAGE_BYTES: Final = mmap.PAGESIZE
 _FILLER: Final = b"unreadable page " * (PAGE_BYTES // 16)
@@ -31,6 +35,12 @@ at the end of the file.
 """
 
 
+class UnreadablePage(StorageFailed):
+    """A write or a truncation has failed, because the kernel has to read a page before it can change a part
+    of it. No data is lost. The call may be repeated, and a write of the whole page needs no read.
+    """
+
+
 class _PartlyUnreadable(bytes):
     ranges: list[range]
 
@@ -40,9 +50,32 @@ def is_unreadable(error: OSError) -> bool:
     return error.errno in _ERRNOS
 
 
-def unreadable_ranges(data: bytes) -> list[range]:
+def unreadable_ranges(data: object) -> list[range]:
     """Return the byte ranges in ``data`` that were unreadable, and were therefore replaced with filler."""
     return data.ranges if isinstance(data, _PartlyUnreadable) else []
+
+
+def unreadable_error(path: str, position: int) -> DamagedData:
+    """Return the error for a file that is needed whole, but has an unreadable page at ``position``."""
+    return DamagedData(
+        f"{path}: the disk cannot read byte {position}, although the data may be intact: check the disk and "
+        "its connection, and leave the directory in place unless the fault is permanent",
+        path=path,
+        position=position,
+        is_unreadable=True,
+    )
+
+
+def mark_unreadable(data: bytes) -> bytes:
+    """Return ``data``, marked as unreadable. Use this for a peer's response that contains filler."""
+    marked = _PartlyUnreadable(data)
+    marked.ranges = [range(len(data))]
+    return marked
+
+
+def round_up_to_page(position: int) -> int:
+    """Return the first page boundary at or after ``position``."""
+    return position + -position % PAGE_BYTES
 
 
 def read_with_filler(read: ReadAt, position: int, size: int) -> bytes:
@@ -68,24 +101,6 @@ def read_with_filler(read: ReadAt, position: int, size: int) -> bytes:
     found = _PartlyUnreadable(b"".join(parts))
     found.ranges = ranges
     return found
-
-
-def overwrite_unreadable(
-    path: str, read: ReadAt, write: Callable[[int, bytes], object], start: int, end: int
-) -> None:
-    """Overwrite a segment's unreadable pages between ``start`` and ``end`` with filler.
-
-    The kernel has to read a page before it can change a part of it. Without this step, a repair or an append
-    that begins or ends in an unreadable page would therefore fail forever. Writing the whole page needs no
-    read, and makes the device replace the bad sector.
-
-    Files other than segments are not changed. In the journal (WAL), recovery could later mistake stored
-    filler for a write that a crash has interrupted.
-    """
-    if path.endswith(".seg"):
-        for page in range(start - start % PAGE_BYTES, end, PAGE_BYTES):
-            if _try_read(read, page, PAGE_BYTES) is None:
-                write(page, _FILLER)
 
 
 def _try_read(read: ReadAt, position: int, size: int) -> bytes | None:

@@ -38,7 +38,9 @@ PROBLEM_KINDS: Final = {
     "filling": ProblemKind("A disk will soon be full.", ("RaftlogDiskFillingUp",)),
     "reads": ProblemKind("A broker's reads hang, or it is short of file descriptors or memory."),
     "scrub": ProblemKind("A broker has not checked all data on its disk for a week."),
-    "repair": ProblemKind("Only brokers that are down may have an intact copy of some records."),
+    "repair": ProblemKind(
+        "Some records can only be on brokers that are down, or on disks that cannot read them."
+    ),
     "unreachable": ProblemKind("A broker is running, but the machine of the health check cannot reach it."),
     "missing": ProblemKind("All replicas of a partition have lost some records."),
     "lost": ProblemKind("A broker does not respond.", ("RaftlogBrokerLost",)),

@@ -14,7 +14,7 @@ import asyncio
 import errno
 import os
 import random as random_module
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from enum import Enum
@@ -240,7 +240,7 @@ class SimDisk:
                     if keep and start // PAGE_BYTES not in node.lost:
                         put(content, start, part)
             found[path] = FilePages(content)
-            found[path].unreadable = set(node.unreadable)
+            found[path].inherit_faults(node)
         return found
 
     def kill(self) -> SimDisk:
@@ -314,6 +314,30 @@ class SimDisk:
     def make_unreadable(self, path: str, position: int) -> None:
         """Make reads of the page at ``position`` fail with EIO, until the whole page is overwritten."""
         self._nodes[path].unreadable.add(position // PAGE_BYTES)
+        self._nodes[path].passing.discard(position // PAGE_BYTES)
+
+    def begin_read_errors(self, path: str, pages: Iterable[int]) -> None:
+        """Make these pages unreadable until :meth:`end_read_errors`. Their content stays intact. Pages with
+        unsynced writes are in memory, so they are not affected.
+        """
+        node = self._nodes[path]
+        dirty = node.lost.union(
+            *(range(at // PAGE_BYTES, (at + len(data)) // PAGE_BYTES + 1) for at, data in node.pending)
+        )
+        failing = {page for page in pages if page * PAGE_BYTES < len(node.live)} - dirty - node.unreadable
+        node.unreadable |= failing
+        node.passing |= failing
+
+    def end_read_errors(self) -> None:
+        """End the faults of :meth:`begin_read_errors`."""
+        for node in (*self._nodes.values(), *(self._survivors or {}).values()):
+            node.unreadable -= node.passing
+            node.passing.clear()
+
+    @property
+    def has_read_errors(self) -> bool:
+        """Whether a fault of :meth:`begin_read_errors` has yet to end."""
+        return any(node.passing for node in self._nodes.values())
 
     def overwrite(self, path: str, position: int, data: bytes) -> None:
         """Overwrite bytes in memory and on the device. The file's length stays the same."""
@@ -355,7 +379,7 @@ class SimDisk:
         disk = self._successor()
         for path, node in self._nodes.items():
             disk._nodes[path] = FilePages(node.live)
-            disk._nodes[path].unreadable = set(node.unreadable)
+            disk._nodes[path].inherit_faults(node)
         return disk
 
     @property
@@ -419,11 +443,11 @@ class SimDisk:
         ordinal, synced = self.commits, self.commits_done
         try:
             yield
-        except StorageFull:
+        except (StorageFull, unreadable.UnreadablePage):
             self._is_retry = True
             raise
-        self._is_retry = False
         if has_bytes:
+            self._is_retry = False
             self.commits_marked = synced
         self.commits_written = ordinal
         if sync:
@@ -511,12 +535,10 @@ class SimDisk:
         node = file._node
         held = max(len(node.live), node.reserved)
         self._room(max(0, position + len(data) - held))
-        if node.unreadable:
-            unreadable.overwrite_unreadable(file.path, node.read, node.write, position, position + len(data))
         try:
             node.write(position, data)
         except OSError as error:
-            raise system_calls.storage_error(error, file.path) from error
+            raise system_calls.change_error(error, file.path, position, position + len(data)) from error
         self._log(Step(Op.WRITE, file.path, position, data))
 
     def _sync(self, path: str, node: FilePages) -> None:
@@ -535,7 +557,10 @@ class SimDisk:
         await self._delay(self.latency)
         node = file._node
         file.start_write(Lane.LAZY)
-        node.truncate(size)
+        try:
+            node.truncate(size)
+        except OSError as error:
+            raise system_calls.change_error(error, file.path, size) from error
         self._sync_all({file.path: file}, Lane.LAZY)
         node.cut(size)
         self._log(Step(Op.TRUNCATE, file.path, size))

@@ -26,12 +26,23 @@ class FilePages:
         reserved: bytes that are allocated for the file.
         lost: numbers of pages that are still in memory, but whose write-back failed.
         unreadable: numbers of pages that the device cannot read, until they are overwritten as a whole.
+        passing: those of the unreadable pages that become readable again when the fault ends.
         errors: how many write-backs have failed.
         is_error_seen: whether the last error has been reported. Until then, it is also reported to writers
             that open the file after the error.
     """
 
-    __slots__ = ("durable", "errors", "is_error_seen", "live", "lost", "pending", "reserved", "unreadable")
+    __slots__ = (
+        "durable",
+        "errors",
+        "is_error_seen",
+        "live",
+        "lost",
+        "passing",
+        "pending",
+        "reserved",
+        "unreadable",
+    )
 
     def __init__(self, content: bytes | bytearray = b"") -> None:
         self.live = bytearray(content)
@@ -40,6 +51,7 @@ class FilePages:
         self.reserved = 0
         self.lost: set[int] = set()
         self.unreadable: set[int] = set()
+        self.passing: set[int] = set()
         self.errors = 0
         self.is_error_seen = True
 
@@ -48,8 +60,12 @@ class FilePages:
         other.live, other.durable = bytearray(self.live), bytearray(self.durable)
         other.pending, other.reserved = list(self.pending), self.reserved
         other.lost, other.errors, other.is_error_seen = set(self.lost), self.errors, self.is_error_seen
-        other.unreadable = set(self.unreadable)
+        other.inherit_faults(self)
         return other
+
+    def inherit_faults(self, other: FilePages) -> None:
+        """Make the same pages unreadable as in ``other``."""
+        self.unreadable, self.passing = set(other.unreadable), set(other.passing)
 
     def is_readable(self, position: int, size: int) -> bool:
         """Return whether the device can read all pages of this range."""
@@ -116,6 +132,8 @@ class FilePages:
 
     def truncate(self, size: int) -> None:
         """Truncate the file in memory. :meth:`cut` truncates it on the device."""
+        if size % PAGE_BYTES and size // PAGE_BYTES in self.unreadable:
+            raise OSError(errno.EIO, os.strerror(errno.EIO))
         del self.live[size:]
         self.unreadable = {page for page in self.unreadable if page * PAGE_BYTES < size}
         self.pending = [(at, data[: size - at]) for at, data in self.pending if at < size]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Final
@@ -26,6 +27,26 @@ def empty_caches(cluster: SimCluster, broker_id: int) -> None:
                 log._reader.close_segment(segment)
 
 
+def begin_read_errors(cluster: SimCluster, broker_id: int, rng: random.Random, prefix: str) -> str:
+    """Make reads fail in a broker's files whose paths begin with ``prefix``, and say which pages fail."""
+    disk, kind = cluster.disks[broker_id], rng.choice(["all", "last", "first", "some"])
+    if broker_id in cluster.brokers:
+        empty_caches(cluster, broker_id)
+    for path in disk.paths():
+        count = -(-len(disk.content(path)) // PAGE_BYTES)
+        if count and path.startswith(prefix):
+            start = rng.randrange(count)
+            pages = {"all": range(count), "last": [count - 1], "first": [0], "some": range(start, start + 4)}
+            disk.begin_read_errors(path, pages[kind])
+    return f"{kind} pages of {prefix or 'all files'} fail on broker {broker_id}"
+
+
+def end_read_errors(cluster: SimCluster) -> None:
+    """End the read errors on all disks."""
+    for disk in cluster.disks.values():
+        disk.end_read_errors()
+
+
 class HalfWorkingFaults:
     """Injects these faults for a while. ``checks.one_bad_replica`` makes them last, and demands progress."""
 
@@ -36,6 +57,7 @@ class HalfWorkingFaults:
         self._perhaps_restart = restart
         self.faults: dict[str, Callable[[int], None]] = {
             "unreadable sector": self._make_unreadable,
+            "passing read errors": self._fail_reads_for_a_while,
             "hanging reads": partial(self._set_for_a_while, "reads_hang"),
             "descriptor shortage": partial(self._set_for_a_while, "lacks_descriptors"),
             "unreachable broker": self._hide_from_client,
@@ -51,6 +73,16 @@ class HalfWorkingFaults:
                 nemesis.note(f"{extent.path} of broker {broker_id} is unreadable at {extent.start}")
         empty_caches(self._cluster, broker_id)
         self._perhaps_restart(broker_id)
+
+    def _fail_reads_for_a_while(self, broker_id: int) -> None:
+        """Make reads fail on this broker's disk, or on all disks at once. No stored byte changes."""
+        nemesis, cluster, rng = self._nemesis, self._cluster, self._nemesis.random
+        prefix = rng.choice(["replicas/", "replicas/", ""])
+        for each in sorted(cluster.brokers) if rng.random() < 0.5 else [broker_id]:
+            nemesis.note(begin_read_errors(cluster, each, rng, prefix))
+        cluster.loop.call_later(rng.choice([*_SECONDS, 40.0]), end_read_errors, cluster)
+        if rng.random() < 0.5:
+            self._perhaps_restart(broker_id)
 
     def _is_whole_page(self, extent: Extent) -> bool:
         """Return False if the rest of the page has newer entries, of which there may be no other copy."""

@@ -35,6 +35,7 @@ from simulator.environment.sim_cluster import SimCluster, broker_name
 from simulator.faults.archive import ArchiveFaults
 from simulator.faults.clocks import ClockFaults
 from simulator.faults.disks import DiskFaults
+from simulator.faults.half_working import end_read_errors
 from simulator.faults.leaders import LeaderFaults
 from simulator.faults.reassignments import SECOND_CONTROLLER, Reassignments
 from simulator.swarm import Profile
@@ -289,6 +290,7 @@ class Nemesis:
         """
         self.down.discard(broker_id)
         for _ in range(3):
+            has_read_errors = self.cluster.disks[broker_id].has_read_errors
             try:
                 self.cluster.start_broker(broker_id)
             except DataDirError as error:
@@ -296,7 +298,9 @@ class Nemesis:
                     raise
                 self.note(f"broker {broker_id} refuses to start: {error}")
                 self.fault_counts["refused to start"] += 1
-                if broker_id in self.corrupted:
+                if has_read_errors:
+                    self.down.add(broker_id)
+                elif broker_id in self.corrupted:
                     self.mark_lost(broker_id)
                 elif broker_id in self._disks.damage_map.damaged_brokers:
                     # Its metadata is damaged, so it needs other brokers in order to start.
@@ -347,6 +351,7 @@ class Nemesis:
 
     def heal(self) -> None:
         """End every fault that can end."""
+        end_read_errors(self.cluster)
         self.restart_ended()
         for disk in self.cluster.disks.values():
             disk.capacity = None
@@ -381,6 +386,7 @@ class Nemesis:
         """
         rng = random.Random(f"quorum {self.profile.seed}")
         chosen: set[int] = set()
+        end_read_errors(self.cluster)
         self.restart_ended()
         self.cluster.network.heal()
         self._restore_latency()

@@ -360,6 +360,8 @@ class KafkaClient:
         if opening is None:
             opening = self._connecting[line] = asyncio.create_task(self._open(line))
             opening.add_done_callback(lambda _: self._connecting.pop(line))
+            # If every caller has timed out, nothing else retrieves the error, and the loop would report it.
+            opening.add_done_callback(lambda task: task.cancelled() or task.exception())
         return await shield(opening)
 
     async def _open(self, line: _Line) -> Connection:

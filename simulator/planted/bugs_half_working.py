@@ -13,6 +13,7 @@ _SHORT: Final = {
     "liveness": False,
     "total_loss": False,
 }
+_WITHOUT_NEMESIS: Final = _SHORT | {"fault_count": 0}
 
 HALF_WORKING_BUGS: Final = (
     Mutation(
@@ -22,6 +23,32 @@ HALF_WORKING_BUGS: Final = (
         "return False",
         ("unreadable sector",),
         _SHORT,
+    ),
+    Mutation(
+        "an append overwrites an unreadable page with filler",
+        "raftlog.storage.flusher",
+        "            kept = 0 if is_empty else round_up_to_page(segment.end_position)\n",
+        "            kept = 0 if is_empty else round_up_to_page(segment.end_position)\n"
+        "            filler = Write(segment.file, max(kept - 4096, 0), [b'unreadable page ' * 256])\n"
+        "            await self._disk.write([filler])\n",
+        ("passing read errors",),
+        _WITHOUT_NEMESIS,
+    ),
+    Mutation(
+        "records that cannot be read for a moment are declared lost",
+        "raftlog.broker.partitions.other_copies",
+        'return bool(topic.config.get("unclean_leader_election"))',
+        "return True",
+        ("passing read errors",),
+        _SHORT,
+    ),
+    Mutation(
+        "compaction drops records that cannot be read for a moment",
+        "raftlog.storage.repair.missing_records",
+        "self.is_unreadable |= bool(unreadable_ranges(data))",
+        "pass",
+        ("passing read errors",),
+        _WITHOUT_NEMESIS,
     ),
     Mutation(
         "a leader whose reads hang keeps leading",

@@ -27,7 +27,7 @@ from simulator.planted.bugs_processing import PROCESSING
 from simulator.planted.bugs_queues import QUEUES
 from simulator.planted.bugs_year import YEAR
 from simulator.planted.mutation import Mutation
-from simulator.swarm import SEGMENT_BYTES_MIN, SMALL_UNCOMMITTED_LIMIT, Profile
+from simulator.swarm import PASSING_READ_ERRORS, SEGMENT_BYTES_MIN, SMALL_UNCOMMITTED_LIMIT, Profile
 
 _MOVES: Final = {"brokers": 5, "replication": 3}
 _RECORDS_ALONE: Final = {"partitions": 3, "pipeline": None, "compacted": None, "total_loss": False}
@@ -423,7 +423,8 @@ def shaped(mutation: Mutation, profile: Profile) -> Profile:
     """Give a profile the faults and settings that reveal a rare bug.
 
     Kafka clients, queues, lifecycle runs, ``log.process`` workers and the ``last_voters`` scenario are
-    included only if the bug's own profile requests them. A simulated year replaces the whole run.
+    included only if the bug's own profile requests them, and so are passing read errors. A simulated year
+    replaces the whole run.
     """
     kafka, queue = mutation.profile.get("kafka"), mutation.profile.get("queue")
     profile = replace(profile, kafka=kafka, queue=queue, life=None, last_voters=False, unflushed_bytes_max=0)
@@ -431,7 +432,8 @@ def shaped(mutation: Mutation, profile: Profile) -> Profile:
         profile, processors=mutation.profile.get("processors"), year=mutation.profile.get("year")
     )
     if not mutation.faults:
-        return profile
+        weights = {name: each for name, each in profile.weights.items() if name not in PASSING_READ_ERRORS}
+        return replace(profile, weights=weights)
     usual = {"brokers": 3, "replication": 3, "fault_count": 14, "gap_seconds": (0.02, 0.5)}
     changes = {**usual, **mutation.profile}
     policy = replace(profile.policy, brokers=changes["brokers"])

@@ -28,6 +28,7 @@ from simulator.checks.checker import check
 from simulator.checks.history import History, Outcome, Place, Read, Send
 from simulator.checks.observed_state import Violation
 from simulator.checks.one_bad_replica import OneBadReplica
+from simulator.checks.passing_faults import PassingFaults
 from simulator.environment.loop import NoProgress
 from simulator.environment.sim_cluster import KAFKA_PORT, SimCluster, broker_name
 from simulator.faults.archive import read_archived
@@ -35,7 +36,7 @@ from simulator.faults.last_voters import LastVoters
 from simulator.faults.nemesis import Nemesis
 from simulator.faults.total_loss import TotalLoss
 from simulator.life.profile import LifeProfile
-from simulator.swarm import HALF_WORKING, Profile
+from simulator.swarm import HALF_WORKING, PASSING_READ_ERRORS, Profile
 from simulator.workloads.compacted_topic import TOPIC as COMPACTED
 from simulator.workloads.compacted_topic import CompactedTopic
 from simulator.workloads.next_cluster import go_on_elsewhere
@@ -207,6 +208,9 @@ class Workload:
         if faults and profile.brokers >= 3:
             rng = random.Random(f"one bad replica of {profile.seed}")
             OneBadReplica(cluster, rng).run(rng.choice(faults), lambda: self._wait_until(self._is_settled))
+        if PASSING_READ_ERRORS.keys() <= profile.weights.keys() and not profile.is_large:
+            rng = random.Random(f"passing faults of {profile.seed}")
+            PassingFaults(cluster, rng, self._wait_until).run(self.nemesis.heal, self._is_settled)
         for group in cluster.invariants.groups.values():
             if not group.internal:
                 self.history.starts[group.name] = group.starts

@@ -8,6 +8,7 @@ from contextlib import ExitStack, nullcontext
 from typing import Final
 from unittest.mock import patch
 
+from raftlog.errors import RequestTimeout
 from raftlog.queues import aio_work
 from simulator.year.calendar import Visit, draw_visits
 from simulator.year.census import Size, take_census
@@ -158,7 +159,12 @@ class Year:
 
     def _wrong_findings(self) -> Iterator[str]:
         """Yield what ``health`` reports without a reason, and what it should report but does not."""
-        problems = [*find_problems(self.site), *(p for each in self._workloads for p in each.problems())]
+        try:
+            problems = [*find_problems(self.site), *(p for each in self._workloads for p in each.problems())]
+        except RequestTimeout as error:
+            # Just after a power cut, the check may use its old connection to that broker, so try again.
+            yield str(error)
+            return
         required = self._lasting.must_report if self._lasting else ()
         allowed = (*required, *(self._lasting.may_report if self._lasting else ()))
         if self.site.is_disturbed:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import errno
+import os
 from contextlib import closing
 from pathlib import Path
 from types import SimpleNamespace
@@ -220,6 +222,17 @@ def test_a_node_whose_data_cannot_be_read_says_why(
     (tmp_path / "broker-0" / "IDENTITY").mkdir(parents=True)
     with pytest.raises(StorageFailed, match="IDENTITY"):
         asyncio.run(processes.nodes.probe([NODE.node_id]))
+
+
+def test_a_node_whose_disk_fails_for_a_moment_does_not_look_empty(tmp_path, monkeypatch):
+    def fail(*_):
+        raise OSError(errno.EIO, "Input/output error")
+
+    monkeypatch.setattr(ray, "get_runtime_context", lambda: SimpleNamespace(get_node_id=lambda: NODE.node_id))
+    (tmp_path / "broker-0").mkdir()
+    (tmp_path / "broker-0" / "IDENTITY").write_bytes(b"not read")
+    monkeypatch.setattr(os, "pread", fail)
+    assert "the disk cannot read byte 0" in broker.probe_here(str(tmp_path), "c").unsafe
 
 
 def test_a_start_on_a_thousand_nodes_chooses_thirty_although_one_dies_and_reports_it(monkeypatch, tmp_path):

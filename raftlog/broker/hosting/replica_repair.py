@@ -26,6 +26,9 @@ partition's only replica is never replaced.
 If all other replicas and the archive have confirmed that they lack some entries too
 (:mod:`raftlog.broker.hosting.segment_salvage`), the replica continues without them. It accepts writes, and
 readers are told which records are missing (:mod:`raftlog.storage.repair.missing_records`).
+
+Entries that a disk merely cannot read may be intact, so they never count as lacking. The repair waits until
+some disk can read them, or until the user accepts the loss (:mod:`raftlog.broker.partitions.other_copies`).
 """
 
 from __future__ import annotations
@@ -33,12 +36,15 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
 from random import Random
-from typing import Final
+from typing import Final, NamedTuple
 
 from raftlog.broker.hosting.replica_table import ReplicaTable
 from raftlog.broker.hosting.segment_salvage import SegmentSalvage
 from raftlog.broker.metadata.internal_topics import METADATA_TOPIC
+from raftlog.broker.partitions.other_copies import LASTING_S, accepts_loss, unreadable_error
 from raftlog.broker.replication.leader_router import LeaderRouter
 from raftlog.broker.replication.liveness import BrokerLiveness
 from raftlog.broker.replication.peers import Peers
@@ -56,6 +62,7 @@ from raftlog.storage.config import ReplicaSpec
 from raftlog.storage.repair.log_repair import LogRepair
 from raftlog.storage.segments.damage import BrokenLog, BrokenSnapshot
 from raftlog.storage.store import BrokerStore
+from raftlog.storage.unreadable import UnreadablePage
 from raftlog.telemetry.logs import log_event
 
 logger = logging.getLogger("raftlog.broker")
@@ -68,6 +75,17 @@ _ASK_TIMEOUT_S: Final = 5.0
 _STARTUP_REPAIR_TIMEOUT_S: Final = 10.0
 _BACKOFF_MIN_S: Final = 0.1
 _BACKOFF_MAX_S: Final = 5.0
+_UNREADABLE_BACKOFF_MAX_S: Final = 30.0
+"""The longest time between two attempts to read unreadable entries. Each attempt scans a whole segment, and
+the fault may last for days.
+"""
+
+
+class _Wait(NamedTuple):
+    """The loop times at which a repair began to wait for unreadable entries, and at which it is retried."""
+
+    since: float
+    retry_at: float
 
 
 class ReplicaRepair:
@@ -111,6 +129,9 @@ class ReplicaRepair:
         self._on_change = on_change
         self._repair_requested = asyncio.Event()
         self._status_notes: dict[int, str] = {}
+        self._has_skipped: set[int] = set()
+        """The ids of the replicas whose current repair has given up some entries."""
+        self._waits: dict[int, _Wait] = {}
         self._dropped_below = 0
         """The highest log start index reported by a peer that could not supply entries for the current
         repair.
@@ -151,7 +172,9 @@ class ReplicaRepair:
         )
 
     def _on_damage_found(self, replica_id: int) -> None:
-        self._log(logging.WARNING, "replica_damaged", replica_id, "a file is damaged")
+        self._log(logging.WARNING, "replica_damaged", replica_id, "a file is damaged or unreadable")
+        if wait := self._waits.get(replica_id):
+            self._waits[replica_id] = wait._replace(retry_at=0.0)
         self._repair_requested.set()
         replica = self._replicas.by_id.get(replica_id)
         if replica is not None:
@@ -163,6 +186,8 @@ class ReplicaRepair:
         while True:
             self._repair_requested.clear()
             before = self.completed
+            for removed in self._waits.keys() - set(self._damage.needing_repair):
+                del self._waits[removed]
             for replica_id in self._damage.needing_repair:
                 if replica_id not in self._replicas.unrepairable:
                     await self._try_repair(replica_id)
@@ -198,6 +223,9 @@ class ReplicaRepair:
             await asyncio.sleep(_BACKOFF_MIN_S)
 
     async def _try_repair(self, replica_id: int) -> None:
+        wait = self._waits.get(replica_id)
+        if wait is not None and asyncio.get_running_loop().time() < wait.retry_at:
+            return
         try:
             await self._repair(replica_id)
         # FileNotFoundError means that the replica was deleted in the meantime.
@@ -206,14 +234,38 @@ class ReplicaRepair:
             if self._status_notes.get(replica_id) != note:
                 self._status_notes[replica_id] = note
                 self._log(logging.WARNING, "repair_waits", replica_id, note)
+            if isinstance(error, RaftlogError) and "unreadable" in error.details:
+                await self._wait_for_disk(replica_id, *error.unreadable)
+
+    async def _wait_for_disk(self, replica_id: int, start: int, end: int) -> None:
+        """Schedule the next attempt to read the records from ``start`` to ``end``, and keep the replica
+        usable in the meantime.
+        """
+        now, wait = asyncio.get_running_loop().time(), self._waits.get(replica_id)
+        since = now if wait is None else wait.since
+        self._waits[replica_id] = _Wait(since, now + min((now - since) / 4, _UNREADABLE_BACKOFF_MAX_S))
+        replica = self._replicas.by_id.get(replica_id)
+        if replica is None:
+            return
+        with suppress(RaftlogError):  # The next attempt repeats these steps.
+            if now - since >= LASTING_S:
+                await replica.log.mark_unreadable(start, end)
+            # With a snapshot and an index file, the replica can restart without reading the entries.
+            if replica.log.bytes_since_snapshot:
+                replica.save_state()
+            await self._store.seal(replica.log, save_index=True)
 
     async def _repair(self, replica_id: int) -> None:
         steps, was_stopped = 0, replica_id in self._damage.unrecovered
-        missing = self._damage.missing.get(replica_id)
+        missing, previous = self._damage.missing.get(replica_id), ""
         while (damage := await self._damage.next_damage(replica_id)) is not None:
             spec = self._damage.spec_of(replica_id)
             if spec is None:
                 break
+            if damage.message == previous:
+                # The last step has not helped, as on a disk that fails every read. Back off before the next.
+                raise damage
+            previous = damage.message
             if isinstance(damage, BrokenLog):
                 done = await self._repair_log(spec, damage)
             elif isinstance(damage, BrokenSnapshot):
@@ -227,13 +279,21 @@ class ReplicaRepair:
                 return
             steps += 1
         self._status_notes.pop(replica_id, None)
+        has_waited = self._waits.pop(replica_id, None) is not None
+        if log := self._store.logs.get(replica_id):
+            log.unreadable_offsets = range(0)
         # A stopped replica counts as repaired even if no step succeeded just now: an earlier write may have
         # reached the disk although it was reported as failed.
         if steps or was_stopped:
-            if self._damage.missing.get(replica_id) == missing:
+            if replica_id not in self._has_skipped:
                 self.completed += 1
                 self._log(logging.INFO, "replica_repaired", replica_id, "repaired")
-            self._on_change()  # If the replica was not running, it can be opened now.
+        elif has_waited or self._damage.missing.get(replica_id) != missing:
+            self._log(logging.INFO, "replica_repaired", replica_id, "is readable again")
+        self._has_skipped.discard(replica_id)
+        # If the replica was not running, it can be opened now. That includes a replica whose damage has
+        # disappeared by itself.
+        self._on_change()
 
     def replace(self, spec: ReplicaSpec, why: str) -> None:
         """Record that the replica cannot be repaired, so that a new replica is requested in its place."""
@@ -293,16 +353,24 @@ class ReplicaRepair:
         is_only = hosts == {self._broker_id}
         if not self._damage.is_committed(damage):
             return is_only and await self._skip_damage(spec, damage)
-        if await self._salvage.salvage(damage, topic):
+        if await self._salvage.salvage(damage, topic, partial(self._check_loss_is_accepted, spec)):
             return True
         # Skip the log entries that could not be recovered. Internal topics are an exception, because clients
         # would lose committed offsets or transactions without being told. In an internal topic, the entries
         # are skipped only if the partition has no other replica.
         return (is_only or not spec.internal) and await self._skip_damage(spec, damage)
 
+    def _check_loss_is_accepted(self, spec: ReplicaSpec, start: int, end: int | None) -> None:
+        """Raise Busy, unless the user has accepted the loss of records that no disk can read."""
+        topic = self._replicas.metadata.machine.topic_by_id(spec.topic_id)
+        if topic is None or not accepts_loss(topic):
+            raise unreadable_error(start, end)
+
     async def _skip_damage(self, spec: ReplicaSpec, damage: DamagedData) -> bool:
-        if not await self._damage.skip_lost_entries(damage, spec.replica_id):
+        on_unreadable = partial(self._check_loss_is_accepted, spec)
+        if not await self._damage.skip_lost_entries(damage, spec.replica_id, on_unreadable):
             return False
+        self._has_skipped.add(spec.replica_id)
         what = f"continues without some records that no other replica has: {damage.message}"
         self._log(logging.ERROR, "records_missing", spec.replica_id, what)
         replica = self._replicas.by_id.get(spec.replica_id)
@@ -346,9 +414,9 @@ class ReplicaRepair:
             for first in range(max(1, len(sources))):
                 if await self._collect(spec, patch, sources[first:] + sources[:first]):
                     # Skip the write if the replica was deleted in the meantime.
-                    if self._damage.spec_of(spec.replica_id) is not None:
-                        await patch.apply()
-                    return True
+                    return self._damage.spec_of(spec.replica_id) is None or await self._apply(
+                        spec, patch, damage
+                    )
                 patch.discard_frames()
         finally:
             await patch.close()
@@ -368,24 +436,47 @@ class ReplicaRepair:
         )
         return False
 
+    async def _apply(self, spec: ReplicaSpec, patch: LogRepair, damage: BrokenLog) -> bool:
+        """Write the verified entries to their segments. Return False if the replica has to be replaced."""
+        try:
+            await patch.apply()
+        except UnreadablePage as error:
+            if spec.replica_id not in self._damage.unrecovered or spec.topic == METADATA_TOPIC:
+                raise
+            # The rest of the page belongs to an entry that the journal only refers to, so there is no
+            # verified copy of the whole page. The peers that sent the entries can fill a new replica instead.
+            self.replace(spec, error.message)
+            return False
+        path, first = damage.segment.path, damage.segment.last_index + 1
+        what = f"rewrote {path} from a verified copy, beginning with entry {first}"
+        self._log(logging.WARNING, "segment_rewritten", spec.replica_id, what)
+        return True
+
     async def _collect(self, spec: ReplicaSpec, patch: LogRepair, sources: list[int]) -> bool:
-        """Fetch replacements for damaged log entries from the brokers in ``sources``, and add them to
-        ``patch``.
+        """Fetch replacements for damaged log entries from this broker's memory or from the brokers in
+        ``sources``, and add them to ``patch``.
 
         Return True once the entries' chained checksums prove that they are the original entries.
         """
         while not patch.is_proven:
-            for broker_id in sources:
-                try:
-                    await patch.add(await self._frames_of(broker_id, spec, patch.index, patch.prev_crc))
-                except CorruptFrame:
-                    continue  # This broker does not have the entries, or its copies are damaged.
-                break
-            else:
+            cached = self._damage.read_frames_in_memory(
+                spec.replica_id, patch.index, patch.prev_crc, FRAMES_BYTES_MAX
+            )
+            if cached:
+                await patch.add(cached)
+            elif not await self._add_from_peers(spec, patch, sources):
                 return False
             if patch.is_disproven:
                 return False
         return True
+
+    async def _add_from_peers(self, spec: ReplicaSpec, patch: LogRepair, sources: list[int]) -> bool:
+        """Add the next entries from the first broker that has them, and return whether any broker had."""
+        for broker_id in sources:
+            with suppress(CorruptFrame):  # This broker does not have the entries, or its copies are damaged.
+                await patch.add(await self._frames_of(broker_id, spec, patch.index, patch.prev_crc))
+                return True
+        return False
 
     async def _frames_of(self, broker_id: int, spec: ReplicaSpec, index: int, prev_crc: int) -> memoryview:
         request = LogFramesRequest(spec.topic_id, spec.partition, index, prev_crc, FRAMES_BYTES_MAX)
@@ -473,9 +564,12 @@ class ReplicaRepair:
         retention already allows it, so no records are deleted early. Until then, followers that need the
         damaged snapshot have to wait.
         """
-        if await self._damage.drop_snapshot(spec.replica_id, index):
-            return True
         replica = self._replicas.by_id.get(spec.replica_id)
+        if await self._damage.drop_snapshot(spec.replica_id, index):
+            # A log with lost or unreadable entries cannot be replayed, so it needs a new snapshot.
+            if replica is not None and (replica.log.missing or spec.replica_id in self._waits):
+                replica.save_state()
+            return True
         if replica is None:
             return False
         for newer in [kept for kept in replica.log.snapshots if index < kept <= replica.droppable_index]:

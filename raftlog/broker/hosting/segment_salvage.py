@@ -9,6 +9,8 @@ such chain, although the entries around it may be intact somewhere::
 All replicas store an entry at the same position of the same segment. Every valid entry that the archive or a
 peer has within the range is therefore copied to its position. The chain of checksums then decides, as for any
 other bytes on the disk, which of them belong to this log.
+
+A peer whose disk cannot read the range may still have it, and says so in its response.
 """
 
 from __future__ import annotations
@@ -21,15 +23,18 @@ from raftlog.archive.cuts import CutIndex, newest_cut
 from raftlog.archive.topics import read_range
 from raftlog.broker.partitions.host import PartitionHost
 from raftlog.broker.partitions.other_copies import is_written_off, waiting_error
-from raftlog.errors import Busy, DamagedData, ProtocolError, RaftlogError
+from raftlog.errors import Busy, DamagedData, ProtocolError, RaftlogError, StorageFailed
 from raftlog.net.rpc_repair import SegmentBytesRequest, SegmentBytesResponse
 from raftlog.record.frame import iter_frames
 from raftlog.state.image import Topic
-from raftlog.storage.disk import Disk, DiskFile, Write
-from raftlog.storage.repair.intact_frames import READ_BYTES, frames_after
+from raftlog.storage.disk import Disk
+from raftlog.storage.repair.intact_frames import READ_BYTES, frames_after, valid_run
 from raftlog.storage.repair.missing_records import DamagedRange
+from raftlog.storage.repair.segment_writer import SegmentWriter
 from raftlog.storage.segments.damage import BrokenLog
+from raftlog.storage.segments.missing import OnUnreadable
 from raftlog.storage.segments.segment import Segment, segment_path
+from raftlog.storage.unreadable import unreadable_ranges
 
 _TIMEOUT_S: Final = 5.0
 _POSITION_MAX: Final = 1 << 62
@@ -44,50 +49,57 @@ class SegmentSalvage:
         self._host = host
         self._disk = disk
 
-    async def salvage(self, broken: BrokenLog, topic: Topic) -> bool:
+    async def salvage(self, broken: BrokenLog, topic: Topic, on_unreadable: OnUnreadable) -> bool:
         """Fill the damaged ranges of a segment with every entry that a peer or the archive still has.
 
+        Args:
+            on_unreadable: Called if damage is left that some peer's disk cannot read.
+
         Returns:
-            True if no damage is left, and False if the remaining damaged entries exist nowhere.
+            True if no damage is left, and False if no peer can supply the remaining damaged entries.
 
         Raises:
             RaftlogError: The archive, or a replica that may have the entries, does not respond.
         """
         host, segment, spec = self._host, broken.segment, broken.segment.spec
         find_ranges = partial(host.store.damage.find_damaged_ranges, broken)
-        ranges, silent = await find_ranges(), set[int]()
-        with closing(await self._disk.open(segment.path)) as file:
-            for member, broker_id in topic.partitions[spec.partition].members:
-                if member == spec.replica_id:
-                    continue
-                try:
-                    copied = [
-                        await self._copy(_PeerFile(host, broker_id, member, segment, each.end), file, each)
-                        for each in ranges
-                    ]
-                except RaftlogError:
-                    if not is_written_off(host, topic, spec.partition, member):
-                        silent.add(broker_id)
-                else:
-                    ranges = await find_ranges() if any(copied) else ranges
-            if ranges and await self._copy_from_archive(segment, file, ranges):
-                ranges = await find_ranges()
+        ranges, silent, is_unreadable = await find_ranges(), set[int](), False
+        for member, broker_id in topic.partitions[spec.partition].members:
+            if member == spec.replica_id:
+                continue
+            writer = host.store.damage.start_salvage(segment)
+            sources = [_PeerFile(host, broker_id, member, segment, each.end) for each in ranges]
+            try:
+                copied = [await self._copy(*pair, writer) for pair in zip(sources, ranges, strict=True)]
+            except RaftlogError:
+                if not is_written_off(host, topic, spec.partition, member):
+                    silent.add(broker_id)
+            else:
+                await writer.flush()
+                is_unreadable |= any(source.is_unreadable for source in sources)
+                ranges = await find_ranges() if any(copied) else ranges
+        if ranges and await self._copy_from_archive(segment, ranges):
+            ranges = await find_ranges()
         known = host.store.damage.missing.get(spec.replica_id, ())
         new = [each.lost for each in ranges if each.lost not in known]
         if new and silent:
             raise waiting_error(new[0].start_offset, new[-1].end_offset, silent)
+        if ranges and is_unreadable:
+            on_unreadable(ranges[0].lost.start_offset, ranges[-1].lost.end_offset)
         return not ranges
 
-    async def _copy(self, source: _PeerFile, file: DiskFile, damaged: DamagedRange) -> bool:
+    async def _copy(self, source: _PeerFile, damaged: DamagedRange, writer: SegmentWriter) -> bool:
         """Copy a peer's valid entries into the damaged range of the file. Return whether any were copied."""
         lost, has_copied = damaged.lost, False
         async for position, header in frames_after(source, lost.position, lost.first_index, lost.last_index):
             frame = await source.read(position, header.length)
-            await self._disk.write([Write(file, position, (frame,))])
-            has_copied = True
+            # The peer's disk may have failed since the entry was found, and its filler must not be written.
+            if valid_run(frame, header.index, header.prev_crc, header.length):
+                await writer.add(position, frame)
+                has_copied = True
         return has_copied
 
-    async def _copy_from_archive(self, segment: Segment, file: DiskFile, ranges: list[DamagedRange]) -> bool:
+    async def _copy_from_archive(self, segment: Segment, ranges: list[DamagedRange]) -> bool:
         """Fill the damaged ranges with log entries from the archive's newest cut (cluster snapshot). Return
         whether any entries were copied.
 
@@ -104,25 +116,25 @@ class SegmentSalvage:
             (each.lost.first_index, each.prev_crc): (each.lost.position, each.lost.last_index)
             for each in ranges
         }
-        has_copied = False
+        has_copied, writer = False, self._host.store.damage.start_salvage(segment)
         for place in pieces.entry_places(spec.topic_id, spec.partition):
             # If this part of the archive is damaged too, skip it and try the remaining parts.
             with suppress(DamagedData):
                 async for frames in read_range(archive.bucket, place):
-                    writes = []
                     for header, at in iter_frames(frames, check=False):
                         position, last_index = wanted.pop((header.index, header.prev_crc), (0, 0))
                         if header.index <= last_index:
-                            writes.append(Write(file, position, (frames[at : at + header.length],)))
+                            await writer.add(position, frames[at : at + header.length])
                             wanted[header.index + 1, header.crc] = position + header.length, last_index
-                    await self._disk.write(writes)
-                    has_copied |= bool(writes)
+                            has_copied = True
+        await writer.flush()
         return has_copied
 
     async def serve_segment(self, request: SegmentBytesRequest) -> tuple[SegmentBytesResponse, bytes]:
         """Return a chunk of a segment file to a peer that is repairing its own copy of the segment.
 
-        An empty chunk means that this replica definitely has no data at the requested position.
+        An empty chunk means that this replica definitely has no data at the requested position, unless the
+        response says that the file is unreadable.
 
         Raises:
             Busy: The segment is gone, but this replica may still have its records in compacted or archived
@@ -131,11 +143,12 @@ class SegmentSalvage:
         if not 0 <= request.position < _POSITION_MAX:
             raise ProtocolError(f"invalid request for a segment: the position is out of range: {request}")
         store, size = self._host.store, min(request.bytes_max, READ_BYTES)
-        log = store.logs.get(request.replica_id)
+        log, is_held = store.logs.get(request.replica_id), False
         if log is not None:
             # The requested log entries may so far be only in memory and in the write-ahead log. Flush them to
             # the segment file, because the code below reads that file directly.
             await store.seal(log)
+            is_held = store.is_held(log)
             if request.base_index < log.first_index:
                 raise Busy("the replica has already deleted, compacted or archived this segment")
             segment = log.segment_of(request.base_index)
@@ -144,18 +157,26 @@ class SegmentSalvage:
         path = segment_path(request.replica_id, request.base_index, request.base_offset)
         try:
             with closing(await self._disk.open(path)) as file:
-                return SegmentBytesResponse(), await file.read(request.position, max(size, 0))
+                data = await file.read(request.position, max(size, 0))
         except FileNotFoundError:
             return SegmentBytesResponse(), b""
+        except StorageFailed:
+            return SegmentBytesResponse(is_unreadable=True), b""
+        return SegmentBytesResponse(is_held or bool(unreadable_ranges(data))), data
 
 
 class _PeerFile:
-    """Reads a peer's copy of a segment, as if the file ended at position ``end``."""
+    """Reads a peer's copy of a segment, as if the file ended at position ``end``.
+
+    Attributes:
+        is_unreadable: True if the peer's disk has failed any of the reads.
+    """
 
     def __init__(
         self, host: PartitionHost, broker_id: int, replica_id: int, segment: Segment, end: int
     ) -> None:
         self.path = segment.path
+        self.is_unreadable = False
         self._send = partial(host.router.send_for_payload, broker_id, timeout=_TIMEOUT_S)
         self._request = partial(SegmentBytesRequest, replica_id, segment.base_index, segment.base_offset)
         self._end = end
@@ -163,7 +184,8 @@ class _PeerFile:
     async def read(self, position: int, size: int) -> bytes:
         data, size = bytearray(), min(size, self._end - position)
         while len(data) < size:
-            _, chunk = await self._send(self._request(position + len(data), size - len(data)))
+            response, chunk = await self._send(self._request(position + len(data), size - len(data)))
+            self.is_unreadable |= response.is_unreadable
             if not chunk:
                 break
             data += chunk

@@ -15,16 +15,20 @@ from raftlog.broker.partitions.volume_transfer import VolumeTransfer
 from raftlog.errors import ArchiveUnavailable, RaftlogError
 from raftlog.record.frame import Buffer
 from raftlog.record.volume import Volume
+from raftlog.storage.segments.missing import OnUnreadable
 from raftlog.storage.volumes.volume_file import ReadPart
 
 
-async def salvage_volumes(partition: RecordReplica, transfer: VolumeTransfer) -> list[Volume] | None:
+async def salvage_volumes(
+    partition: RecordReplica, transfer: VolumeTransfer, on_unreadable: OnUnreadable
+) -> list[Volume] | None:
     """Return the leader's list of volumes, with replacements for the damaged ones.
 
     The result is None if a replica may still have the damaged records in other files.
 
     Raises:
-        RaftlogError: The archive, or a replica that may have the records, does not respond.
+        RaftlogError: The archive, or a replica that may have the records, does not respond. Or
+            ``on_unreadable`` has raised the error, because some disk cannot read its copy.
     """
     host, spec, volumes = partition.host, partition.log.spec, partition.log.volumes
     topic = host.image.topic_by_id(spec.topic_id)
@@ -54,7 +58,7 @@ async def salvage_volumes(partition: RecordReplica, transfer: VolumeTransfer) ->
             sources: list[ReadPart] = [partial(transfer.read_part, each, volume) for each in members]
             sources.append(partial(read_archived, partition, volume))
             if not await volumes.restore(volume, sources):
-                result += await volumes.salvage(volume, sources, partition.leader_time_ms())
+                result += await volumes.salvage(volume, sources, partition.leader_time_ms(), on_unreadable)
                 continue
         result.append(volume)
     return result

@@ -1,7 +1,7 @@
 """Logs the events that operators should know about, each as a log line with an event name and structured
 fields.
 
-The event names are machine-readable and stable. They are listed in docs/reference/logs.md.
+The event names are machine-readable and stable. They are listed in docs/operate/monitor.md.
 """
 
 from __future__ import annotations

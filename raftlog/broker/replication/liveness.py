@@ -434,7 +434,7 @@ class BrokerLiveness:
                 heard.oldest_unacknowledged_ms = heard.oldest_unacknowledged_ms or handled_until_ms
             heartbeat = BrokerHeartbeat(
                 retired,
-                store.should_hand_over or store.damage.has_damaged_segments,
+                store.declines_leadership,
                 handled_until_ms,
                 answered_ms,
                 contacts.needed_rate(broker_id),

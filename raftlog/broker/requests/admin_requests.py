@@ -11,7 +11,7 @@ from functools import partial
 from typing import Any
 
 from raftlog.broker.broker import Broker
-from raftlog.broker.metadata.internal_topics import check_reserved
+from raftlog.broker.metadata.internal_topics import COORDINATOR_TOPICS, check_reserved
 from raftlog.broker.metadata.metadata_service import TOPIC_PARTITIONS_MAX
 from raftlog.broker.metadata.topic_config import check_min_insync_replicas, plan_change
 from raftlog.broker.partitions.skipped_tasks import store_skipped_tasks
@@ -119,7 +119,9 @@ class AdminRequests:
     def _configure_topic(self, request: ConfigureTopicRequest, payload: memoryview, reply: Reply) -> None:
         replica = self._broker.metadata.replica
         staged = replica.check_serving()
-        check_reserved(request.name, internal=False)
+        # An internal topic has no settings for users, except the one with which they accept a loss.
+        is_consent = request.config.keys() == {"unclean_leader_election"} and not request.replace
+        check_reserved(request.name, internal=is_consent and request.name in COORDINATOR_TOPICS)
         config: dict[str, Any] = {}
 
         def decide() -> list[Command]:

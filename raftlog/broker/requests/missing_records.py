@@ -58,6 +58,8 @@ def _find_lost_range(replica: PartitionReplica, offset: int, error: DamagedData)
     for first, following in replica.log.missing_ranges():
         if first <= offset < following:
             return following, "damaged, and no other replica has them"
+    if offset in (unreadable := replica.log.unreadable_offsets):
+        return unreadable.stop, "unreadable on every replica's disk, but may be intact"
     if volume := replica.find_unreadable_volume(offset):
         return volume.end_offset, f"damaged or missing in the archive: {error.message}"
     return None

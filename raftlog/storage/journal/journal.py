@@ -15,9 +15,10 @@ In the first write to a file, the SYNC_MARK is followed by checkpoints of all re
 therefore needed only for entries that have not been flushed yet (see :mod:`raftlog.storage.journal.files`).
 
 If the device is full, the whole write is retried at the same position. This is safe, because a sync cannot
-lose data that the kernel never accepted. No other error is retried, least of all a failed sync, because
-everything that it covered may be lost, and so may later writes to the same file. The store has then failed,
-and the next start rewrites what it finds to new files (see :mod:`raftlog.storage.recovery.rewrite_unsynced`).
+lose data that the kernel never accepted. The same holds for a write that meets an unreadable page. No other
+error is retried, least of all a failed sync, because everything that it covered may be lost, and so may later
+writes to the same file. The store has then failed, and the next start rewrites what it finds to new files
+(see :mod:`raftlog.storage.recovery.rewrite_unsynced`).
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ from raftlog.errors import RaftlogError, StorageFailed, StorageFull
 from raftlog.raft.types import Append
 from raftlog.storage.config import StorageConfig
 from raftlog.storage.disk import Disk, Write
-from raftlog.storage.disk_watchdog import is_shortage
+from raftlog.storage.disk_watchdog import SHORTAGE_S_MAX, is_shortage
 from raftlog.storage.journal.confirmed import WRITES_UNTRUSTED, Confirmed
 from raftlog.storage.journal.files import JournalFile, JournalFiles
 from raftlog.storage.journal.format import (
@@ -53,6 +54,7 @@ from raftlog.storage.journal.replay import UnrecoveredReplica
 from raftlog.storage.journal.unsynced_writes import UnsyncedWrites
 from raftlog.storage.replica_log import ReplicaLog
 from raftlog.storage.segments.segment import Segment
+from raftlog.storage.unreadable import PAGE_BYTES, UnreadablePage
 
 T = TypeVar("T")
 Done: TypeAlias = Callable[[BaseException | None], None]
@@ -221,6 +223,19 @@ class Journal:
         self._resets[log.spec.replica_id] = log
         await self.checkpoint(())
 
+    async def stop_direct_writes(self, log: ReplicaLog) -> None:
+        """Keep all of the log's unflushed entries in the journal itself, including the large ones.
+
+        When this returns, the log's segment files hold nothing of value after their flushed entries, and the
+        journal does not write to them until the log's next flush.
+
+        Raises:
+            StorageFailed: The journal has failed.
+        """
+        log.stop_direct_writes()
+        self._logs_to_copy[log.spec.replica_id] = (log, log.flushed_index + 1)
+        await self.checkpoint([log])
+
     def fail(self, error: RaftlogError) -> None:
         """Reject all further writes, because another part of the store has failed."""
         self._fail(error)
@@ -366,7 +381,7 @@ class Journal:
             if not write.sync:
                 self._add_unsynced(parts, write, now)
             self._finish(file, write)
-        elif isinstance(error, StorageFull) or is_shortage(error):
+        elif isinstance(error, StorageFull | UnreadablePage) or is_shortage(error):
             self._start_task(partial(self._write_in_steps, file, parts[0], write, now))
         else:
             self._fail(error)
@@ -441,7 +456,7 @@ class Journal:
         has also been synced, unless its sync was deferred.
         """
         self._position = write.position
-        for segment, _, _ in write.direct:
+        for _, segment, _, _ in write.direct:
             segment.header_written = True
         if write.sync:
             self._synced_position = write.position
@@ -519,16 +534,22 @@ class Journal:
         """Perform a journal (WAL) write that cannot be done with a single disk operation.
 
         There are three such cases: a large entry needs a new segment file to be opened, the sync must also
-        cover earlier writes, or the first attempt failed for lack of disk space, file descriptors or memory.
+        cover earlier writes, or the first attempt failed in a way that allows a retry.
         """
         parts: list[Write] = []
 
         async def attempt(before: list[Write]) -> None:
             nonlocal parts
-            for segment, _, _ in write.direct:
+            for _, segment, _, _ in write.direct:
                 await segment.open(self._disk)
             parts = [part, *write.direct_writes()]
-            await self._disk.commit([*before, *parts] if write.sync else parts, sync=write.sync)
+            earlier = before if write.sync else []
+            try:
+                await self._disk.commit([*earlier, *parts], sync=write.sync)
+            except UnreadablePage:
+                write.store_direct_entries(self._synced_position)
+                parts = [part]
+                await self._commit_despite_unreadable_page(earlier, part, sync=write.sync)
 
         await self._retry_with_unsynced(attempt)
         if self.failed is not None:
@@ -536,6 +557,31 @@ class Journal:
         if not write.sync:
             self._add_unsynced(parts, write, now)
         self._finish(file, write)
+
+    async def _commit_despite_unreadable_page(self, earlier: list[Write], part: Write, *, sync: bool) -> None:
+        """Repeat a write to the journal file while its first page is unreadable, for a limited time.
+
+        Failing at once would restart the broker, and replicas with ``flush_interval_ms`` would then have to
+        assume that they have lost entries.
+        """
+        # Nothing valid follows the write, so pad it to the end of its last page, which then needs no read.
+        end = part.position + sum(map(len, part.buffers))
+        padded = Write(part.file, part.position, [*part.buffers, bytes(-end % PAGE_BYTES)])
+        deadline = self._loop.time() + SHORTAGE_S_MAX
+        stop_watching = self._disk.watchdog.begin("its disk cannot read the last page of its write-ahead log")
+        try:
+            while True:
+                try:
+                    return await self._disk.commit([*earlier, padded], sync=sync)
+                except UnreadablePage:
+                    if self._closing or self._loop.time() >= deadline:
+                        raise
+                # A file system that has shut itself down fails writes with the same error code. It also fails
+                # this sync, which ends the retries.
+                await self._disk.commit([Write(part.file, 0, ())])
+                await asyncio.sleep(self._config.retry_seconds)
+        finally:
+            stop_watching()
 
     def _add_unsynced(self, parts: list[Write], write: JournalWrite, now: float) -> None:
         """Track a write whose sync was deferred, and schedule that sync.

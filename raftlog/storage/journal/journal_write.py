@@ -31,7 +31,7 @@ class JournalWrite:
     Attributes:
         position: The journal position at which the write ends so far.
         buffers: The bytes to write.
-        direct: (segment, position, frame) of each large entry that goes to its segment instead.
+        direct: (log, segment, position, frame) of each large entry that goes to its segment instead.
         resets: The logs that were replaced by a snapshot and are now empty.
         term_or_vote_changes: The logs whose term or vote changes, by replica id.
         entries: (replica id, first index, last index) of each run of entries in the write.
@@ -55,7 +55,7 @@ class JournalWrite:
     def __init__(self, position: int) -> None:
         self.position = position
         self.buffers: list[Buffer] = []
-        self.direct: list[tuple[Segment, int, Buffer]] = []
+        self.direct: list[tuple[ReplicaLog, Segment, int, Buffer]] = []
         self.resets: list[ReplicaLog] = []
         self.term_or_vote_changes: dict[int, ReplicaLog] = {}
         self.entries: list[tuple[int, int, int]] = []
@@ -104,7 +104,7 @@ class JournalWrite:
                 # A later append in the same write may have replaced this entry. In that case, do not write it
                 # to the segment, because its position there now belongs to another entry.
                 if place is not None and log.tail.at(entry.index) is entry:
-                    self.direct.append((direct[entry.index], place.position, frame))
+                    self.direct.append((log, direct[entry.index], place.position, frame))
                     record = encode_entry_ref(position, replica_id, entry, place)
                     buffers.append(record)
                     position += len(record)
@@ -170,17 +170,28 @@ class JournalWrite:
     @property
     def segments_are_open(self) -> bool:
         """True if all segments that :meth:`direct_writes` writes to are already open."""
-        return all(segment.file is not None for segment, _, _ in self.direct)
+        return all(segment.file is not None for _, segment, _, _ in self.direct)
 
     def direct_writes(self) -> list[Write]:
         """Return the writes that put the large entries into their segments, which must be open."""
         writes: list[Write] = []
-        for segment, position, frame in self.direct:
+        for _, segment, position, frame in self.direct:
             assert segment.file is not None
             if not segment.header_written:
                 writes.append(Write(segment.file, 0, (segment.header.encode(),)))
             writes.append(Write(segment.file, position, (frame,)))
         return writes
+
+    def store_direct_entries(self, synced: int) -> None:
+        """Add the large entries to the journal itself, because a segment cannot be written. On replay, these
+        copies replace the references before them.
+        """
+        for log, _, _, frame in self.direct:
+            log.stop_direct_writes()
+            self.add_frame(log.spec.replica_id, frame)
+        self.direct = []
+        if self.sync:
+            self.finish(synced)
 
     def add_frame(self, replica_id: int, frame: Buffer) -> None:
         """Add an ENTRY record that contains the whole encoded entry."""

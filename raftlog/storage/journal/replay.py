@@ -21,6 +21,7 @@ from raftlog.storage.journal.format import (
 )
 from raftlog.storage.journal.scan import JournalScan
 from raftlog.storage.segments.segment import Checkpoint, FrameLocation, segment_path
+from raftlog.storage.unreadable import unreadable_error, unreadable_ranges
 
 _KNOWN_KINDS = frozenset(RecordKind)
 
@@ -177,10 +178,15 @@ class ReplicaReplay:
 
 
 class ReferencedFrames:
-    """Reads and caches the large entries that the journal (WAL) refers to but that are stored in segments."""
+    """Reads and caches the large entries that the journal (WAL) refers to but that are stored in segments.
+
+    Attributes:
+        unreadable: The error for each entry that the disk could not read, by replica id and log index.
+    """
 
     def __init__(self, disk: Disk) -> None:
         self._disk = disk
+        self.unreadable: dict[tuple[int, int], DamagedData] = {}
         self._frame_cache: dict[tuple[int, FrameLocation, int], bytes | None] = {}
 
     async def read(self, replica_id: int, entry: JournaledEntry) -> bytes | None:
@@ -202,6 +208,8 @@ class ReferencedFrames:
             data = await file.read(place.position, header.length)
         finally:
             file.close()
+        if ranges := unreadable_ranges(data):
+            self.unreadable[replica_id, header.index] = unreadable_error(path, ranges[0].start)
         try:
             found = Entry.parse(data)
         except CorruptFrame:
@@ -215,6 +223,9 @@ async def replay_consistent(scan: JournalScan, source: ReferencedFrames) -> dict
     The journal holds only a reference to each large entry, whose bytes go to a segment. If those bytes are
     missing and the reference is not known to have been synced, the write was torn. The scanned journal is
     then treated as ending before the reference, and is replayed again.
+
+    Raises:
+        DamagedData: The disk cannot read such an entry, so it is unknown whether the write was torn.
     """
     while True:
         replicas = replay(scan)
@@ -228,6 +239,8 @@ async def replay_consistent(scan: JournalScan, source: ReferencedFrames) -> dict
                     and (torn is None or entry.position < torn)
                     and await source.read(replica_id, entry) is None
                 ):
+                    if error := source.unreadable.get((replica_id, entry.header.index)):
+                        raise error
                     torn = entry.position
         if torn is None:
             return replicas

@@ -62,7 +62,7 @@ from raftlog.storage.journal.format import (
     record_begins,
     scan_records,
 )
-from raftlog.storage.unreadable import unreadable_ranges
+from raftlog.storage.unreadable import unreadable_error, unreadable_ranges
 from raftlog.util.ensure import ensure
 
 
@@ -195,6 +195,12 @@ async def scan_journal(
         data = await disk.read_file(journal_path(sequence))
         _add_file(scan, sequence, data, disk_id)
     _check_files(scan, sequence_min)
+    # The advice for corrupt bytes is to give up the directory, which would be wrong for a fault that passes.
+    unreadable = {file.path for file in scan.files if file.ends_at_unreadable_page}
+    scan.damage = [
+        unreadable_error(each.path, each.position) if each.path in unreadable else each
+        for each in scan.damage
+    ]
     return scan
 
 

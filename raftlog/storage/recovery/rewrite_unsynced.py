@@ -112,9 +112,9 @@ async def truncate_unsynced(disk: Disk, replica: RecoveredReplica) -> None:
         file = await disk.open(segment.path)
         try:
             try:
-                await disk.truncate(file, segment.end_position)
+                await segment.trim(disk, file)
             # Retry once. The error may concern the data being truncated, and the kernel reports it only once.
             except StorageFailed:
-                await disk.truncate(file, segment.end_position)
+                await segment.trim(disk, file)
         finally:
             file.close()

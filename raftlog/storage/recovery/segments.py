@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from raftlog.errors import DamagedData
 from raftlog.raft.types import HardState
 from raftlog.storage.config import ReplicaSpec, StorageConfig
-from raftlog.storage.disk import Disk, DiskFile
+from raftlog.storage.disk import Disk
 from raftlog.storage.segments.damage import BrokenLog, BrokenSnapshot
 from raftlog.storage.segments.index import SegmentSummary, read_index, read_summary
 from raftlog.storage.segments.scan import scan_frames
@@ -22,6 +22,7 @@ from raftlog.storage.segments.segment import (
     segment_path,
 )
 from raftlog.storage.snapshot_file import parse_snapshot_name, read_snapshot
+from raftlog.storage.unreadable import unreadable_ranges
 
 
 @dataclass(slots=True)
@@ -144,9 +145,17 @@ async def _load_chain(
     segments = list(verified_segments)
     name = (segments[-1].last_index + 1, segments[-1].end_offset) if segments else first
     while name in names:
-        segment = await _load(disk, config, spec, name, checkpoint, segments[-1] if segments else None)
+        previous = segments[-1] if segments else None
+        try:
+            segment = await _load(disk, config, spec, name, checkpoint, previous)
+        except BrokenLog as error:
+            if not _has_ended_early(error.segment, names, checkpoint):
+                raise
+            segment = error.segment
         if segment is None:
             break
+        if not segment.is_full and _has_ended_early(segment, names, checkpoint):
+            segment.limit = segment.append_position = segment.end_position
         segments.append(segment)
         if not segment.is_full:
             break
@@ -170,6 +179,15 @@ async def _load_chain(
     return segments
 
 
+def _has_ended_early(segment: Segment, names: set[tuple[int, int]], checkpoint: Checkpoint) -> bool:
+    """Return whether another file continues the flushed entries where the segment's valid entries end.
+
+    The index file normally says that a segment has ended early, but that file may be damaged.
+    """
+    following = segment.last_index + 1
+    return segment.base_index < following <= checkpoint.index and (following, segment.end_offset) in names
+
+
 async def _load(
     disk: Disk,
     config: StorageConfig,
@@ -189,7 +207,8 @@ async def _load(
         anchors.add((summary.last_index, summary.last_crc))
     file = await disk.open(path)
     try:
-        header = await _checked_header(file, spec, name, previous)
+        head = await file.read(0, SEGMENT_HEADER_BYTES)
+        header = _checked_header(head, path, spec, name, previous)
         if header is None:
             if previous is None:
                 fresh = await _first_segment(disk, config, spec, base_index)
@@ -197,7 +216,11 @@ async def _load(
                 fresh = Segment(
                     spec, *name, previous.last_term, previous.last_crc, config.index_interval_bytes
                 )
-            raise BrokenLog.at(fresh, "the header is corrupt", anchors)
+            # The header holds nothing that is not known by now. If it is merely unreadable, the replica can
+            # run, and only the reads of that page fail.
+            if summary is None or not unreadable_ranges(head):
+                raise BrokenLog.at(fresh, "the header is corrupt", anchors)
+            header = fresh.header
         segment = _empty_segment(header, spec, config.index_interval_bytes)
         if summary is not None:
             await _restore(disk, segment, summary)
@@ -216,14 +239,14 @@ async def _load(
     return segment
 
 
-async def _checked_header(
-    file: DiskFile, spec: ReplicaSpec, name: tuple[int, int], previous: Segment | None
+def _checked_header(
+    head: bytes, path: str, spec: ReplicaSpec, name: tuple[int, int], previous: Segment | None
 ) -> SegmentHeader | None:
-    """Read a segment's header. Return None if it is corrupt, does not match ``name``, or does not follow
+    """Decode a segment's header. Return None if it is corrupt, does not match ``name``, or does not follow
     ``previous``.
     """
     try:
-        header = decode_segment_header(await file.read(0, SEGMENT_HEADER_BYTES), file.path)
+        header = decode_segment_header(head, path)
     except DamagedData:
         return None
     if previous is not None:

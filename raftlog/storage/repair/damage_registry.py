@@ -9,12 +9,14 @@ A running replica may also have damaged segments and snapshots. Reads of those p
 keeps working.
 
 Entries that no replica has any more are *skipped* (``skip_lost_entries``). The log continues after them, and
-readers are told what is missing.
+readers are told what is missing. Entries that the disk merely cannot read are skipped only with the user's
+consent. Until then, their segment stays registered as damaged.
 """
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 
 import msgspec
 
@@ -36,20 +38,23 @@ from raftlog.storage.repair.log_repair import LogRepair
 from raftlog.storage.repair.missing_entries import skip_lost_in_journal
 from raftlog.storage.repair.missing_records import (
     DamagedRange,
+    apply_scan,
     find_damaged_ranges,
     load_missing,
+    scan_running_segment,
     skip_lost_entries,
-    skip_lost_in_running_segment,
     store_missing,
 )
+from raftlog.storage.repair.segment_writer import SegmentWriter
 from raftlog.storage.replica_log import ReplicaLog
 from raftlog.storage.segments.damage import BrokenLog, BrokenSnapshot
-from raftlog.storage.segments.missing import MissingRecords
+from raftlog.storage.segments.missing import MissingRecords, OnUnreadable
 from raftlog.storage.segments.segment import Segment
 from raftlog.storage.snapshot_file import parse_snapshot, read_snapshot, snapshot_path
 from raftlog.storage.volumes.volume_file import volume_path
 
 ReopenReplica = Callable[[RecoveredReplica], Awaitable[None]]
+PauseFlush = Callable[[ReplicaLog], AbstractAsyncContextManager[None]]
 
 
 class DamageRegistry:
@@ -58,6 +63,7 @@ class DamageRegistry:
     Args:
         logs: The logs of the running replicas.
         reopen: Called with a replica that has been repaired and recovered, to add it to the running ones.
+        pause_flush: Keeps the flusher and the journal from writing to a running log's segments.
 
     Attributes:
         unrecovered: The replicas that are too damaged to run, by id.
@@ -68,7 +74,12 @@ class DamageRegistry:
     """
 
     def __init__(
-        self, disk: Disk, config: StorageConfig, logs: Mapping[int, ReplicaLog], reopen: ReopenReplica
+        self,
+        disk: Disk,
+        config: StorageConfig,
+        logs: Mapping[int, ReplicaLog],
+        reopen: ReopenReplica,
+        pause_flush: PauseFlush,
     ) -> None:
         self.unrecovered: dict[int, UnrecoveredReplica] = {}
         self.restarted_from_snapshot: set[int] = set()
@@ -78,6 +89,7 @@ class DamageRegistry:
         self._config = config
         self._logs = logs
         self._reopen = reopen
+        self._pause_flush = pause_flush
         self._segments: dict[int, dict[int, Segment]] = {}
         self._snapshots: dict[int, set[int]] = {}
         self._verified_segments: dict[int, list[Segment]] = {}
@@ -103,6 +115,10 @@ class DamageRegistry:
             return True
         log = self._logs.get(replica_id)
         return log is not None and log.volumes.needs_volumes
+
+    def is_damaged(self, segment: Segment) -> bool:
+        """Return whether a segment of a running replica is waiting for its repair."""
+        return segment.base_index in self._segments.get(segment.spec.replica_id, ())
 
     def spec_of(self, replica_id: int) -> ReplicaSpec | None:
         """Return the replica's spec, or None if the replica was removed."""
@@ -206,7 +222,9 @@ class DamageRegistry:
             broken = await find_first_damage(self._disk, segment) if segment in log.segments else None
             if broken is not None and segment in log.segments:
                 return broken
-            del known[base_index]
+            if segment.missing and log.has_segment(segment):
+                await self.recheck_missing(log, segment)
+            known.pop(base_index, None)
         if not known:
             self._segments.pop(log.spec.replica_id, None)
         return None
@@ -229,15 +247,55 @@ class DamageRegistry:
         """Load the list of permanently lost ranges that earlier repairs skipped."""
         self.missing = await load_missing(self._disk)
 
-    def mark_missing(self, log: ReplicaLog) -> None:
+    async def mark_missing(self, log: ReplicaLog) -> None:
         """Tell each of a log's segments which of its entries are permanently lost, so that reads can report
         them. Call this before the log is read.
+
+        The ranges are read again, because the fault that hid them may have passed.
         """
         parts = self.missing.get(log.spec.replica_id, ())
-        if parts:
-            for segment in log.segments:
-                segment.missing = tuple(part for part in parts if part.base_index == segment.base_index)
-            log.collect_missing()
+        for segment in list(log.segments) if parts else ():
+            found = tuple(part for part in parts if part.base_index == segment.base_index)
+            if found and not segment.missing:
+                segment.missing = found
+                log.collect_missing()
+                if await self.recheck_missing(log, segment):
+                    self.add_damaged_segment(segment)
+
+    async def recheck_missing(self, log: ReplicaLog, segment: Segment) -> bool:
+        """Read a segment's lost ranges from the device again, and stop skipping the entries that are valid.
+
+        Returns:
+            True if the disk could not read some of the entries that are still skipped.
+        """
+        with suppress(FileNotFoundError):
+            await self._disk.drop_cache(segment.path)
+        found, is_unreadable = await scan_running_segment(self._disk, segment)
+        is_known = all(
+            any(
+                old.first_index <= new.first_index <= new.last_index <= old.last_index
+                for old in segment.missing
+            )
+            for new in found.missing
+        )
+        if not is_known:
+            self.add_damaged_segment(segment)  # Only a repair may give up further entries.
+        elif found.missing != segment.missing:
+            await self._apply_scan(log, segment, found)
+        return is_unreadable and bool(segment.missing)
+
+    async def _apply_scan(self, log: ReplicaLog, segment: Segment, found: Segment) -> None:
+        if not log.has_segment(segment):
+            return
+        await apply_scan(self._disk, segment, found)
+        for each in log.segments:
+            each.totals = None
+        log.collect_missing()
+        await self._store_missing(log.spec.replica_id, log.missing)
+
+    async def _store_missing(self, replica_id: int, parts: Iterable[MissingRecords]) -> None:
+        self.missing[replica_id] = tuple(sorted(parts, key=lambda part: part.first_index))
+        await store_missing(self._disk, self.missing)
 
     def is_committed(self, broken: BrokenLog) -> bool:
         """Return whether the damaged entries are known to be committed.
@@ -264,11 +322,14 @@ class DamageRegistry:
             raise FileNotFoundError(segment.path)
         return await find_damaged_ranges(self._disk, log.segment_of(segment.base_index), None)
 
-    async def skip_lost_entries(self, damage: DamagedData, replica_id: int) -> bool:
+    async def skip_lost_entries(
+        self, damage: DamagedData, replica_id: int, on_unreadable: OnUnreadable
+    ) -> bool:
         """Skip entries that no replica has any more, so that the log can continue after them.
 
         Args:
             damage: The damage that :meth:`next_damage` returned for this replica.
+            on_unreadable: Called before anything is changed, if the entries may be intact.
 
         Returns:
             False if the entries cannot be skipped.
@@ -277,41 +338,58 @@ class DamageRegistry:
             StorageFull, StorageFailed: The disk is full or has failed.
         """
         damaged, log = self.unrecovered.get(replica_id), self._logs.get(replica_id)
-        known = set(self.missing.get(replica_id, ()))
         if damaged is not None:
-            found = await self._skip_lost_in_unrecovered(damaged)
-        elif log is not None and isinstance(damage, BrokenLog):
-            base_index = damage.segment.base_index
-            running = [each for each in log.segments if each.base_index == base_index]
-            found = await skip_lost_in_running_segment(self._disk, running[0]) if running else ()
-            log.collect_missing()
-            self._segments.get(replica_id, {}).pop(base_index, None)
-            # Forget the lost ranges in segments that retention has removed. Also forget those recorded for
-            # this segment, which the new scan replaces.
-            known = {part for part in known if log.first_index <= part.base_index != base_index}
-        else:
+            known = set(self.missing.get(replica_id, ()))
+            found = await self._skip_lost_in_unrecovered(damaged, on_unreadable)
+            if known.issuperset(found):
+                return False
+            await self._store_missing(replica_id, known.union(found))
+            return True
+        if log is None or not isinstance(damage, BrokenLog):
             return False
-        if damaged is not None and known.issuperset(found):
-            return False
-        self.missing[replica_id] = tuple(sorted({*known, *found}, key=lambda part: part.first_index))
-        await store_missing(self._disk, self.missing)
+        base_index = damage.segment.base_index
+        for segment in [each for each in log.segments if each.base_index == base_index]:
+            scan = await scan_running_segment(self._disk, segment)
+            scan.check(on_unreadable)
+            await self._apply_scan(log, segment, scan.segment)
+        self._segments.get(replica_id, {}).pop(base_index, None)
         return True
 
-    async def _skip_lost_in_unrecovered(self, damaged: UnrecoveredReplica) -> tuple[MissingRecords, ...]:
+    async def _skip_lost_in_unrecovered(
+        self, damaged: UnrecoveredReplica, on_unreadable: OnUnreadable
+    ) -> tuple[MissingRecords, ...]:
         try:
             verified_segments = self._verified_segments.get(damaged.spec.replica_id)
             loaded = await load_segments(
                 self._disk, self._config, damaged.spec, damaged.checkpoint, verified_segments
             )
         except BrokenLog as broken:
-            return await skip_lost_entries(self._disk, broken, damaged.checkpoint)
+            return await skip_lost_entries(self._disk, broken, damaged.checkpoint, on_unreadable)
         except DamagedData:
             return ()
-        return await skip_lost_in_journal(self._disk, damaged, loaded.segments[-1])
+        last = loaded.segments[-1]
+        return await skip_lost_in_journal(self._disk, damaged, last, self._lock_segment, on_unreadable)
 
     async def start_log_repair(self, broken: BrokenLog) -> LogRepair:
         """Start repairing a broken log."""
-        return LogRepair(self._disk, broken, await find_anchors(self._disk, broken))
+        return LogRepair(self._disk, broken, await find_anchors(self._disk, broken), self._lock_segment)
+
+    def start_salvage(self, segment: Segment) -> SegmentWriter:
+        """Return a writer for the single entries that peers or the archive have of a damaged segment."""
+        return SegmentWriter(self._disk, segment, self._lock_segment, skips_unreadable=True)
+
+    @asynccontextmanager
+    async def _lock_segment(self, segment: Segment) -> AsyncIterator[int]:
+        """See :data:`~raftlog.storage.repair.segment_writer.LockSegment`."""
+        log = self._logs.get(segment.spec.replica_id)
+        if log is None:  # A replica that does not run has no other writers.
+            yield await self._disk.file_size(segment.path)
+            return
+        async with self._pause_flush(log):
+            running = log.segment_of(segment.base_index)
+            if log.removed or running.path != segment.path:
+                raise FileNotFoundError(segment.path)
+            yield running.end_position
 
     async def replace_snapshot(self, replica_id: int, index: int, data: Buffer) -> None:
         """Replace a damaged snapshot with a peer's copy. The peer's file is identical, because it captures
@@ -405,6 +483,15 @@ class DamageRegistry:
         damaged = self.unrecovered.get(replica_id)
         found = b"" if damaged is None else run_from_entries(damaged.journaled(), index, prev_crc, bytes_max)
         return found or await read_intact_frames(self._disk, replica_id, index, prev_crc, bytes_max)
+
+    def read_frames_in_memory(self, replica_id: int, index: int, prev_crc: int, bytes_max: int) -> bytes:
+        """Return encoded entries like :meth:`read_frames`, but only if a running log has them in memory."""
+        log = self._logs.get(replica_id)
+        if log is None or not log.tail.first_index <= index <= log.last_index:
+            return b""
+        return run_from_entries(
+            log.tail.slice(index, log.last_index + 1, bytes_max), index, prev_crc, bytes_max
+        )
 
     async def read_snapshot_chunk(
         self, replica_id: int, index: int, position: int, size: int

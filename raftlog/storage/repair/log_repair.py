@@ -13,18 +13,17 @@ survives, the next check of the log finds the remaining damage.
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
+from contextlib import closing
 from typing import Final
 
 from raftlog.errors import CorruptFrame
 from raftlog.record.frame import FRAME_BYTES_MAX, Buffer, FrameHeader, FrameKind, frame_length, parse_frame
 from raftlog.storage.disk import Disk, DiskFile, Write
 from raftlog.storage.repair.intact_frames import READ_BYTES, valid_run
+from raftlog.storage.repair.segment_writer import LockSegment, SegmentWriter
 from raftlog.storage.segments.damage import Anchor, BrokenLog
 from raftlog.storage.segments.segment import Segment, batch_fields, replica_folder
 from raftlog.util.ensure import ensure
-
-_WRITE_CHUNK_BYTES: Final = 4 << 20
-"""The number of bytes to write and sync at a time."""
 
 
 class LogRepair:
@@ -34,6 +33,7 @@ class LogRepair:
         disk: The disk of the damaged replica.
         broken: Describes where the damage starts, and which later entries are known.
         anchors: The entries with known CRCs, from :func:`~raftlog.storage.repair.intact_frames.find_anchors`.
+        lock: Keeps other writers away from a segment's file.
 
     Attributes:
         index: The index of the next entry that is needed.
@@ -41,7 +41,7 @@ class LogRepair:
         last_index: No entry above this index is needed.
     """
 
-    def __init__(self, disk: Disk, broken: BrokenLog, anchors: frozenset[Anchor]) -> None:
+    def __init__(self, disk: Disk, broken: BrokenLog, anchors: frozenset[Anchor], lock: LockSegment) -> None:
         segment = broken.segment
         self.index = segment.last_index + 1
         self.prev_crc = segment.last_crc
@@ -50,6 +50,7 @@ class LogRepair:
         self._disk = disk
         self._segment = segment
         self._anchors = anchors
+        self._lock = lock
         self._path = f"{replica_folder(segment.spec.replica_id)}/repair"
         self._file: DiskFile | None = None
         self._size = 0
@@ -111,13 +112,33 @@ class LogRepair:
         sync.
 
         Raises:
+            UnreadablePage: The entries cover only a part of a page that the disk cannot read.
             StorageFull, StorageFailed: The disk is full or has failed. The call may be retried.
         """
         ensure(self.is_proven)
-        writer = _Writer(self._disk, self._segment)
+        segment = self._segment
+        position, end_offset = segment.end_position, segment.end_offset
+        writer = SegmentWriter(self._disk, segment, self._lock)
+        if not segment.header_written and not self._proven_size:
+            await writer.add(0, segment.header.encode())
         async for frame in self._frames():
-            await writer.add(frame)
+            header = FrameHeader(frame)
+            await writer.add(position, frame)
+            position += header.length
+            if header.kind == FrameKind.BATCH:
+                end_offset = batch_fields(frame)[0]
+            if header.kind == FrameKind.SEGMENT_END or position >= segment.spec.segment_bytes:
+                await writer.flush()
+                await self._trim(segment.path, position)
+                segment = Segment(segment.spec, header.index + 1, end_offset, header.term, header.crc, 1)
+                position, writer = segment.end_position, SegmentWriter(self._disk, segment, self._lock)
         await writer.flush()
+
+    async def _trim(self, path: str, size: int) -> None:
+        """Remove any bytes after the last entry of a full segment."""
+        if await self._disk.file_size(path) > size:
+            with closing(await self._disk.open(path)) as file:
+                await self._disk.truncate(file, size)
 
     async def close(self) -> None:
         """Remove the temporary file."""
@@ -141,60 +162,3 @@ class LogRepair:
             header = parse_frame(data, at)
             yield memoryview(data)[at : at + header.length]
             at += header.length
-
-
-class _Writer:
-    """Writes repaired entries from a given position in one segment, and continues into the following
-    segments.
-    """
-
-    def __init__(self, disk: Disk, segment: Segment) -> None:
-        self._disk = disk
-        self._segment = segment
-        self._header_due = not segment.header_written
-        self._has_rolled = False
-        self._end_offset = segment.end_offset
-        self._position = segment.end_position
-        self._buffered_frames: list[Buffer] = []
-        self._buffered_bytes = 0
-
-    async def add(self, frame: memoryview) -> None:
-        """Add the next encoded entry."""
-        header = FrameHeader(frame)
-        self._buffered_frames.append(bytes(frame))
-        self._buffered_bytes += header.length
-        if header.kind == FrameKind.BATCH:
-            self._end_offset = batch_fields(frame)[0]
-        spec = self._segment.spec
-        if (
-            header.kind == FrameKind.SEGMENT_END
-            or self._position + self._buffered_bytes >= spec.segment_bytes
-        ):
-            await self.flush(is_segment_end=True)
-            self._segment = Segment(spec, header.index + 1, self._end_offset, header.term, header.crc, 1)
-            self._position = self._segment.end_position
-            self._header_due = self._has_rolled = True
-        elif self._buffered_bytes >= _WRITE_CHUNK_BYTES:
-            await self.flush()
-
-    async def flush(self, *, is_segment_end: bool = False) -> None:
-        """Write and sync the buffered entries, and their segment's header if it is missing."""
-        if not self._buffered_frames and (self._has_rolled or not self._header_due):
-            return
-        file = await self._disk.open(self._segment.path, create=True)
-        try:
-            writes = [Write(file, self._position, self._buffered_frames)] if self._buffered_frames else []
-            if self._header_due:
-                writes.append(Write(file, 0, (self._segment.header.encode(),)))
-            await self._disk.write(writes)
-            end = self._position + self._buffered_bytes
-            # An unreadable disk page can only be overwritten as a whole. If the file's last page was
-            # unreadable, the write above has therefore extended the file to the end of that page. Truncate
-            # the file to its correct size.
-            if is_segment_end and await self._disk.file_size(file.path) > end:
-                await self._disk.truncate(file, end)
-        finally:
-            file.close()
-        self._header_due = False
-        self._position += self._buffered_bytes
-        self._buffered_frames, self._buffered_bytes = [], 0

@@ -9,20 +9,22 @@ from collections.abc import Sequence
 
 from raftlog.raft.types import Entry
 from raftlog.record.frame import BATCH, FRAME_HEADER_BYTES, Buffer
-from raftlog.storage.disk import Disk, Write
+from raftlog.storage.disk import Disk
 from raftlog.storage.journal.replay import ReferencedFrames, UnrecoveredReplica
+from raftlog.storage.repair.segment_writer import LockSegment, SegmentWriter
 from raftlog.storage.segments.index import write_index
-from raftlog.storage.segments.missing import MissingRecords
+from raftlog.storage.segments.missing import MissingRecords, OnUnreadable
 from raftlog.storage.segments.segment import Segment, batch_base_offset
 
 
 async def skip_lost_in_journal(
-    disk: Disk, damaged: UnrecoveredReplica, last: Segment
+    disk: Disk, damaged: UnrecoveredReplica, last: Segment, lock: LockSegment, on_unreadable: OnUnreadable
 ) -> tuple[MissingRecords, ...]:
     """Write a damaged replica's journal entries to its segments, skipping the entries that are missing.
 
     Args:
         last: The replica's newest segment.
+        on_unreadable: Called before anything is changed, if the disk cannot read some of the entries.
 
     Returns:
         The missing ranges. If the offset at which the log would continue is unknown, nothing is changed and
@@ -37,13 +39,15 @@ async def skip_lost_in_journal(
                 frame = await source.read(replica_id, journaled)
             if frame is not None:
                 held.append(Entry.of(journaled.header, bytes(frame)))
+    if source.unreadable:
+        on_unreadable(last.end_offset, None)
     if not held or damaged.entries[-1].header.index != held[-1].index or held[-1].kind != BATCH:
         return ()
     missing: list[MissingRecords] = []
     segment, start, buffers = last, last.end_position, list[Buffer]()
     for number, entry in enumerate(held):
         if segment.end_position >= segment.limit:
-            await _save_segment(disk, segment, start, buffers)
+            await _save_segment(disk, segment, lock, start, buffers)
             segment = _next_segment(segment)
             start, buffers = segment.end_position, []
         if (entry.index, entry.prev_crc) != (segment.last_index + 1, segment.last_crc):
@@ -51,7 +55,7 @@ async def skip_lost_in_journal(
             buffers.append(bytes(FRAME_HEADER_BYTES))
         segment.advance(entry, len(entry.frame), entry.frame)
         buffers.append(entry.frame)
-    await _save_segment(disk, segment, start, buffers)
+    await _save_segment(disk, segment, lock, start, buffers)
     return tuple(missing)
 
 
@@ -83,13 +87,12 @@ def _skip_lost_range(segment: Segment, following: Sequence[Entry]) -> MissingRec
     return part
 
 
-async def _save_segment(disk: Disk, segment: Segment, start: int, buffers: Sequence[Buffer]) -> None:
+async def _save_segment(
+    disk: Disk, segment: Segment, lock: LockSegment, start: int, buffers: Sequence[Buffer]
+) -> None:
     if buffers:
-        file = await disk.open(segment.path, create=True)
-        try:
-            header = Write(file, 0, (segment.header.encode(),))
-            await disk.write([header, Write(file, start, buffers)])
-        finally:
-            file.close()
+        writer = SegmentWriter(disk, segment, lock)
+        await writer.add(start, b"".join(buffers))
+        await writer.flush()
         assert segment.index is not None
         await write_index(disk, segment.index_path, segment.summary(), segment.index)

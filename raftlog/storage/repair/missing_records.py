@@ -11,6 +11,10 @@ only if the checksum chain leads from it to an entry whose CRC is known from the
 index file or the journal (WAL). If there is no such frame, the segment ends with the missing range, and the
 log continues in a new segment.
 
+A range that the disk cannot read may be intact, so it is skipped only if the user has accepted the loss. A
+skipped range stays in its file, and is checked again by each restart and scrub, and before the segment is
+converted to a volume.
+
 The missing ranges are listed in the file ``MISSING`` in the broker's directory.
 """
 
@@ -37,7 +41,7 @@ from raftlog.storage.disk import Disk, DiskFile, Write
 from raftlog.storage.repair.intact_frames import READ_BYTES, frames_after
 from raftlog.storage.segments.damage import BrokenLog
 from raftlog.storage.segments.index import SparseIndex, read_index, write_index
-from raftlog.storage.segments.missing import MissingRecords
+from raftlog.storage.segments.missing import MissingRecords, OnUnreadable
 from raftlog.storage.segments.scan import scan_frames
 from raftlog.storage.segments.segment import (
     SEGMENT_HEADER_BYTES,
@@ -49,6 +53,7 @@ from raftlog.storage.segments.segment import (
     replica_folder,
     segment_path,
 )
+from raftlog.storage.unreadable import UnreadablePage, unreadable_ranges
 
 MISSING_PATH: Final = "MISSING"
 _MAGIC: Final = b"RLOGMISS"
@@ -95,12 +100,48 @@ class _SegmentEnd:
     """The record offset after the segment's last entry."""
     position: int = 0
     """The file position at which the last entry ends, or 0 if unknown."""
+    is_guessed: bool = False
+    """True if the segment may end earlier, because the header of a later segment is unreadable."""
 
     @classmethod
     def of(cls, segment: Segment) -> _SegmentEnd:
         return cls(
             segment.last_index, segment.last_term, segment.last_crc, segment.end_offset, segment.end_position
         )
+
+
+class SegmentScan(NamedTuple):
+    """The result of scanning a whole segment file."""
+
+    segment: Segment
+    """A new Segment object, whose ``missing`` attribute lists the ranges without valid entries."""
+    is_unreadable: bool
+    """True if the disk could not read some pages, so that those ranges may be intact."""
+
+    def check(self, on_unreadable: OnUnreadable) -> None:
+        """Call ``on_unreadable`` if the ranges without valid entries may be intact."""
+        if self.is_unreadable and (parts := self.segment.missing):
+            on_unreadable(parts[0].start_offset, parts[-1].end_offset)
+
+
+class _WatchedFile:
+    """Reads a file, and notes whether any page was unreadable.
+
+    The scan itself has to notice that. A separate check afterwards would miss a fault that has just passed,
+    and the scan's intact entries would then count as corrupt.
+    """
+
+    def __init__(self, file: DiskFile) -> None:
+        self.path: Final = file.path
+        self.try_read: Final = file.try_read
+        self.close: Final = file.close
+        self.is_unreadable = False
+        self._file = file
+
+    async def read(self, position: int, size: int) -> bytes:
+        data = await self._file.read(position, size)
+        self.is_unreadable |= bool(unreadable_ranges(data))
+        return data
 
 
 class DamagedRange(NamedTuple):
@@ -117,8 +158,7 @@ class DamagedRange(NamedTuple):
 async def find_damaged_ranges(
     disk: Disk, segment: Segment, checkpoint: Checkpoint | None
 ) -> list[DamagedRange]:
-    """Return the ranges of a segment that have no valid entries. Also repair the segment's header if
-    necessary.
+    """Return the ranges of a segment that have no valid entries.
 
     Args:
         checkpoint: The checkpoint of a log that could not be recovered, or None if the log is running.
@@ -129,31 +169,45 @@ async def find_damaged_ranges(
         # The segment's real size is unknown, so pretend that the segment is huge. The scan then continues
         # past a damaged entry, instead of mistaking it for the end of the segment.
         end = replace(await _find_end(disk, segment, checkpoint), position=_BEYOND_ANY_SEGMENT)
-    found = await _scan_for_lost_ranges(disk, segment, end)
+    found, _ = await _scan_for_lost_ranges(disk, segment, end)
     assert found.index is not None
     positions = [*found.index.positions, found.end_position]
     slots = [(part, positions.index(part.position)) for part in found.missing]
     return [DamagedRange(part, found.index.prev_crcs[slot], positions[slot + 1]) for part, slot in slots]
 
 
-async def skip_lost_in_running_segment(disk: Disk, segment: Segment) -> tuple[MissingRecords, ...]:
-    """Skip the damaged ranges in a running log's segment, so that the valid entries after them become
-    readable.
+async def scan_running_segment(disk: Disk, segment: Segment) -> SegmentScan:
+    """Scan the flushed entries in a segment of a running log."""
+    return await _scan_for_lost_ranges(disk, segment, _SegmentEnd.of(segment))
 
-    Returns:
-        The damaged ranges.
+
+async def apply_scan(disk: Disk, segment: Segment, found: Segment) -> None:
+    """Make a running log's segment skip exactly the ranges that :func:`scan_running_segment` has ``found``,
+    so that all valid entries are readable.
     """
-    end = _SegmentEnd.of(segment)
-    found = await _scan_for_lost_ranges(disk, segment, end)
     assert found.index is not None
-    if segment.index is not None:
-        _extend_index(found.index, segment.index, end.position)  # The segment may have grown during the scan.
+    if segment.sealed and found.last_index == segment.last_index and not found.missing:
+        # If recovery skipped entries, it had to guess the segment's size, terms and timestamps.
+        found.limit = min(found.limit, found.end_position)
+        segment.restore(found.summary(), found.index)
+    elif segment.index is not None:
+        # The segment may have grown during the scan.
+        _extend_index(found.index, segment.index, found.end_position)
     segment.index, segment.missing = found.index, found.missing
+    await _restore_header(disk, segment)
     # Write the segment's index file now, even if the segment is still being appended to. Without an index
     # file, recovery after a restart would have to scan the segment, and the scan would stop at the damaged
     # range.
     await write_index(disk, segment.index_path, segment.summary(), found.index)
-    return found.missing
+
+
+async def _restore_header(disk: Disk, segment: Segment) -> None:
+    """Rewrite a corrupt header. An unreadable one stays, because the rest of its page may be intact."""
+    head = segment.header.encode()
+    with contextlib.closing(await disk.open(segment.path, create=True)) as file:
+        if await file.read(0, SEGMENT_HEADER_BYTES) != head:
+            with contextlib.suppress(UnreadablePage):
+                await disk.write([Write(file, 0, (head,))])
 
 
 def _extend_index(index: SparseIndex, other: SparseIndex, position: int) -> None:
@@ -173,7 +227,7 @@ def _extend_index(index: SparseIndex, other: SparseIndex, position: int) -> None
 
 
 async def skip_lost_entries(
-    disk: Disk, broken: BrokenLog, checkpoint: Checkpoint
+    disk: Disk, broken: BrokenLog, checkpoint: Checkpoint, on_unreadable: OnUnreadable
 ) -> tuple[MissingRecords, ...]:
     """Skip the damaged ranges in a segment of a log that could not be recovered, so that the next recovery
     gets past this segment. Return those ranges.
@@ -181,10 +235,18 @@ async def skip_lost_entries(
     Args:
         broken: The damage that recovery found.
         checkpoint: The replica's checkpoint from the journal.
+        on_unreadable: Called before anything is changed, if the disk cannot read the ranges.
     """
     end = await _find_end(disk, broken.segment, checkpoint)
-    found = await _scan_for_lost_ranges(disk, broken.segment, end)
+    scan = await _scan_for_lost_ranges(disk, broken.segment, end)
+    scan.check(on_unreadable)
+    found = scan.segment
     assert found.index is not None
+    await _restore_header(disk, found)
+    size = await disk.file_size(found.path)
+    if size < found.end_position:  # Recovery rejects a file that is shorter than its index file says.
+        with contextlib.closing(await disk.open(found.path)) as file:
+            await disk.write([Write(file, size, (bytes(found.end_position - size),))])
     await write_index(disk, found.index_path, found.summary(), found.index)
     return found.missing
 
@@ -197,27 +259,25 @@ async def _find_end(disk: Disk, segment: Segment, checkpoint: Checkpoint) -> _Se
     """
     replica_id = segment.spec.replica_id
     names = [name for name in map(parse_segment_name, await disk.list(replica_folder(replica_id))) if name]
+    is_guessed = False
     for base_index, base_offset in sorted(names):
         if segment.base_index < base_index <= checkpoint.index:
-            file = await disk.open(segment_path(replica_id, base_index, base_offset))
-            try:
-                header = decode_segment_header(await file.read(0, SEGMENT_HEADER_BYTES), file.path)
-            except DamagedData:
-                continue
-            finally:
-                file.close()
-            return _SegmentEnd(base_index - 1, header.prev_term, header.prev_crc, base_offset)
-    return _SegmentEnd(checkpoint.index, checkpoint.term, checkpoint.crc, checkpoint.offset)
+            path = segment_path(replica_id, base_index, base_offset)
+            with contextlib.closing(await disk.open(path)) as file:
+                head = await file.read(0, SEGMENT_HEADER_BYTES)
+            is_guessed |= bool(unreadable_ranges(head))
+            with contextlib.suppress(DamagedData):
+                header = decode_segment_header(head, path)
+                return _SegmentEnd(
+                    base_index - 1, header.prev_term, header.prev_crc, base_offset, 0, is_guessed
+                )
+    return _SegmentEnd(checkpoint.index, checkpoint.term, checkpoint.crc, checkpoint.offset, 0, is_guessed)
 
 
-async def _scan_for_lost_ranges(disk: Disk, segment: Segment, end: _SegmentEnd) -> Segment:
-    """Scan a whole segment file, and return a new Segment object that lists its missing ranges."""
+async def _scan_for_lost_ranges(disk: Disk, segment: Segment, end: _SegmentEnd) -> SegmentScan:
+    """Scan a whole segment file, without changing its content."""
     found = segment.empty_copy()
-    file = await disk.open(segment.path, create=True)
-    try:
-        head = found.header.encode()
-        if await file.read(0, SEGMENT_HEADER_BYTES) != head:
-            await disk.write([Write(file, 0, (head,))])
+    with contextlib.closing(_WatchedFile(await disk.open(segment.path, create=True))) as file:
         found.header_written = True
         known = {end.index: end.crc} | await _indexed_crcs(disk, segment)
         # ``known`` has the expected checksums of the log entries. The index file on disk may lack the newest
@@ -230,10 +290,8 @@ async def _scan_for_lost_ranges(disk: Disk, segment: Segment, end: _SegmentEnd) 
             if found.last_index >= end.index:
                 break
             await _skip_lost_range(disk, file, found, end, known)
-    finally:
-        file.close()
     found.append_position = found.end_position
-    return found
+    return SegmentScan(found, file.is_unreadable or end.is_guessed)
 
 
 async def _indexed_crcs(disk: Disk, segment: Segment) -> dict[int, int]:
@@ -297,9 +355,7 @@ async def _skip_lost_range(
     else:
         after = end
         if not end.position:  # End the segment here, so that no further entry is appended to this file.
-            size = max(await disk.file_size(file.path), start)
-            await disk.write([Write(file, size, (bytes(FRAME_HEADER_BYTES),))])
-            after = replace(end, position=size + FRAME_HEADER_BYTES)
+            after = replace(end, position=max(await disk.file_size(file.path), start + FRAME_HEADER_BYTES))
             segment.limit = after.position
     index = segment.index
     assert index is not None

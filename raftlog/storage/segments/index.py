@@ -60,7 +60,7 @@ class SegmentSummary(msgspec.Struct, frozen=True, array_like=True):
     in files from raftlog's first release, which did not count them.
     """
     is_ended: bool = False
-    """True if a SEGMENT_END entry ended the segment before it reached ``segment_bytes``."""
+    """True if the segment ended before it reached ``segment_bytes``, normally at a SEGMENT_END entry."""
     first_batch_ms: int = 0
     last_batch_ms: int = 0
     """The time at which the leader appended the segment's last batch. ``first_batch_ms`` is the same for the

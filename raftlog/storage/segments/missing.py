@@ -2,7 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from typing import TypeAlias
+
 import msgspec
+
+OnUnreadable: TypeAlias = Callable[[int, int | None], None]
+"""Called before records are given up that a disk cannot read, and that may therefore be intact. It receives
+their start offset and, if known, their end offset. It raises an error unless the user has accepted the loss.
+"""
 
 
 class MissingRecords(msgspec.Struct, frozen=True, array_like=True):

@@ -3,7 +3,8 @@
 The file consists of a header followed by frames (encoded log entries), starting at index ``base_index``. A
 segment ends with the frame that reaches the replica's ``segment_bytes``, or with a frame of kind SEGMENT_END.
 The boundary depends only on the frames and is known when a frame is appended, so the segments of all replicas
-of a partition hold the same frames, byte for byte.
+of a partition hold the same frames, byte for byte. The exception is a replica that cannot append to a file
+because its last page is unreadable, and therefore ends that segment early.
 
 A frame's position is fixed when it is appended, but its bytes are written later, once it is committed
 (:mod:`raftlog.storage.flusher`). Only large frames are written immediately. ``append_position``, which counts
@@ -28,6 +29,7 @@ from raftlog.storage.config import ReplicaSpec
 from raftlog.storage.disk import Disk, DiskFile
 from raftlog.storage.segments.index import NO_TIMESTAMP, SegmentSummary, SparseIndex
 from raftlog.storage.segments.missing import MissingRecords
+from raftlog.storage.unreadable import UnreadablePage, round_up_to_page
 
 _HEADER = struct.Struct(">8sHxxQ16sQQQI")
 _U32 = struct.Struct(">I")
@@ -279,6 +281,16 @@ class Segment:
                 file = self.file
             self.file = file
         return file
+
+    async def trim(self, disk: Disk, file: DiskFile) -> None:
+        """Remove whatever the segment's file holds after its flushed entries. If their last page is
+        unreadable, the rest of that page stays.
+        """
+        try:
+            await disk.truncate(file, self.end_position)
+        except UnreadablePage:
+            if await disk.file_size(self.path) > round_up_to_page(self.end_position):
+                await disk.truncate(file, round_up_to_page(self.end_position))
 
     def advance(self, header: FrameHeader | Entry, length: int, frame: Buffer, at: int = 0) -> None:
         """Update the segment's state with the next entry in its file. The entry's ``length`` bytes start at

@@ -79,6 +79,7 @@ class _Request(msgspec.Struct, frozen=True, array_like=True):
     read_bytes: int = READ_BYTES
     """The number of bytes to read from a segment at a time."""
     finished: PackedRuns = ()
+    start_offset: int = 0
 
 
 _Result: TypeAlias = list[tuple[Volume, str]]
@@ -100,6 +101,7 @@ async def compact(
     keep_all_versions: bool = False,
     finished: Runs | None = None,
     on_tombstones_removed: Callable[[int], None] | None = None,
+    start_offset: int = 0,
 ) -> list[Volume]:
     """Compact a partition in a separate, throttled process with the lowest priority.
 
@@ -118,6 +120,8 @@ async def compact(
             key.
         on_tombstones_removed: Called if the compaction has removed expired tombstones. The argument is the
             offset after the newest of them.
+        start_offset: The offset at which the volumes before the inputs end. The first segment begins earlier
+            if the replica that wrote those volumes had ended a segment early.
 
     Returns:
         The volumes that replace ``volumes``, synced and under their final names. They end where ``segments``
@@ -142,6 +146,7 @@ async def compact(
         log_start,
         keep_all_versions,
         finished=() if finished is None else finished.packed(),
+        start_offset=start_offset,
     )
     present = {volume_path(spec.replica_id, volume) for volume in volumes}
     renamed: set[str] = set()
@@ -171,6 +176,7 @@ async def copy_to_memory(
     *,
     aborted: Sequence[tuple[int, int, int]],
     log_start: int,
+    start_offset: int = 0,
 ) -> list[tuple[Volume, list[Buffer]]] | None:
     """Copy all records of the segments into in-memory volume files, and return each volume with the buffers
     that make up its content.
@@ -184,7 +190,9 @@ async def copy_to_memory(
         return None
     read_bytes = min(max(size // count * _BATCHES_PER_READ, PART_BYTES // 4), READ_BYTES)
     sealed = await _describe(disk, segments)
-    request = _Request(config, spec, [], sealed, list(aborted), 0, log_start, True, read_bytes)
+    request = _Request(
+        config, spec, [], sealed, list(aborted), 0, log_start, True, read_bytes, (), start_offset
+    )
     memory = MemoryDisk(disk)
     answer = await _Compaction(cast(Disk, memory), request, part_bytes=size).run()
     return [(volume, memory.files.pop(path).content) for volume, path in answer]
@@ -281,7 +289,7 @@ class _Compaction:
         after the retained records have been copied to the new files.
         """
         self._result: _Result = []
-        self._end_offset = self._inputs[0].base_offset if self._inputs else 0
+        self._end_offset = max(self._inputs[0].base_offset, request.start_offset) if self._inputs else 0
         """The record offset at which the next output volume starts."""
         self._writer: VolumeWriter | None = None
         self._path = ""
@@ -340,7 +348,7 @@ class _Compaction:
     def _is_obsolete(self, header: BatchHeader) -> bool:
         return (
             header.is_control
-            or header.next_offset <= self._request.log_start
+            or header.next_offset <= max(self._request.log_start, self._request.start_offset)
             or (
                 header.producer_id in self._aborted_ranges
                 and any(

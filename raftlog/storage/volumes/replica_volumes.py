@@ -24,6 +24,7 @@ from raftlog.record.runs import Runs
 from raftlog.record.volume import Volume
 from raftlog.storage.config import ReplicaSpec, StorageConfig
 from raftlog.storage.disk import Disk
+from raftlog.storage.segments.missing import OnUnreadable
 from raftlog.storage.segments.segment import Segment, replica_folder
 from raftlog.storage.volumes import compaction
 from raftlog.storage.volumes.bundles import entry_at, position_of
@@ -397,6 +398,7 @@ class ReplicaVolumes:
         aborted: Sequence[tuple[int, int, int]],
         log_start: int,
         finished: Runs,
+        start_offset: int = 0,
     ) -> list[Volume]:
         """Run queue compaction: remove finished tasks from the given volume files and the segments after
         them. Unlike :meth:`compact`, this ignores keys.
@@ -411,6 +413,7 @@ class ReplicaVolumes:
             log_start=log_start,
             keep_all_versions=True,
             finished=finished,
+            start_offset=start_offset,
         )
 
     async def copy_segments(
@@ -420,10 +423,16 @@ class ReplicaVolumes:
         passed to :meth:`replace`.
         """
         copied = await compaction.copy_to_memory(
-            self._disk, self._config, self._spec, segments, aborted=aborted, log_start=log_start
+            self._disk,
+            self._config,
+            self._spec,
+            segments,
+            aborted=aborted,
+            log_start=log_start,
+            start_offset=self.end_offset,
         )
         if copied is None:
-            return await self._copy_in_subprocess(self._config, segments, aborted, log_start)
+            return await self._copy_in_subprocess(self._config, segments, aborted, log_start, self.end_offset)
         for volume, data in copied:
             incoming = IncomingVolume(self._disk, self._spec.replica_id, volume)
             try:
@@ -438,6 +447,7 @@ class ReplicaVolumes:
         segments: Sequence[Segment],
         aborted: Sequence[tuple[int, int, int]],
         log_start: int,
+        start_offset: int,
     ) -> list[Volume]:
         return await compaction.compact(
             self._disk,
@@ -448,6 +458,7 @@ class ReplicaVolumes:
             aborted=aborted,
             log_start=log_start,
             keep_all_versions=True,
+            start_offset=start_offset,
         )
 
     async def copy_for_archive(
@@ -456,23 +467,31 @@ class ReplicaVolumes:
         *,
         aborted: Sequence[tuple[int, int, int]],
         log_start: int,
+        start_offset: int = 0,
         rate_factor: int = 1,
     ) -> list[tuple[Volume, list[Buffer]]]:
         """Copy all records of the segments into new volume files for upload, and return each volume with the
         buffers that make up its content. None of the files is kept on this disk.
 
         Args:
+            start_offset: The offset at which the archived records end.
             rate_factor: The factor by which the write rate may exceed that of a normal compaction.
         """
         config = replace(
             self._config, compaction_bytes_per_s=rate_factor * self._config.compaction_bytes_per_s
         )
         made = await compaction.copy_to_memory(
-            self._disk, config, self._spec, segments, aborted=aborted, log_start=log_start
+            self._disk,
+            config,
+            self._spec,
+            segments,
+            aborted=aborted,
+            log_start=log_start,
+            start_offset=start_offset,
         )
         if made is not None:
             return made
-        volumes = await self._copy_in_subprocess(config, segments, aborted, log_start)
+        volumes = await self._copy_in_subprocess(config, segments, aborted, log_start, start_offset)
         try:
             return [(volume, [await self.read_file(volume)]) for volume in volumes]
         finally:
@@ -497,11 +516,15 @@ class ReplicaVolumes:
             self.damaged.discard(volume)
         return True
 
-    async def salvage(self, volume: Volume, sources: Sequence[ReadPart], now_ms: int) -> list[Volume]:
+    async def salvage(
+        self, volume: Volume, sources: Sequence[ReadPart], now_ms: int, on_unreadable: OnUnreadable
+    ) -> list[Volume]:
         """Write replacements for a volume file that is damaged on all replicas. See
         :func:`~raftlog.storage.volumes.salvage.salvage_volume`.
         """
-        return await salvage_volume(self._disk, self._config, self._spec, volume, sources, now_ms)
+        return await salvage_volume(
+            self._disk, self._config, self._spec, volume, sources, now_ms, on_unreadable
+        )
 
     async def read_chunk(self, volume: Volume, position: int, size: int) -> bytes:
         """Read part of a volume file for a peer. Return b"" if the file is not on this disk."""

@@ -23,8 +23,10 @@ from raftlog.record.frame import (
 from raftlog.record.volume import Volume
 from raftlog.storage.config import ReplicaSpec
 from raftlog.storage.disk import Disk
+from raftlog.storage.segments.missing import OnUnreadable
 from raftlog.storage.segments.scan import ANY_FRAME
 from raftlog.storage.segments.segment import batch_base_offset, batch_fields
+from raftlog.storage.unreadable import unreadable_ranges
 from raftlog.storage.volumes.transfer import IncomingVolume, read_volume_chunk
 from raftlog.storage.volumes.volume_file import (
     HEADER_BYTES,
@@ -77,12 +79,13 @@ async def restore_volume(disk: Disk, spec: ReplicaSpec, volume: Volume, sources:
 
 
 async def read_remains(
-    disk: Disk, spec: ReplicaSpec, volume: Volume, sources: Sequence[ReadPart]
+    disk: Disk, spec: ReplicaSpec, volume: Volume, sources: Sequence[ReadPart], on_unreadable: OnUnreadable
 ) -> AsyncIterator[Buffer | int]:
     """Yield what can still be read of a damaged volume file, in order, using the copies on all replicas.
 
     A log entry that is intact in any copy is yielded as bytes. A range that is damaged in every copy is
-    yielded as an integer, which is the end offset of the range.
+    yielded as an integer, which is the end offset of the range. If some copy of that range is merely
+    unreadable, ``on_unreadable`` is called first.
     """
     read_here: ReadPart = partial(read_volume_chunk, disk, spec.replica_id, volume)
     everywhere = [_Source(read) for read in (read_here, *sources)]
@@ -101,6 +104,8 @@ async def read_remains(
         position, offset, end = positions[slot], offsets[slot], offsets[slot + 1]
         copies = [await each.read(position, positions[slot + 1] - position) for each in everywhere]
         async for found in _search_block(copies, offset, end):
+            if isinstance(found, int) and any(each.is_unreadable for each in everywhere):
+                on_unreadable(offset, end)
             yield found
         slot += 1
 
@@ -143,16 +148,22 @@ def _next_batch(data: Buffer, start: int, offset: int, end: int) -> tuple[int, B
 
 
 class _Source:
-    """Reads one copy of the file, and repeats the read if the replica returns fewer bytes than requested."""
+    """Reads one copy of the file, and repeats the read if the replica returns fewer bytes than requested.
+
+    Attributes:
+        is_unreadable: True if the last read has met a page that the copy's disk cannot read.
+    """
 
     def __init__(self, read: ReadPart) -> None:
+        self.is_unreadable = False
         self._read = read
 
     async def read(self, position: int, size: int) -> Buffer:
         """Read ``size`` bytes, or fewer if the source has no more."""
-        data = bytearray(await self._read(position, size))
-        while data and len(data) < size:
+        data, self.is_unreadable = bytearray(), False
+        while len(data) < size:
             more = await self._read(position + len(data), size - len(data))
+            self.is_unreadable |= bool(unreadable_ranges(more))
             if not more:
                 break
             data += more

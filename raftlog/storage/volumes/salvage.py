@@ -14,6 +14,7 @@ from raftlog.record.subset import batch_without_records
 from raftlog.record.volume import Volume
 from raftlog.storage.config import ReplicaSpec, StorageConfig
 from raftlog.storage.disk import PART_BYTES, Disk
+from raftlog.storage.segments.missing import OnUnreadable
 from raftlog.storage.segments.segment import replica_folder
 from raftlog.storage.volumes.restore import read_remains
 from raftlog.storage.volumes.volume_file import UNFINISHED_SUFFIX, ReadPart, volume_path
@@ -27,6 +28,7 @@ async def salvage_volume(
     volume: Volume,
     sources: Sequence[ReadPart],
     now_ms: int,
+    on_unreadable: OnUnreadable,
 ) -> list[Volume]:
     """Write new volume files to replace a file that is damaged in every copy, and return the new files.
 
@@ -34,6 +36,7 @@ async def salvage_volume(
         sources: Functions that read the other copies of the file. A source must raise an error if it cannot
             be read right now.
         now_ms: The current log time. If the age of lost records is unknown, retention counts from this time.
+        on_unreadable: Called before records are left out that some copy may still have.
     """
     path = f"{replica_folder(spec.replica_id)}/salvage{UNFINISHED_SUFFIX}"
     made: list[Volume] = []
@@ -58,7 +61,7 @@ async def salvage_volume(
 
     lost_end = 0
     try:
-        async for found in read_remains(disk, spec, volume, sources):
+        async for found in read_remains(disk, spec, volume, sources, on_unreadable):
             if isinstance(found, int):
                 lost_end = found
                 continue

@@ -314,14 +314,17 @@ class PartitionArchiving:
         async with self._compaction.changing:
             # Check leadership only, and not free disk space: archiving must continue on a full disk, because
             # it frees space.
-            segments = self._choose_segments(partition.check_leading())
+            staged = partition.check_leading()
+            segments = self._choose_segments(staged)
             if not segments:
                 return False
-            with self._compaction.reporting_damage():
+            start_offset = staged.volumes[-1].end_offset if staged.volumes else 0
+            async with self._compaction.loss_guard.converting(segments):
                 copies = await self._log.volumes.copy_for_archive(
                     segments,
                     aborted=partition.machine.aborted_in(segments[0].base_offset, segments[-1].end_offset),
                     log_start=partition.machine.log_start,
+                    start_offset=start_offset,
                     rate_factor=_WRITE_RATE_FACTOR + self._sealed_bytes_after(segments[-1]) // SEGMENT_BYTES,
                 )
             try:

@@ -107,7 +107,7 @@ def former_data(survey: Survey) -> Iterator[Problem]:
                 f"the disks of an earlier cluster {'may have' if each.doubt else 'have'} records that this "
                 f"cluster lacks ({which}), in {format_names(each.folders)}"
             ),
-            'follow "Get records back from old disks" in docs/runbooks/restore-from-archive.md, and then '
+            'follow "Get records back from old disks" in docs/operate/disasters.md, and then '
             "move these folders out of the data directory",
         )
 

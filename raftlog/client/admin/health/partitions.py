@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Sequence
 
-from raftlog.client.admin.descriptions import ClusterDescription, PartitionDescription
+from raftlog.client.admin.descriptions import ClusterDescription, PartitionDescription, TopicDescription
 from raftlog.client.admin.health.archive import unsaved_s
 from raftlog.client.admin.health.phrases import brokers_phrase, counted, format_names, is_or_are, nodes_phrase
 from raftlog.client.admin.health.report import Problem
@@ -15,7 +15,7 @@ from raftlog.client.cluster.leaderless import (
     lost_power,
     unclean_election_command,
 )
-from raftlog.net.rpc_repair import WAITS_FOR_BROKERS
+from raftlog.net.rpc_repair import WAITS_FOR_BROKERS, WAITS_FOR_DISK
 from raftlog.util.commands import shell_command
 from raftlog.util.visible import visible
 
@@ -65,14 +65,16 @@ def damaged_partitions(survey: Survey) -> Iterator[Problem]:
     """Report partitions in which no replica can run. Their data is kept on disk."""
     for topic in survey.all_topics:
         for each in topic.partitions:
-            if _is_damaged(each, survey.cluster) and not _needs_unclean_election(each):
+            if _is_damaged(each, survey.cluster) and not (
+                _needs_unclean_election(each) or _find_fault(each, WAITS_FOR_DISK)
+            ):
                 broker, fault = next(iter(each.faults.items()))
                 yield Problem(
                     "damaged",
                     "failing",
                     f"{topic.name}[{each.index}] cannot be written or read, because its replica on broker "
                     f"{broker} is not running ({fault})",
-                    "keep its data, and see docs/runbooks/damaged-data.md for how to recover",
+                    "keep its data, and see docs/operate/cluster-failures.md for how to recover",
                 )
 
 
@@ -104,17 +106,52 @@ def leaderless_partitions(survey: Survey) -> Iterator[Problem]:
 
 
 def blocked_repairs(survey: Survey) -> Iterator[Problem]:
-    """Report damaged replicas whose repair is waiting for a broker that is down."""
+    """Report damaged replicas whose repair is waiting for a broker that is down, or for a disk's read errors
+    to end.
+    """
     for topic in survey.all_topics:
         for each in topic.partitions:
-            if fault := next((fault for fault in each.faults.values() if WAITS_FOR_BROKERS in fault), ""):
+            if fault := _find_fault(each, WAITS_FOR_BROKERS):
                 yield Problem(
                     "repair",
                     "attention",
                     f"a replica of {visible(topic.name)}[{each.index}] {visible(fault)}",
                     "bring those brokers back; if their disks are lost for good, see "
-                    "docs/runbooks/damaged-data.md for how to accept the loss",
+                    "docs/operate/cluster-failures.md for how to accept the loss",
                 )
+            elif fault := _find_fault(each, WAITS_FOR_DISK):
+                yield _unreadable_records(survey, topic, each, fault)
+
+
+def _unreadable_records(
+    survey: Survey, topic: TopicDescription, partition: PartitionDescription, fault: str
+) -> Problem:
+    brokers = sorted(broker for broker, each in partition.faults.items() if WAITS_FOR_DISK in each)
+    is_down = partition.leader is None
+    effect = (
+        "the partition cannot be written or read"
+        if is_down
+        else "consumers, compaction and archiving stop there"
+    )
+    if topic.config.get("unclean_leader_election"):
+        otherwise = (
+            "the topic accepts the loss, so the records are given up once the fault has lasted ten minutes"
+        )
+    else:
+        command = unclean_election_command(topic.name, survey.cluster.name)
+        otherwise = f"if the fault is permanent, {command} accepts the loss"
+    return Problem(
+        "repair",
+        "failing" if is_down else "attention",
+        f"a replica of {visible(topic.name)}[{partition.index}] {visible(fault)}; {effect}",
+        f"check the disk of {brokers_phrase(brokers)}; the files are kept, and everything continues when "
+        f"they are readable again; {otherwise}",
+    )
+
+
+def _find_fault(partition: PartitionDescription, phrase: str) -> str:
+    """Return the first replica's fault that contains the phrase, or an empty string."""
+    return next((fault for fault in partition.faults.values() if phrase in fault), "")
 
 
 def missing_records(survey: Survey) -> Iterator[Problem]:

@@ -1,0 +1,329 @@
+"""Records that a disk cannot read are kept until they are readable, repaired, or accepted as lost."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator
+
+import pytest
+
+from raftlog.broker.hosting import replica_repair
+from raftlog.broker.partitions import loss_guard
+from raftlog.client.admin.groups import GroupAdmin
+from raftlog.client.admin.topics import Admin
+from raftlog.errors import InvalidTopic
+from raftlog.storage import flusher, scrubber
+from raftlog.storage.repair import missing_records
+from simulator.environment.loop import ConditionTimeout
+from simulator.environment.page_cache import PAGE_BYTES
+from simulator.environment.sim_cluster import broker_name
+from simulator.faults.half_working import empty_caches, end_read_errors
+from tests.broker.archiving.archive_kit import Site
+from tests.broker.host_kit import TOPIC, Host
+from tests.broker.hosting.test_lost_everywhere import consent, spoil
+from tests.broker.hosting.test_only_replica import read_all
+from tests.broker.hosting.test_replica_repair import restart
+from tests.broker.hosting.test_unreadable_disks import problems, scrub
+from tests.broker.partitions.test_volume_repair import compacted
+
+RECORDS = 40
+LASTING_S = 40
+
+
+@pytest.fixture(autouse=True)
+def short_faults_count_as_lasting(monkeypatch: pytest.MonkeyPatch) -> None:
+    for module in (loss_guard, replica_repair):
+        monkeypatch.setattr(module, "LASTING_S", LASTING_S)
+
+
+@pytest.fixture
+def host(request: pytest.FixtureRequest) -> Iterator[Host]:
+    made = Host(7, getattr(request, "param", 3))
+    made.loop.lift_limits()
+    made.produce(RECORDS)
+    made.wait(made.is_equal)
+    flush(made)
+    yield made
+    made.close()
+
+
+alone = pytest.mark.parametrize("host", [1], indirect=True)
+
+
+def flush(host: Host) -> None:
+    for broker_id, broker in host.cluster.brokers.items():
+        host.cluster.run(broker.store.flush(), node=broker_name(broker_id))
+        empty_caches(host.cluster, broker_id)
+
+
+def fail_reads(host: Host, *broker_ids: int, segment: int = 0, page: int = 5) -> None:
+    """Make a page of a segment unreadable on these brokers, or on all. Page -1 is the last one."""
+    for broker_id in broker_ids or host.cluster.brokers:
+        found = host.replica(broker_id).log.segments[segment]
+        number = found.end_position // PAGE_BYTES if page < 0 else page
+        host.cluster.disks[broker_id].begin_read_errors(found.path, [number])
+
+
+def meet_fault(host: Host) -> None:
+    """Let a consumer wait at the unreadable records."""
+    with pytest.raises(ConditionTimeout):
+        host.cluster.run(host._consume("earliest", None), node="consumer", seconds=8.0)
+    host.loop.kill("consumer")
+
+
+def alter(host: Host, topic: str = TOPIC, **config: object) -> None:
+    host.cluster.run(Admin(host.client("admin")).alter_topic(topic, config=config), node="admin")
+
+
+def assert_whole(host: Host) -> None:
+    flush(host)
+    assert read_all(host) == (list(range(host.count)), [])
+    host.wait(lambda: not any(each.store.damage.needing_repair for each in host.cluster.brokers.values()))
+    assert problems(host) == {}
+
+
+@pytest.mark.quick_cases("1")
+@pytest.mark.parametrize("host", [1, 3], indirect=True)
+def test_compaction_waits_for_records_that_no_disk_can_read(host: Host) -> None:
+    fail_reads(host)
+    meet_fault(host)
+    alter(host, cleanup_policy="compact")
+    host.loop.run_for(LASTING_S + 30)
+    assert not host.leader.log.volumes.listed
+    assert "between offsets 4 and 5" in problems(host)["repair"]
+    assert "unclean_leader_election=true" in problems(host)["repair"]
+    assert "missing" not in problems(host)
+    alter(host, cleanup_policy="delete")
+    end_read_errors(host.cluster)
+    assert_whole(host)
+
+
+@alone
+def test_consumers_get_an_error_and_can_skip_once_the_fault_lasts(host: Host) -> None:
+    fail_reads(host)
+    meet_fault(host)
+    host.loop.run_for(LASTING_S + 15)
+    offsets, ((first, end),) = read_all(host)
+    assert offsets == [each for each in range(RECORDS) if not first <= each < end]
+    assert end - first <= 4
+    end_read_errors(host.cluster)
+    assert_whole(host)
+
+
+@alone
+@pytest.mark.parametrize("page", [0, -1])
+def test_the_only_replica_accepts_writes_and_restarts_despite_an_unreadable_page(
+    host: Host, page: int
+) -> None:
+    fail_reads(host, segment=-1, page=page)
+    meet_fault(host)
+    host.produce(3)
+    host.loop.run_for(2 * flusher.HOLD_S_MAX)
+    restart(host, 0)
+    host.produce(3)
+    end_read_errors(host.cluster)
+    assert_whole(host)
+
+
+@alone
+@pytest.mark.parametrize("outcome", ["passes", "is accepted"])
+def test_a_replica_that_cannot_rebuild_its_state_waits(host: Host, outcome: str) -> None:
+    host.loop.on_step = None  # The invariants do not allow for lost entries.
+    fail_reads(host, segment=-1, page=-1)
+    path = host.replica(0).log.segments[-1].path
+    before = host.cluster.disks[0].content(path)
+    restart(host, 0)
+    host.loop.run_for(10.0)
+    assert list(problems(host)) == ["repair"]
+    assert "cannot be written or read" in problems(host)["repair"]
+    if outcome == "is accepted":
+        consent(host)
+        host.produce(3)
+        assert host.leader.log.missing_ranges()
+        assert host.cluster.disks[0].content(path) == before
+    end_read_errors(host.cluster)
+    host.produce(3)
+    restart(host, 0)
+    host.wait(lambda: host.leader_id == 0)
+    assert_whole(host)
+
+
+@pytest.mark.quick_cases("4000")
+@pytest.mark.parametrize("size", [4000, 20_000])
+def test_a_lasting_bad_sector_in_one_active_segment_is_rewritten(
+    host: Host, size: int, caplog: pytest.LogCaptureFixture
+) -> None:
+    victim = host.followers()[0]
+    segment = host.replica(victim).log.segments[-1]
+    host.cluster.disks[victim].make_unreadable(segment.path, segment.end_position - 1)
+    with caplog.at_level(logging.WARNING):
+        host.produce(20, size=size)
+        host.loop.run_for(10.0)
+    assert f"rewrote {segment.path} from a verified copy" in caplog.text
+    assert host.cluster.disks[victim].is_readable(segment.path)
+    assert_whole(host)
+    assert len({tuple(each.base_index for each in host.replica(one).log.segments) for one in range(3)}) == 1
+
+
+@pytest.mark.slow
+def test_replicas_that_end_a_segment_early_agree_on_later_ones(host: Host) -> None:
+    fail_reads(host, segment=-1, page=-1)
+    host.produce(40)
+    host.loop.run_for(2 * flusher.HOLD_S_MAX)
+    host.produce(20)
+    end_read_errors(host.cluster)
+    assert_whole(host)
+    assert len({host.replica(each).log.segments[-1].base_index for each in range(3)}) == 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("config", [{}, {"cleanup_policy": "compact"}], ids=["archived", "compacted"])
+def test_volumes_may_end_inside_another_replicas_segment(config: dict[str, str]) -> None:
+    site = Site(5, 3)
+    cluster = site.cluster
+    site.create(TOPIC, segment_bytes=1 << 20, min_cleanable_dirty_ratio=0.0, **config)
+    site.write(TOPIC, range(10), 4000)
+    replicas = {
+        broker_id: broker.replicas.by_partition[site.topic_id(TOPIC), 0]
+        for broker_id, broker in cluster.brokers.items()
+    }
+    first, old = next(each for each in replicas.items() if each[1].staged is not None)
+    store, log = cluster.brokers[first].store, old.log
+    cluster.run(store.seal(log), node=broker_name(first))
+    site.write(TOPIC, range(10, 20), 4000)
+
+    async def end_early() -> None:
+        async with store._flusher.paused(log):
+            await store._flusher._end_segment(log, log.segments[0])
+        log.wants_segment_end = False
+
+    cluster.run(end_early(), node=broker_name(first))
+    others = [each for broker_id, each in replicas.items() if broker_id != first]
+    cluster.loop.run_until(lambda: all(each.log.volumes.end_offset == 10 for each in others), 60)
+    cluster.kill_broker(first)
+    site.write(TOPIC, range(20, 300), 4000)
+    cluster.loop.run_until(lambda: all(each.log.volumes.end_offset > 200 for each in others), 120)
+    assert site.read(TOPIC) == (list(range(300)), [])
+    cluster.close()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("outcome", ["passes", "is accepted"])
+def test_a_peer_that_cannot_read_a_record_is_not_taken_to_lack_it(host: Host, outcome: str) -> None:
+    host.loop.on_step = None
+    fail_reads(host, *host.followers())
+    spoil(host, host.leader_id, 5)
+    meet_fault(host)
+    assert not any(host.replica(each).log.missing for each in range(3))
+    if outcome == "passes":
+        end_read_errors(host.cluster)
+        assert_whole(host)
+    else:
+        consent(host)
+        offsets, errors = read_all(host)
+        assert (errors, set(range(RECORDS)) - set(offsets) <= {4, 5}, 5 in offsets) == ([], True, False)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_lasting", [False, True])
+def test_a_standing_consent_does_not_make_a_short_fault_final(host: Host, is_lasting: bool) -> None:
+    host.loop.on_step = None
+    consent(host)
+    fail_reads(host)
+    assert read_all(host) == ([each for each in range(RECORDS) if not 4 <= each <= 5], [])
+    host.loop.run_for(LASTING_S - 20)
+    assert not host.leader.log.volumes.listed
+    if is_lasting:
+        host.wait(lambda: host.leader.log.start_offset > 6, 180)
+        assert host.leader.log.missing_ranges() == [(4, 6)]
+    else:
+        end_read_errors(host.cluster)
+        host.wait(lambda: not host.leader.log.missing_ranges())
+        assert_whole(host)
+
+
+@alone
+@pytest.mark.quick_cases("restart-1", "compaction-1")
+@pytest.mark.parametrize("occasion", ["restart", "scrub", "compaction"])
+def test_a_range_that_release_1_4_recorded_is_checked_again(
+    host: Host, occasion: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    fail_reads(host)
+    with monkeypatch.context() as patch:
+        patch.setattr(
+            missing_records, "unreadable_ranges", lambda data: []
+        )  # 1.4 took filler for corruption.
+        assert read_all(host)[1] == [(4, 6)]
+    if occasion == "compaction":
+        alter(host, cleanup_policy="compact")
+        host.loop.run_for(LASTING_S + 30)
+        assert not host.leader.log.volumes.listed
+        assert "repair" in problems(host)
+        alter(host, cleanup_policy="delete")
+    end_read_errors(host.cluster)
+    if occasion == "restart":
+        restart(host, 0)
+    elif occasion == "scrub":
+        scrub(host)
+    host.wait(lambda: host.leader_id == 0 and not host.leader.log.missing)
+    assert_whole(host)
+    assert not any(host.cluster.run(missing_records.load_missing(host.cluster.disks[0])).values())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("outcome", ["passes", "is accepted"])
+def test_a_volume_that_no_disk_can_read_is_kept(outcome: str) -> None:
+    host = compacted(1)
+    host.loop.lift_limits()
+    host.loop.on_step = None
+    host.loop.run_for(30.0)
+    before, _ = read_all(host)
+    listed = host.leader.log.volumes.listed
+    for disk in host.cluster.disks.values():
+        for path in [each for each in disk.paths() if each.endswith(".vol")]:
+            disk.begin_read_errors(path, [len(disk.content(path)) // PAGE_BYTES // 2])
+    meet_fault(host)
+    host.loop.run_for(LASTING_S + 40)
+    assert host.leader.log.volumes.listed == listed
+    if outcome == "passes":
+        end_read_errors(host.cluster)
+        assert read_all(host) == (before, [])
+    else:
+        consent(host)
+        host.wait(lambda: host.leader_id is not None and host.leader.log.missing_ranges(), 180)
+        assert len(before) / 2 < len(read_all(host)[0]) < len(before)
+    host.close()
+
+
+@alone
+def test_an_internal_topic_takes_only_the_setting_that_accepts_a_loss(host: Host) -> None:
+    host.cluster.run(GroupAdmin(host.client("admin")).reset_offsets("g", TOPIC, 0, create=True), node="admin")
+    alter(host, "__groups", unclean_leader_election=True)
+    with pytest.raises(InvalidTopic):
+        alter(host, "__groups", unclean_leader_election=True, retention_ms=1)
+    with pytest.raises(InvalidTopic):
+        alter(host, "__metadata", unclean_leader_election=True)
+
+
+@pytest.mark.slow
+def test_leadership_settles_if_every_disk_is_slow_under_the_leaders_load(host: Host) -> None:
+    leaders = []
+    for _ in range(120):
+        if host.leader_id is not None and leaders[-1:] != [host.leader_id]:
+            leaders.append(host.leader_id)
+        for broker_id, disk in host.cluster.disks.items():
+            disk.reads_hang = broker_id == host.leader_id
+            host.loop.run_as(broker_name(broker_id), disk.read_file("IDENTITY"))
+        host.loop.run_for(2.0)
+    assert 2 <= len(leaders) <= 7
+
+
+@alone
+def test_a_scrub_speeds_up_when_the_data_grows(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(scrubber, "BYTES_PER_S_MIN", 1)
+    monkeypatch.setattr(scrubber, "PASS_S", 400)
+    paced = host.cluster.brokers[0].scrubber._paced
+    host.wait(lambda: host.cluster.disks[0].uncached_bytes_read, 2 * scrubber.IDLE_S)
+    first_pace = paced.bytes_per_s
+    host.produce(RECORDS, size=40_000)
+    host.wait(lambda: paced.bytes_per_s > 10 * first_pace, 120)
