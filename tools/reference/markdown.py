@@ -37,7 +37,6 @@ def inline(text: str, find: FindLink = no_link) -> str:
         if name := found["name"]:
             return linked(name.rpartition(".")[2] if name.startswith("~") else name, find(name.lstrip("~")))
         if page := found["page"]:
-            page = page.replace("UNDO.md", "operate/restore.md")  # api/log.py still has the former name
             title = manual.read(manual.DOCS / page).partition("\n")[0].removeprefix("# ")
             return f"[{title}](../{page})"
         if sign := found["special"]:

@@ -1,0 +1,59 @@
+"""Tests that messages, docstrings, alert rules and the chart name pages and sections that exist.
+
+The site's build checks only the links between pages.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+
+import pytest
+
+from tools import manual
+
+PATTERNS = ("raftlog/**/*.py", "raftlog/**/*.js", "simulator/**/*.py", "examples/**/*.py", "deploy/**/*")
+POINTER = re.compile(
+    r"""(?:["*](?P<title>[A-Z][^"*]+)["*] in )?(?<![\w/])(?P<page>docs/[\w/-]+\.md)(?:#(?P<anchor>[\w-]+))?"""
+)
+CONTINUATION = re.compile(r"""["']\n *f?["']""")
+"""Matches the break between two parts of a string that continues on the next line."""
+
+
+def dead_pointers(text: str) -> Iterator[str]:
+    """Yield the pointers in a text whose page or section does not exist."""
+    for found in POINTER.finditer(" ".join(CONTINUATION.sub("", text).split())):
+        page = manual.ROOT / found["page"]
+        section = manual.anchor(found["title"]) if found["title"] else found["anchor"]
+        if not page.is_file() or (section and section not in manual.anchors(page)):
+            yield found[0]
+
+
+def test_pointers_to_the_manual_lead_somewhere():
+    files = [each for pattern in (*PATTERNS, "*.yaml") for each in manual.ROOT.glob(pattern)]
+    texts = {each: manual.read(each) for each in files if each.is_file() and each.suffix != ".pyc"}
+    texts = {path: text for path, text in texts.items() if "docs/" in text}
+    assert len(texts) > 30
+    assert [(manual.name_of(path), each) for path in texts for each in dead_pointers(texts[path])] == []
+
+
+@pytest.mark.parametrize(
+    ("text", "is_dead"),
+    [
+        ("see docs/operate/monitor.md#alerts", False),
+        ('follow "Alerts" in docs/operate/monitor.md', False),
+        ("see docs/MONITORING.md", True),
+        ("see docs/operate/monitor.md#alarms", True),
+        ("See *Alarms* in docs/operate/monitor.md", True),
+        ("'follow \"Alarms\" in '\n    'docs/operate/monitor.md'", True),
+    ],
+)
+def test_dead_pointers_are_found(text, is_dead):
+    assert bool(list(dead_pointers(text))) is is_dead
+
+
+def test_former_addresses_lead_to_the_manual_and_leave_no_stubs():
+    moved = manual.moved()
+    assert list(dead_pointers(" ".join(moved.values()))) == []
+    assert [old for old in moved if (manual.ROOT / old).exists()] == []
+    assert {old.partition("#")[0] for old in moved} <= moved.keys()
