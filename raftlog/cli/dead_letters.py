@@ -118,8 +118,8 @@ def retry(
     cluster: ClusterOption = "default",
     as_json: JsonOption = False,
 ) -> None:
-    """Retry dead letters, each only once. Those of log.process run again in their own group only. Those of a
-    queue become new tasks with a full set of attempts.
+    """Retry dead letters, each only once. They run again in their own group only. Those of a queue become
+    new tasks with a full set of attempts, and are rejected if another consumer group reads the topic.
 
     A processor's function receives the original record, with its topic, partition, offset and timestamp. If
     the record fails again, it becomes a new dead letter, even during an outage, and counts towards

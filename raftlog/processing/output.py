@@ -30,7 +30,7 @@ from raftlog.processing.state.layout import WATERMARK_HEADER
 from raftlog.record.batch import BATCH_BYTES_LIMIT
 from raftlog.record.mirror_notes import MIRROR_HEADER
 from raftlog.record.rows import as_bytes
-from raftlog.record.task_records import DUE_HEADER, ID_HEADER
+from raftlog.record.task_records import DUE_HEADER, ID_HEADER, ONLY_FOR_HEADER
 from raftlog.record.types import Record
 
 log = logging.getLogger("raftlog.client")
@@ -40,7 +40,9 @@ Function: TypeAlias = Callable[[Record], Outputs]
 CallResult: TypeAlias = bytes | list[Output] | Raised
 """The bytes or outputs that the function returned for one record, or the reason why the record failed."""
 
-_NOT_INHERITED: Final = frozenset({DUE_HEADER, ID_HEADER, MIRROR_HEADER, TIMER_HEADER, WATERMARK_HEADER})
+_NOT_INHERITED: Final = frozenset(
+    {DUE_HEADER, ID_HEADER, ONLY_FOR_HEADER, MIRROR_HEADER, TIMER_HEADER, WATERMARK_HEADER}
+)
 """These headers are instructions about the input record itself, and would be obeyed again on an output."""
 _BYTES: Final = (bytes, bytearray, memoryview)
 _SCALARS: Final = (str, int, float)

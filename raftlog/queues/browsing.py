@@ -30,7 +30,7 @@ from raftlog.record.batch import TRANSACTIONAL, BatchHeader
 from raftlog.record.codec import decode_batch
 from raftlog.record.frame import FRAME_HEADER_BYTES, FrameKind, iter_frames
 from raftlog.record.runs import Runs
-from raftlog.record.task_records import ID_HEADER
+from raftlog.record.task_records import ID_HEADER, is_for_another_group
 from raftlog.record.types import Record
 from raftlog.util.names import validate_topic_name
 
@@ -114,6 +114,22 @@ def id_of(record: Record, place: tuple[int, int] | None = None) -> str:
     return str(TaskId(*(place or (record.partition, record.offset)), record.timestamp_ms))
 
 
+async def describe_at_leader(
+    cluster: ClusterClient, view: PartitionView, request: DescribeQueuesRequest
+) -> DescribeQueuesResponse:
+    """Send the request to the current leader of this partition, and return its response."""
+    while True:
+        answer, _ = await cluster.call_leader(view, request, timeout=CALL_TIMEOUT_S)
+        if answer.queues:
+            return answer
+        asked = view.leader, view.term
+        # The response says that the queue does not exist, but a former leader would say the same. Check with
+        # an offset lookup, which a former leader rejects with the id of the current leader.
+        await OffsetFinder(cluster).find(view, OFFSET_LATEST)
+        if (view.leader, view.term) == asked:
+            return (await cluster.call_leader(view, request, timeout=CALL_TIMEOUT_S))[0]
+
+
 class QueuePartition:
     """Lets a client that is not a worker inspect a queue in one partition.
 
@@ -154,16 +170,7 @@ class QueuePartition:
     async def _describe_offsets(self, offsets: Sequence[int]) -> DescribeQueuesResponse:
         view = self.view
         request = DescribeQueuesRequest([view.topic_id], [self._group], [(view.index, at) for at in offsets])
-        while True:
-            answer, _ = await self._cluster.call_leader(view, request, timeout=CALL_TIMEOUT_S)
-            if answer.queues:
-                return answer
-            asked = view.leader, view.term
-            # The response says that the queue does not exist, but a former leader would say the same. Check
-            # with an offset lookup, which a former leader rejects with the id of the current leader.
-            await OffsetFinder(self._cluster).find(view, OFFSET_LATEST)
-            if (view.leader, view.term) == asked:
-                return (await self._cluster.call_leader(view, request, timeout=CALL_TIMEOUT_S))[0]
+        return await describe_at_leader(self._cluster, view, request)
 
     async def pages(self, start: int = 0) -> AsyncGenerator[Page]:
         """Yield the unfinished tasks in offset order, from ``start`` to the current committed end of the
@@ -193,6 +200,8 @@ class QueuePartition:
 
     async def unfinished(self, records: Sequence[Record]) -> list[tuple[Record, TaskRow | None]]:
         """Return the records whose tasks are unfinished, each with its state."""
+        topic, group = self.view.topic, self._group
+        records = [each for each in records if not is_for_another_group(each.headers, topic, group)]
         rows = await self.rows([each.offset for each in records]) if records else {}
         found = ((each, rows.get(each.offset)) for each in records)
         return [(record, row) for record, row in found if row is None or row.state != FINISHED]

@@ -257,12 +257,19 @@ class QueueContext:
         """Open the queue with the program's settings, and return the response of each partition."""
         # Partition 0 goes first and assigns the revision, so that workers which start at the same time agree.
         own = self._own_settings(replaces=replaces)
-        responses = await self.open_in(view.partitions[:1], settings=own, replaces=replaces)
+        keeps_order = replaces and "order" not in self._given.model_fields_set
+        # The broker keeps the order in the same step as it stores the rest, because another worker may be
+        # storing one right now. A broker of release 1.4 does not, so the request also repeats the order.
+        if keeps_order and (stored := (await self.open_in(view.partitions[:1]))[0].settings) is not None:
+            own = replace(own, order=stored.order)
+        responses = await self.open_in(
+            view.partitions[:1], settings=own, replaces=replaces, keeps_order=keeps_order
+        )
         return responses + await self.open_in(view.partitions[1:], settings=responses[0].settings)
 
     async def open_as_worker(self) -> None:
         """Open the queue, and replace its stored settings with the program's. If the program has named no
-        settings, use the stored ones instead.
+        settings, use the stored ones instead. The stored ``order`` changes only if the program has named it.
 
         Raises:
             PermissionDenied: the user may not take the queue's tasks, or may not make this change.

@@ -56,7 +56,7 @@ from raftlog.net.rpc_queues import (
     transactional_id_of,
 )
 from raftlog.queues.browsing import Page, QueuePartition, current_topic, id_of, record_at
-from raftlog.queues.dead_letter_routes import DeadLetterRoutes
+from raftlog.queues.dead_letter_routes import DeadLetterRoutes, Route
 from raftlog.queues.encoding import task_id_of
 from raftlog.queues.outcomes import TRANSACTION_TIMEOUT_MS, wait_for_outcome
 from raftlog.queues.task import TaskId
@@ -302,16 +302,16 @@ class DeadLetterAdmin:
         clock = asyncio.get_running_loop().time
         deadline, failures = clock() + _RETRY_TIMEOUT_S, 0
         refused: list[LetterOutcome] = []
-        groups: dict[int, str | None] = {}
+        routes: dict[int, Route] = {}
         for letter in letters if retry else ():
             try:
-                groups[letter.offset] = await self._routes.group_for(letter)
+                routes[letter.offset] = await self._routes.route_for(letter)
             except UnknownTask as error:
                 refused.append(LetterOutcome(_id(letter.partition, letter.offset), refusal=error.message))
-        letters = [each for each in letters if not retry or each.offset in groups]
+        letters = [each for each in letters if not retry or each.offset in routes]
         while letters:
             try:
-                outcomes = await self._commit(producer, partition, letters, groups if retry else None)
+                outcomes = await self._commit(producer, partition, letters, routes if retry else None)
             except RaftlogError as error:
                 if not (error.retriable or error.abortable) or clock() > deadline:
                     raise
@@ -331,7 +331,7 @@ class DeadLetterAdmin:
         producer: Producer,
         partition: QueuePartition,
         letters: Sequence[Record],
-        groups: Mapping[int, str | None] | None,
+        routes: Mapping[int, Route] | None,
     ) -> list[LetterOutcome]:
         """Retry or remove these dead letters in one transaction, and return their outcomes.
 
@@ -339,7 +339,7 @@ class DeadLetterAdmin:
         of those that failed.
 
         Args:
-            groups: the processor's group of each dead letter to retry, by offset, or None to remove them.
+            routes: the route of each dead letter to retry, by offset, or None to remove them.
         """
         view = partition.view
         owner = TaskOwner(view.topic, view.topic_id, self._group, NO_WORKER)
@@ -352,10 +352,10 @@ class DeadLetterAdmin:
                 # Claim the dead letters first, so that no task is written for one that another caller has
                 # claimed.
                 await producer._manager.finish_tasks(owner, tasks, lambda: None)
-                for letter in () if groups is None else letters:
+                for letter in () if routes is None else letters:
                     letter_id = _id(letter.partition, letter.offset)
                     try:
-                        task = await self._task_of(letter, (groups or {})[letter.offset])
+                        task = await self._task_of(letter, (routes or {})[letter.offset])
                         deliveries.append(
                             await txn.send(
                                 str(task.topic),
@@ -373,22 +373,27 @@ class DeadLetterAdmin:
                     return refused
         except CommitInDoubt:
             await wait_for_outcome(txn, self._group)
-        if groups is None:
+        if routes is None:
             return [LetterOutcome(_id(each.partition, each.offset)) for each in letters]
         return [
-            LetterOutcome(_id(each.partition, each.offset), task_id_of(await sent), group=groups[each.offset])
+            LetterOutcome(
+                _id(each.partition, each.offset), task_id_of(await sent), group=routes[each.offset].processor
+            )
             for each, sent in zip(letters, deliveries, strict=True)
         ]
 
-    async def _task_of(self, letter: Record, group: str | None) -> Output:
-        """Build the record that retries a dead letter in a processor's group or, with None, in its queue."""
+    async def _task_of(self, letter: Record, route: Route) -> Output:
+        """Build the record that retries a dead letter, in a processor's retry topic or in its own topic."""
         whole = await self._with_payload(letter)
-        if group is None:
+        if route.processor is None:
             task = revived(whole)
-            return replace(task, topic=self._topic, partition=partition_for_retry(task.key, task.headers))
+            partition = partition_for_retry(task.key, task.headers)
+            return replace(
+                task, topic=self._topic, headers=(*task.headers, *route.headers), partition=partition
+            )
         original = original_record(letter)
         assert original is not None, "only a dead letter that names its origin is routed to a group"
-        return retry_of(whole, retry_topic_for(group, self._topic), original.partition)
+        return retry_of(whole, retry_topic_for(route.processor, self._topic), original.partition)
 
     async def _with_payload(self, letter: Record) -> Record:
         """Return a dead letter with its key, value and headers. If those were too large to copy, read them

@@ -7,7 +7,7 @@ topic, and they choose a group only if that group has a position in the source, 
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import Final
+from typing import Final, NamedTuple
 
 from raftlog.client.admin.groups import GroupAdmin
 from raftlog.client.admin.methods import CALL_TIMEOUT_S
@@ -26,9 +26,10 @@ from raftlog.client.work.dead_letters import (
 from raftlog.client.work.retries import find_retry_topic, retry_topic_for, timer_kind_of
 from raftlog.errors import ConfigError, InvalidTopic, PermissionDenied, UnknownTask, UnknownTopic
 from raftlog.queues.browsing import QueuePartition, current_topic
+from raftlog.queues.retry_scope import RetryScope
 from raftlog.record.batch import BATCH_BYTES_LIMIT
 from raftlog.record.state_records import pipeline_of, pipeline_of_stage
-from raftlog.record.types import Record
+from raftlog.record.types import Headers, Record
 
 _ADVICE_FOR_TIMERS: Final = {
     "function": "The key has kept its state, so this dead letter is not the only copy: fix on_timer, and "
@@ -44,6 +45,15 @@ _ADVICE_FOR_OLD_TIMERS: Final = (
 )
 
 
+class Route(NamedTuple):
+    """Where a dead letter is retried."""
+
+    processor: str | None
+    """The group whose retry topic is ready for the dead letter, or None to put it back into its topic."""
+    headers: Headers = ()
+    """The headers that keep the queues of other groups from delivering a task that is put back."""
+
+
 class DeadLetterRoutes:
     """Routes the dead letters of one source topic. It caches what it looks up, so it serves one call only."""
 
@@ -52,6 +62,7 @@ class DeadLetterRoutes:
         self._topic = topic
         self._positions: dict[tuple[str, str], tuple[bool, bool] | PermissionDenied] = {}
         self._has_retry_topic: dict[tuple[str, str], bool] = {}
+        self._scope = RetryScope(cluster, topic)
         self._successors: dict[str, str] = {}
         self._prepared: dict[str, int | PermissionDenied] = {}
         """The number of partitions of each group's retry topic, once it is ready."""
@@ -61,12 +72,25 @@ class DeadLetterRoutes:
         topic = dead_letter_headers(letter).get("topic", self._topic)
         return topic != self._topic and await self._is_of_processor(letter, topic)
 
-    async def group_for(self, letter: Record) -> str | None:
-        """Return the group whose retry topic is ready for this dead letter, or None if it is a queue's task.
+    async def route_for(self, letter: Record) -> Route:
+        """Return where a dead letter is retried, so that only the group in which it failed gets it.
 
         Raises:
             UnknownTask: the dead letter cannot be retried. The message says why.
         """
+        if (processor := await self._processor_for(letter)) is not None:
+            return Route(processor)
+        topic, group = _origin_of(letter)
+        if topic not in (None, self._topic):
+            return Route(None)  # the caller moves a task here from another topic, so no group has had it
+        is_deleted = group is not None and await self._positions_of(self._topic, group) == (False, False)
+        try:
+            return Route(None, await self._scope.headers_for(group, is_deleted=is_deleted))
+        except ConfigError as error:
+            raise UnknownTask(f"{error.message}: {error.hint}") from error
+
+    async def _processor_for(self, letter: Record) -> str | None:
+        """Return the group whose retry topic is ready for this dead letter, or None for a queue's task."""
         why, original = dead_letter_headers(letter), original_record(letter)
         if (kind := timer_kind_of(letter)) not in (None, "window"):
             raise UnknownTask(
@@ -170,6 +194,18 @@ class DeadLetterRoutes:
         for view in (await current_topic(cluster, name)).partitions:
             await QueuePartition(cluster, view, group).open(keeps=True)
         return count
+
+
+def _origin_of(letter: Record) -> tuple[str | None, str | None]:
+    """Return the topic and the group in which a dead letter has failed, or None for what it does not say."""
+    why = dead_letter_headers(letter)
+    if not why:  # a share group uses Kafka's headers
+        why = {
+            name.removeprefix("__dlq.errors."): (value or b"").decode(errors="replace")
+            for name, value in letter.headers
+            if name.startswith("__dlq.errors.")
+        }
+    return why.get("topic") or None, why.get("group") or None
 
 
 def _is_unfit(letter: Record) -> bool:

@@ -19,14 +19,14 @@ from raftlog.queues.context import QueueContext
 from raftlog.queues.task import TaskId
 from raftlog.record.batch import BATCH_BYTES_LIMIT
 from raftlog.record.rows import as_bytes
-from raftlog.record.task_records import DUE_HEADER, ID_HEADER, PRIORITY_HEADER, PRIORITY_MAX
+from raftlog.record.task_records import DUE_HEADER, ID_HEADER, ONLY_FOR_HEADER, PRIORITY_HEADER, PRIORITY_MAX
 from raftlog.record.types import BatchRange, GivenHeaders, RecordMetadata
 from raftlog.util.units import Span, seconds_of
 
 Header: TypeAlias = tuple[str, bytes | None]
-_ARGUMENT_HEADERS: Final = frozenset({DUE_HEADER, PRIORITY_HEADER, ID_HEADER})
-"""The headers that carry the arguments of ``put``. If they are among the given headers, the caller has
-forwarded those of another task.
+_ARGUMENT_HEADERS: Final = frozenset({DUE_HEADER, PRIORITY_HEADER, ID_HEADER, ONLY_FOR_HEADER})
+"""The headers that carry the arguments of ``put``, or limit a retry to its group. If they are among the given
+headers, the caller has forwarded those of another task.
 """
 _DELAY_LIMIT_S: Final = 10 * 365 * 86_400
 

@@ -26,6 +26,7 @@ from raftlog.queues.dead_letter_admin import DeadLetterAdmin, LetterOutcome
 from raftlog.queues.encoding import task_id_of
 from raftlog.queues.lookup import TaskLookup
 from raftlog.queues.results import unknown_task
+from raftlog.queues.retry_scope import RetryScope
 from raftlog.queues.task import TaskId
 from raftlog.record.schedule import partition_for_retry
 from raftlog.record.task_records import due_ms
@@ -199,6 +200,7 @@ class TaskAdmin:
         if task.timestamp_ms is None:
             raise UnknownTask(f"cannot retry task {task_id!r}, because its record has been deleted")
         again = revived(Record(self._topic, 0, 0, task.timestamp_ms, task.key, task.value, task.headers))
+        scope = await RetryScope(self._cluster, self._topic).headers_for(self._config.group)
         async with Producer(self._cluster, PUT_SETTINGS) as producer:
             return task_id_of(
                 await (
@@ -206,7 +208,7 @@ class TaskAdmin:
                         self._topic,
                         again.value,
                         again.key,
-                        again.headers,
+                        (*again.headers, *scope),
                         partition_for_retry(again.key, again.headers),
                     )
                 )

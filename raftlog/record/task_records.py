@@ -14,6 +14,10 @@ PRIORITY_MAX: Final = 100
 """Priorities range from -PRIORITY_MAX to PRIORITY_MAX."""
 ID_HEADER: Final = "task.id"
 """The header that holds a task's caller-supplied id."""
+ONLY_FOR_HEADER: Final = "task.only_for"
+"""The header of a retried task that names the only group whose queue delivers it (see :func:`only_for`)."""
+ONLY_FOR_LEVEL: Final = 11
+"""The feature level from which all brokers obey :data:`ONLY_FOR_HEADER`."""
 CALLER_ID_EPOCH: Final = 0x7A5C
 """The fixed producer epoch of batches that carry a task with a caller-supplied id.
 
@@ -60,6 +64,23 @@ def priority_of(headers: Headers) -> int:
         if name == PRIORITY_HEADER and value and value.removeprefix(b"-").isdigit() and len(value) < 19:
             return min(max(int(value), -PRIORITY_MAX), PRIORITY_MAX)
     return 0
+
+
+def only_for(topic: str, group: str) -> bytes:
+    """Return the value of :data:`ONLY_FOR_HEADER` for a group of this topic.
+
+    The value includes the topic, because programs copy headers to other topics, where no queue may skip the
+    record.
+    """
+    return f"{topic}/{group}".encode()
+
+
+def is_for_another_group(headers: Headers, topic: str, group: str) -> bool:
+    """Return whether a record of this topic is a retry that belongs to another group."""
+    for name, value in headers:
+        if name == ONLY_FOR_HEADER and value is not None and value.startswith(only_for(topic, "")):
+            return value != only_for(topic, group)
+    return False
 
 
 def result_key(partition: int, offset: int) -> bytes:

@@ -113,16 +113,18 @@ class TaskQueue(TaskProcessorAdapter):
         self._queue = self._open()
 
     def _open(self) -> Queue:
+        # Passing the default would switch off an order that is stored with the queue.
+        order = self._settings.model_dump(include={"order"}, exclude_unset=True)
         return self._log.queue(
             self._config.queue_name,
             group=self._settings.group,
-            order=self._settings.order,
             rate_limit=self._settings.rate_limit,
             key_rate_limit=self._settings.key_rate_limit,
             results=self._settings.results,
             time_limit=self._settings.time_limit,
             retries=max(self._retries, LOST_WORKERS_MAX),
             dead_letters=self._config.failed_task_queue_name,
+            **order,
         )
 
     # -- in a replica ----------------------------------------------------------------------------------------

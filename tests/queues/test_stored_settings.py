@@ -88,11 +88,48 @@ def test_a_worker_replaces_the_settings_with_its_own_and_its_defaults(wide, capl
 
     first, second = wide.use(use)
     assert (first["order"], first["retries"], first["rate_limit"]) == ("key", 9, None)
-    assert (second["order"], second["retries"], second["rate_limit"]) == ("none", 3, 5.0)
+    assert (second["order"], second["retries"], second["rate_limit"]) == ("key", 3, 5.0)
     assert "this worker has changed the settings" in caplog.text
-    assert "retries from 9 to 3, order from 'key' to 'none', rate_limit from None to 5.0" in caplog.text
+    assert "retries from 9 to 3, rate_limit from None to 5.0" in caplog.text
     restart(wide)
     assert [each.values() for each in stored(wide)] == [second] * 3
+
+
+@pytest.mark.parametrize("stored_by", ["worker", "create"])
+@pytest.mark.parametrize("broker", ["current", "release 1.4"])
+def test_the_stored_order_changes_only_when_a_worker_names_it(monkeypatch, stored_by, broker):
+    if broker == "release 1.4":
+        monkeypatch.setattr(TaskQueue, "with_stored_order", lambda _, settings: settings)
+
+    async def use(log):
+        async with log.queue(TOPIC, order="key") as first:
+            await (first.take(timeout=0) if stored_by == "worker" else first.create())
+            for value in (b"1", b"2", b"3"):
+                await first.put(value, key=b"k")
+        async with log.queue(TOPIC, time_limit="1h") as second:
+            assert [task.value for task in await take_all(second)] == [b"1"]
+            assert (await log.describe_queue(TOPIC)).settings["order"] == "key"
+        async with log.queue(TOPIC, order="none") as third:
+            assert len(await take_all(third)) == 3
+
+    with QueueWorld(1) as world:
+        world.use(use)
+
+
+@pytest.mark.parametrize("head_start_s", [-0.002, 0, 0.002])
+def test_a_worker_keeps_the_order_that_another_stores_at_the_same_time(head_start_s):
+    async def start(log, delay_s, **settings):
+        await asyncio.sleep(max(delay_s, 0))
+        await log.queue(TOPIC, **settings).take(timeout=0)
+
+    async def use(log):
+        await asyncio.gather(
+            start(log, -head_start_s, order="key"), start(log, head_start_s, time_limit="1h")
+        )
+        return (await log.describe_queue(TOPIC)).settings["order"]
+
+    with QueueWorld(1) as world:
+        assert world.use(use) == "key"
 
 
 @pytest.mark.slow
@@ -151,7 +188,7 @@ def test_a_caller_may_use_priorities_because_the_workers_do(world):
 
 def test_a_running_worker_adopts_the_settings_of_a_newer_one(world, caplog):
     async def use(log):
-        old, new = log.queue(TOPIC, retries=5, order="key"), log.queue(TOPIC, retries=0)
+        old, new = log.queue(TOPIC, retries=5, order="key"), log.queue(TOPIC, retries=0, order="none")
         await old.take(timeout=0)
         await new.take(timeout=0)
         await new.close()

@@ -147,7 +147,7 @@ class Deliveries:
         self._listener = listener
         self._is_closed = False
         queue = self._queue
-        self._finder = TaskFinder(replica, queue)
+        self._finder = TaskFinder(replica, queue, group)
         self._table = TaskTable()
         self._table.move(queue.staged, TaskState.STAGED)
         self._free_tasks: Final = self._table[TaskState.FREE]

@@ -16,7 +16,14 @@ from raftlog.record.frame import BATCH, FRAME_HEADER_BYTES, Buffer, frame_length
 from raftlog.record.gap import is_gap
 from raftlog.record.record_keys import keys_of
 from raftlog.record.runs import OFFSET_MAX, Runs
-from raftlog.record.task_records import DUE_HEADER, PRIORITY_HEADER, due_ms, priority_of
+from raftlog.record.task_records import (
+    DUE_HEADER,
+    ONLY_FOR_HEADER,
+    PRIORITY_HEADER,
+    due_ms,
+    is_for_another_group,
+    priority_of,
+)
 from raftlog.state.queues import QueueState
 from raftlog.storage.segments.segment import batch_base_offset, batch_fields, is_marker
 from raftlog.storage.volumes.replica_volumes import VolumeFrames
@@ -24,6 +31,7 @@ from raftlog.storage.volumes.replica_volumes import VolumeFrames
 _READ_BYTES: Final = 256 << 10
 _FRAME_KIND_POSITION: Final = 12
 _DUE: Final = DUE_HEADER.encode()
+_ONLY_FOR: Final = ONLY_FOR_HEADER.encode()
 _PRIORITY: Final = PRIORITY_HEADER.encode()
 
 
@@ -32,7 +40,7 @@ class ScanResult:
 
     Attributes:
         tasks: the offsets of the tasks.
-        others: the offsets that are not tasks, such as transaction markers.
+        others: the offsets that are not tasks, such as transaction markers and other groups' retries.
         due: maps each wall-clock due time to the tasks that are delayed until then.
         priorities: maps each nonzero priority to its tasks.
         keys: (offset, key) for each task that has a key, in offset order.
@@ -54,6 +62,7 @@ class TaskFinder:
     Args:
         replica: the leader replica.
         queue: the queue's state, used to skip finished tasks.
+        group: the queue's group, used to skip the retries of other groups, or None to skip none.
 
     Attributes:
         unread: the offsets that have not been scanned yet. Workers may hold some of them from a previous
@@ -61,8 +70,9 @@ class TaskFinder:
         wants_keys, wants_priorities: whether the scan also extracts keys and priorities.
     """
 
-    def __init__(self, replica: RecordReplica, queue: QueueState) -> None:
+    def __init__(self, replica: RecordReplica, queue: QueueState, group: str | None = None) -> None:
         self._replica = replica
+        self._group = group
         self.unread = queue.done.complement(queue.start)
         self.wants_keys = False
         self.wants_priorities = False
@@ -129,12 +139,17 @@ class TaskFinder:
         return found if position > start else None
 
     def _read_records(self, batch: memoryview, found: ScanResult) -> None:
-        """Extract due times, priorities and keys from a batch. Most batches need not be decoded, because the
-        header names do not occur in their bytes.
+        """Extract due times, priorities, keys and other groups' retries from a batch. Most batches need not
+        be decoded, because the header names do not occur in their bytes.
         """
         unread = self.unread
         with suppress(CorruptBatch):  # the worker that receives the batch reports the corruption
-            plain = bytes(uncompressed(batch, BatchHeader.parse(batch)))
+            header = BatchHeader.parse(batch)
+            plain = bytes(uncompressed(batch, header))
+            if _ONLY_FOR in plain and (skipped := self._retries_of_other_groups(plain)):
+                found.tasks.subtract(skipped)
+                found.others.update(skipped)
+                unread = Runs(unread.within(header.base_offset, header.next_offset)).without(skipped)
             if self.wants_keys:
                 keys = keys_of(plain, BatchHeader.parse(plain))
                 found.keys += [(offset, key) for offset, key in keys if key is not None and offset in unread]
@@ -146,18 +161,26 @@ class TaskFinder:
                         if self.wants_priorities and (priority := priority_of(record.headers)):
                             found.priorities.setdefault(priority, []).append(record.offset)
 
+    def _retries_of_other_groups(self, batch: bytes) -> Runs:
+        topic, group = self._replica.log.spec.topic, self._group
+        if group is None:
+            return Runs()
+        records = decode_batch(batch, "", 0, check=False)
+        return Runs.of(each.offset for each in records if is_for_another_group(each.headers, topic, group))
+
 
 def has_only_due_tasks(frame: Buffer) -> bool:
-    """Return whether all records in this batch are tasks without a delay, judging only by the batch
-    itself.
+    """Return whether all records in this batch are tasks for every group and have no delay, judging only
+    by the batch itself.
     """
     if is_marker(frame, 0) or is_gap(frame):
         return False
     batch = _batch_in(frame, 0)
     try:
-        return _DUE not in bytes(uncompressed(batch, BatchHeader.parse(batch)))
+        plain = bytes(uncompressed(batch, BatchHeader.parse(batch)))
     except CorruptBatch:
         return False
+    return _DUE not in plain and _ONLY_FOR not in plain
 
 
 def batches_of(buffers: list[Buffer]) -> Iterable[tuple[Buffer, int]]:

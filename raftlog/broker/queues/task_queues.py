@@ -249,6 +249,11 @@ class TaskQueue:
                 known.arrange(ordering)
             self.wake()
 
+    def with_stored_order(self, settings: StoredSettings) -> StoredSettings:
+        """Return these settings with the queue's ``order``, if it has stored any settings."""
+        self._load_settings()
+        return settings if self.settings is None else replace(settings, order=self.settings.order)
+
     def would_store(self, settings: StoredSettings, *, replaces: bool) -> bool:
         """Return whether :meth:`configure` would put these settings in place of the current ones."""
         if not self._is_new(settings, replaces=replaces):

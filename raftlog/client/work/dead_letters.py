@@ -24,7 +24,7 @@ from raftlog.client.work.work import Output
 from raftlog.errors import InvalidRecord, RaftlogError, RecordTooLarge
 from raftlog.record.batch import BATCH_BYTES_LIMIT
 from raftlog.record.mirror_notes import MIRROR_HEADER
-from raftlog.record.task_records import DEAD_LETTER_SUFFIX, DUE_HEADER, ID_HEADER
+from raftlog.record.task_records import DEAD_LETTER_SUFFIX, DUE_HEADER, ID_HEADER, ONLY_FOR_HEADER
 from raftlog.record.types import Headers, Record
 from raftlog.util.names import name_with_suffix
 from raftlog.util.visible import redact_secrets
@@ -252,9 +252,8 @@ def revived(letter: Record) -> Output:
     the caller gave to the old task. The header that ``log.mirror`` adds is removed too, or the mirror could
     mistake the record for the last one that it copied.
     """
+    dropped = DUE_HEADER, ID_HEADER, ONLY_FOR_HEADER, MIRROR_HEADER
     headers = tuple(
-        each
-        for each in letter.headers
-        if not each[0].startswith("dead.") and each[0] not in (DUE_HEADER, ID_HEADER, MIRROR_HEADER)
+        each for each in letter.headers if not each[0].startswith("dead.") and each[0] not in dropped
     )
     return Output(letter.value, letter.key, headers=headers, timestamp_ms=letter.timestamp_ms)
