@@ -20,6 +20,7 @@ import ray
 from ray.exceptions import ActorUnavailableError, RayActorError, RayTaskError, RuntimeEnvSetupError
 
 from raftlog.actors.options import Actor, processor_options
+from raftlog.actors.ray_connection import init_ray
 from raftlog.client.work.gate import GatedLoop
 from raftlog.client.work.work import ProcessStats, Work
 from raftlog.errors import Closed, RequestTimeout
@@ -225,7 +226,7 @@ class ActorProcessing(Processing):
         checked: Sequence[PlannedStage] = (),
     ) -> None:
         if not ray.is_initialized():
-            ray.init()
+            init_ray()
         without_cpus = [node["NodeID"] for node in ray.nodes() if not node["Resources"].get("CPU")]
         options = processor_options(
             work.config.actor_options,

@@ -31,6 +31,9 @@ _HEAD_TIMEOUT_S: Final = 20.0
 """How long to wait for the head node of a Ray cluster, which may be restarting."""
 _RESPONSE_TIMEOUT_S: Final = 5.0
 """The timeout for connecting to Ray's head node, and for its first response."""
+_CLIENT_SERVER_ATTEMPTS: Final = 3
+_CLIENT_SERVER_DIED: Final = "Starting Ray client server failed"
+"""The part of Ray's error that distinguishes this failure from others, such as an invalid ``runtime_env``."""
 _HTTP2_SETTINGS: Final = bytes([0, 0, 0, 4, 0, 0, 0, 0, 0])
 """An empty SETTINGS frame, which is a valid first frame for both sides of an HTTP/2 connection (RFC 9113,
 section 3.4).
@@ -163,7 +166,7 @@ def _attach(**settings: Any) -> None:
         with waiting_for(
             "a response from Ray" + (f" at RAY_ADDRESS={env_address}" if env_address else ""), is_routine=True
         ):
-            ray.init(address="auto", **settings)
+            init_ray(address="auto", **settings)
     # AuthenticationError is a ConnectionError only from Ray 2.61 on
     except (ConnectionError, AuthenticationError) as error:
         if not address_in_use:
@@ -179,6 +182,32 @@ def _attach(**settings: Any) -> None:
             f"the Ray cluster at {where} did not respond, or rejected this process's token: "
             f"{last_line(error)}"
         ) from error
+
+
+def init_ray(**settings: Any) -> None:
+    """Call ``ray.init``, and try again if the server for this Ray Client dies at its start.
+
+    Ray forks a server for each client, and a race sometimes kills it before the client has connected
+    (https://github.com/ray-project/ray/issues/63202). Nothing has run on the cluster by then.
+
+    Raises:
+        NoRay: The server died in every attempt.
+    """
+    for attempt in range(1, _CLIENT_SERVER_ATTEMPTS + 1):
+        try:
+            ray.init(**settings)
+        except ConnectionAbortedError as error:
+            if _CLIENT_SERVER_DIED not in str(error):
+                raise
+            if attempt == _CLIENT_SERVER_ATTEMPTS:
+                raise NoRay(
+                    f"Ray's head node responds, but its server for this Ray Client died {attempt} times at "
+                    f"its start: {last_line(error)}",
+                    hint="read that file on the head node, in /tmp/ray/session_latest/logs by default",
+                ) from error
+            logger.warning("Ray's server for this Ray Client died at its start, so raftlog connects again")
+        else:
+            return
 
 
 def last_line(error: BaseException | str) -> str:

@@ -271,6 +271,27 @@ def test_a_missing_token_raises_the_no_ray_error(
         launch.attach_ray()
 
 
+def test_a_ray_client_connects_again_if_its_server_dies_at_its_start(
+    init_calls: list[dict[str, Any]], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    died = ConnectionAbortedError(
+        "Initialization failure from server:\nTraceback (most recent call last):\nRuntimeError: Starting Ray "
+        "client server failed. See ray_client_server_23000.err for detailed logs.\n"
+    )
+    other = ConnectionAbortedError("Initialization failure from server:\nRuntimeError: invalid runtime_env")
+    monkeypatch.setenv("RAY_ADDRESS", "ray://127.0.0.1:1")
+    init = MagicMock(side_effect=[died, died, None, died, died, died, other])
+    monkeypatch.setattr(ray, "init", init)
+    launch.attach_ray()
+    assert init.call_count == 3
+    with pytest.raises(NoRay, match=r"died 3 times at its start: .*23000\.err.*read that file") as caught:
+        launch.attach_ray()
+    assert "ray start" not in format_error_for_shell(caught.value)
+    with pytest.raises(NoRay, match="invalid runtime_env"):
+        launch.attach_ray()
+    assert init.call_count == 7
+
+
 def test_a_slow_metadata_actor_is_not_mistaken_for_a_missing_one(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ray, "is_initialized", lambda: True)
     monkeypatch.setattr(ray, "get_actor", MagicMock())

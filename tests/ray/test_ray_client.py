@@ -1,4 +1,4 @@
-"""Tests a program that uses Ray Client (``ray.init("ray://…")``) and cannot reach the brokers' ports."""
+"""Tests a program that uses Ray Client (``RAY_ADDRESS=ray://…``) and cannot reach the brokers' ports."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from ray_nodes import RayNodes
 pytest.importorskip("grpc", reason='Ray Client takes pip install "ray[client]"')
 
 PROGRAM = """
-import sys
 import ray, raftlog
+from raftlog.actors.ray_connection import attach_ray
 from raftlog.errors import ConnectionLost
 from raftlog.net.network import RealNetwork
 
@@ -19,12 +19,7 @@ async def refuse(self, factory, host, port, **_options):
     raise ConnectionLost(f"cannot connect to {host}:{port}: a test forbids it")
 
 RealNetwork.connect = refuse
-for attempt in range(5):
-    try:
-        ray.init(sys.argv[1], namespace="raftlog", log_to_driver=False)
-        break
-    except ConnectionError:  # the first process that Ray's proxy forks for a client may end at once
-        assert attempt < 4
+attach_ray(log_to_driver=False)
 for transport in ("actor", "auto"):
     with raftlog.connect(transport=transport) as log:
         assert log.transport == "actor"
@@ -54,25 +49,14 @@ print("all of it")
 """
 
 
-def run_as_ray_client(nodes, *command):
-    """Run a command that connects through Ray Client, assert that it succeeds, and return its output."""
-    # Ray forks a server for each client, and that server sometimes dies before the client has connected:
-    # https://github.com/ray-project/ray/issues/63202. The command has done nothing yet, so repeat it.
-    for _ in range(3):
-        done = nodes.run(*command)
-        if "Starting Ray client server failed" not in done.stderr:
-            break
-    assert done.returncode == 0, done.stderr
-    return done.stdout
-
-
 def test_clients_and_models_work_through_ray_client(tmp_path: Path, sessions: str) -> None:
     nodes = RayNodes(tmp_path, f"{sessions}/1", 1)
     try:
         nodes.raftlog("start", "--brokers", "1", "--data-dir", "$RAFTLOG_DISK/data")
-        del nodes.environment["RAY_ADDRESS"]
-        assert run_as_ray_client(nodes, "python", "-c", PROGRAM, nodes.client_address) == "all of it\n"
-        nodes.environment |= {"RAY_ADDRESS": nodes.client_address, "RAFTLOG_TRANSPORT": "actor"}
-        assert "1 of 1 brokers alive" in run_as_ray_client(nodes, "raftlog", "status")
+        nodes.environment["RAY_ADDRESS"] = nodes.client_address
+        done = nodes.run("python", "-c", PROGRAM)
+        assert (done.returncode, done.stdout) == (0, "all of it\n"), done.stderr
+        nodes.environment["RAFTLOG_TRANSPORT"] = "actor"
+        assert "1 of 1 brokers alive" in nodes.raftlog("status")
     finally:
         nodes.kill()
