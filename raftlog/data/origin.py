@@ -56,6 +56,8 @@ def prepare_for_table(
         typed = source.declared
         if typed is None:
             continue
+        if is_direct:  # Records that are not written must not create the table or add columns to it.
+            typed = typed.without_borrowed()
         more = tuple(name for name in needed if name not in typed.marked)
         added |= dict.fromkeys(f"_{name}" for name in more)
         if table is not None:

@@ -28,7 +28,6 @@ Until they are sent, the batches are in Ray's object store, which spills to disk
 
 from __future__ import annotations
 
-import contextlib
 import logging
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import nullcontext
@@ -58,6 +57,7 @@ from raftlog.data.groups import commit_offsets, committed_offsets, own_transacti
 from raftlog.data.lineage import keep_nans_through_numpy, origin_of
 from raftlog.data.ray_internals import limited_reads, using_private_api
 from raftlog.data.read_note import note_of
+from raftlog.data.run_settings import all_or_nothing
 from raftlog.data.source import TopicDatasource, offsets_of
 from raftlog.data.spans import Offsets
 from raftlog.data.write_result import WriteResult
@@ -192,10 +192,7 @@ def _encode_dataset(ds: ray.data.Dataset, layout: Layout) -> tuple[list[Any], in
     encoding = ds.map_batches(
         partial(encode_table, layout=layout), batch_size=None, batch_format="pyarrow", zero_copy_batch=True
     )
-    with (
-        _temporary_option(encoding.context.execution_options, "preserve_order", True),
-        all_or_nothing(encoding.context),
-    ):
+    with all_or_nothing(encoding.context, in_order=True):
         made = encoding.materialize()
     with using_private_api("fetch the encoded blocks of a Dataset"):
         bundles = list(made.iter_internal_ref_bundles())
@@ -210,17 +207,6 @@ def timeout_for(size: int) -> int:
     expires.
     """
     return min(TIMEOUT_MS_MIN + size // BYTES_PER_MS_MIN, TIMEOUT_MS_MAX)
-
-
-@contextlib.contextmanager
-def _temporary_option(options: Any, name: str, value: object) -> Iterator[None]:
-    """Set an attribute of a Ray options object for the duration of the block."""
-    before = getattr(options, name)
-    setattr(options, name, value)
-    try:
-        yield
-    finally:
-        setattr(options, name, before)
 
 
 def _send_all(
@@ -395,34 +381,3 @@ class TopicDatasink(Datasink[int]):
                     send_encoded(producer, self._layout.topic, where, encoded, records)
                     written += records
         return written
-
-
-@contextlib.contextmanager
-def all_or_nothing(context: Any) -> Iterator[None]:
-    """Make a Dataset that uses ``context`` fail if any block fails, regardless of ``max_errored_blocks``.
-
-    Skipping a block would lose rows, because the offsets to commit cover all rows. raftlog errors from tasks
-    are raised without Ray's wrapper.
-    """
-    with (
-        _temporary_option(context, "max_errored_blocks", 0),
-        _temporary_option(context, "raise_original_map_exception", True),
-        _unwrap_ray_errors(),
-    ):
-        yield
-
-
-@contextlib.contextmanager
-def _unwrap_ray_errors() -> Iterator[None]:
-    """Re-raise raftlog errors from tasks directly, instead of wrapped in Ray's errors."""
-    try:
-        yield
-    except ray.exceptions.RayError as error:
-        cause: BaseException | None = error
-        # Ray's errors are also instances of their cause's class, but their message is a traceback, so keep
-        # unwrapping until a plain RaftlogError is found.
-        while isinstance(cause, ray.exceptions.RayError) or not isinstance(cause, RaftlogError | None):
-            cause = getattr(cause, "cause", None) or cause.__cause__
-        if cause is None:
-            raise
-        raise cause from error

@@ -5,6 +5,7 @@ from __future__ import annotations
 import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from math import ceil
 from typing import TYPE_CHECKING, Any, Final, Literal
 
@@ -23,6 +24,7 @@ from raftlog.data.planning import estimate_sizes, find_spans
 from raftlog.data.ray_internals import operators_of, unsupported_ray
 from raftlog.data.read_note import ReadNote
 from raftlog.data.reading import read_span, schema_of
+from raftlog.data.run_settings import protect_read
 from raftlog.data.spans import Offsets, Span, Where, offsets_of_spans, split_spans
 from raftlog.data.surveying import survey
 from raftlog.data.value_types import make_schema_resolver
@@ -129,8 +131,9 @@ class TopicDatasource(Datasource):
         )
         self._spans = runtime.io.call(estimate_sizes(runtime.cluster, spans, self._isolation))
         if self.declared is not None and self.declared.seen:
-            seen = survey(log, self._spans, self._isolation, self.declared.seen)
-            self.declared = self.typed = self.declared.with_seen(seen)
+            seen = survey(log, self._spans, self._isolation, self.declared.without_borrowed().seen)
+            own = {name: objects for name, objects in seen.items() if not objects.is_empty}
+            self.declared = self.typed = self.declared.with_seen(own)
 
     @property
     def place(self) -> tuple[Bootstrap | None, list[Span], Isolation]:
@@ -255,8 +258,12 @@ def read_topic(
                 "from a running cluster"
             )
         name = cluster or Environment.read().cluster
-        archived = io_thread().call(find_archived(archive, name, names, start, end, checked, at))
-        typed = None if resolver is None else resolver.of(None, archived, checked)
+
+        def find(start: Where = "earliest", end: Where = "latest") -> list[Span]:
+            return io_thread().call(find_archived(archive, name, names, start, end, checked, at))
+
+        archived = find(start, end)
+        typed = None if resolver is None else resolver.of(None, archived, checked, find)
         return dataset_of(TopicDatasource(None, archived, wanted, checked, typed), options)
     log = log or connect.connect(cluster)
     runtime = client_of(log)
@@ -272,7 +279,8 @@ def read_topic(
         sized = [
             replace(each, snapshot_end=ends[each.name]) if each.table_offsets else each for each in sized
         ]
-    typed = None if resolver is None else resolver.of(log, sized, checked)
+    find_all = partial(find_spans, log, names, "earliest", "latest", None, checked)
+    typed = None if resolver is None else resolver.of(log, sized, checked, find_all)
     return dataset_of(TopicDatasource(log.bootstrap, sized, wanted, checked, typed, group), options)
 
 
@@ -292,6 +300,7 @@ def dataset_of(source: TopicDatasource, options: dict[str, Any]) -> ray.data.Dat
     # A Dataset in which no source is found counts as materialized, so a change in Ray would go unnoticed.
     if sources_of(ds) != [source]:
         raise unsupported_ray("find the topics that a Dataset reads", "the plan does not name its datasource")
+    protect_read(ds.context, has_group=source.group is not None)
     ReadNote(source.group, None if source.typed is None else source.typed.described).attach(ds)
     return ds
 

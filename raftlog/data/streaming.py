@@ -17,6 +17,7 @@ import threading
 from collections.abc import Iterator, Sequence
 from concurrent.futures import CancelledError, Future
 from dataclasses import replace
+from functools import partial
 from math import inf
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Final, Literal
@@ -155,7 +156,14 @@ class DatasetStream(Iterator[ray.data.Dataset]):
             self._active_readers.discard(self)
             raise StopIteration
         # Infer types from all unread records, so that the types do not depend on where this batch ends.
-        typed = None if self._resolver is None else self._resolver.of(self._log, unread, self._isolation)
+        find_all = partial(
+            find_spans, self._log, list(self._topic_ids), "earliest", "latest", None, self._isolation
+        )
+        typed = (
+            None
+            if self._resolver is None
+            else self._resolver.of(self._log, unread, self._isolation, find_all)
+        )
         spans = limit_spans(self._truncate_at_nearest_table(unread), self._rows_max, self._bytes_max)
         self._tombstones.before_read(offsets_of_spans(spans))
         streams_in_batch.add(self)

@@ -1,6 +1,7 @@
 """Infers the columns of a Dataset with ``schema="json"``, by scanning all of its records in advance.
 
-Every block needs the same columns, and inferring them from a sample would make them depend on chance.
+Every block needs the same columns, and inferring them from a sample would make them depend on chance. Only a
+read without any value takes its columns from a sample, the topic's latest records.
 """
 
 from __future__ import annotations
@@ -10,7 +11,8 @@ from copy import deepcopy
 from math import ceil
 from typing import TYPE_CHECKING, Final, TypeAlias
 
-from raftlog.api.extension import connect
+from raftlog.api.extension import client_of, connect
+from raftlog.data.planning import estimate_sizes
 from raftlog.data.reading import read_span
 from raftlog.data.spans import Span, split_spans
 from raftlog.schemas.framing import without_ids
@@ -29,6 +31,12 @@ TASK_BYTES: Final = 32 * 1024 * 1024
 task.
 """
 TASKS_MAX: Final = 1_000
+_LATEST_OFFSETS: Final = (1_000, 100_000)
+"""How many of its last offsets are scanned in a topic, and how many if those hold no value. An offset may
+belong to a transaction marker, an aborted record, a tombstone or a record that compaction has removed.
+"""
+_LATEST_OFFSETS_MIN: Final = 4
+"""The minimum for each partition, which reaches past the marker of its last transaction."""
 
 
 def survey(
@@ -62,6 +70,31 @@ def survey(
     for part in (before, *parts):
         for name, objects in part.items():
             seen[name].merge(objects)
+    return seen
+
+
+def survey_latest(log: Log | None, topics: Sequence[Span], isolation: str, names: Sequence[str]) -> Seen:
+    """Scan the latest records of some topics, and return a summary of their JSON fields and types.
+
+    Args:
+        topics: The offset ranges of all their records. Without ``log``, these must have size estimates.
+        names: What to scan: "value", "key" or both.
+    """
+
+    def tail(span: Span, total: float) -> Span:
+        offsets = max(int(total / len(topics)), _LATEST_OFFSETS_MIN)
+        return span.between(max(span.start, span.end - offsets), span.end)
+
+    seen: Seen = {name: Objects() for name in names}
+    for offsets in _LATEST_OFFSETS:
+        tails = [tail(each, offsets) for each in topics]
+        if log is not None:
+            runtime = client_of(log)
+            tails = runtime.io.call(estimate_sizes(runtime.cluster, tails, isolation))
+        tails = [tail(each, TASK_BYTES / max(each.memory_bytes, 1)) for each in tails]
+        seen = _scan(log, tails, isolation, seen)
+        if not any(each.is_empty for each in seen.values()):
+            break
     return seen
 
 

@@ -74,6 +74,8 @@ class TypedValues:
         marked: The record attributes to expose with a leading underscore.
         keys: The schema of the keys, or None to leave them as bytes.
         seen: The summaries of JSON objects from which the schemas were inferred, if the user gave none.
+        borrowed: The entries of ``seen`` that describe the topic's latest records, because the read has no
+            values or no keys of its own.
         has_places: Whether to add :data:`PLACE_COLUMN` to the output.
         marks_nans: Whether to mark the NaNs in the values (see :mod:`~raftlog.data.restoring`).
     """
@@ -85,6 +87,7 @@ class TypedValues:
     marked: tuple[str, ...] = ()
     keys: Keys | None = None
     seen: Seen = dataclasses.field(default_factory=dict)
+    borrowed: tuple[str, ...] = ()
     has_places: bool = False
     marks_nans: bool = False
 
@@ -134,11 +137,16 @@ class TypedValues:
     def with_seen(self, seen: Seen) -> TypedValues:
         """Return a copy whose schemas are inferred again from ``seen``, a summary of JSON objects.
 
-        Schemas that the user gave are unchanged.
+        Schemas for which ``seen`` has no entry are unchanged.
         """
         schema = schema_for(seen["value"]) if "value" in seen else self.schema
         keys = Keys(schema_for(seen["key"])) if "key" in seen else self.keys
-        return replace(self, schema=schema, keys=keys, seen=seen)
+        borrowed = tuple(name for name in self.borrowed if name not in seen)
+        return replace(self, schema=schema, keys=keys, seen={**self.seen, **seen}, borrowed=borrowed)
+
+    def without_borrowed(self) -> TypedValues:
+        """Return a copy without the columns that were inferred from records outside the read."""
+        return self.with_seen({name: Objects() for name in self.borrowed})
 
     def for_table(
         self, table: pa.Schema, rules: TableRules, is_direct: bool, survey: Callable[[Seen], Seen]

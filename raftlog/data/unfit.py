@@ -20,7 +20,8 @@ from raftlog.api.extension import (
     plain_dead_letter,
 )
 from raftlog.data.naming import ERROR
-from raftlog.data.sink import all_or_nothing, write_topic
+from raftlog.data.run_settings import all_or_nothing
+from raftlog.data.sink import write_topic
 from raftlog.data.source import Isolation, TopicDatasource, dataset_of
 from raftlog.data.stream_logs import prepare_batch
 from raftlog.data.typed import RecordPlace, TypedValues

@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any, get_args
 
 from raftlog.data.naming import PREFIX, check_record_columns
-from raftlog.data.surveying import Seen, survey
+from raftlog.data.surveying import Seen, survey, survey_latest
 from raftlog.data.typed import OnError, TypedValues
-from raftlog.errors import ConfigError
+from raftlog.errors import ConfigError, OffsetOutOfRange
 from raftlog.record.columns import SCHEMA
 from raftlog.schemas.inferring import check_objects, schema_for
 from raftlog.schemas.keys import Keys
@@ -113,12 +114,22 @@ class SchemaResolver:
         """
         self._build_decoder()
 
-    def of(self, log: Log | None, spans: Sequence[Span], isolation: str) -> TypedValues:
+    def of(
+        self,
+        log: Log | None,
+        spans: Sequence[Span],
+        isolation: str,
+        find_all: Callable[[], Sequence[Span]] = tuple,
+    ) -> TypedValues:
         """Return the schemas and settings with which to decode the records in these offset ranges (spans).
 
         A schema registry is queried on every call, so that no schema of these records is missed. With
         ``schema="json"``, the inferred schema covers the fields of these records and of those from earlier
-        calls.
+        calls. If none of them has a value, it covers those of the topics' latest records, so that a program
+        which names a column also works when nothing is new.
+
+        Args:
+            find_all: Returns the offset ranges of all records in the topics.
         """
         for name, given in self._schema_arguments.items():
             if isinstance(given, Registry):
@@ -130,6 +141,12 @@ class SchemaResolver:
                 check_objects(objects, "schema" if name == "value" else "key_schema")
         typed = self._build_decoder()
         self._warn_of_other_topics(typed.schema)
+        if empty := tuple(name for name, objects in self._seen.items() if objects.is_empty):
+            # The resolver does not remember these fields, because old records must not determine the types
+            # of a stream's later batches. If retention has just deleted the records, there are no fields.
+            with suppress(OffsetOutOfRange):
+                latest = survey_latest(log, find_all(), isolation, empty)
+                return replace(typed.with_seen(latest), borrowed=empty)
         return typed
 
     def _survey(self, log: Log | None, spans: Sequence[Span], isolation: str) -> None:

@@ -146,6 +146,11 @@ class Objects:
     the first such reason is kept.
     """
 
+    @property
+    def is_empty(self) -> bool:
+        """Whether no value at all has been seen, not even an unusable one."""
+        return not self.has_any and self.refusal is None
+
     def learn(self, values: Iterable[bytes]) -> None:
         """Extend the summary to cover these encoded JSON values."""
         is_known, misses = self._decoder(), 0

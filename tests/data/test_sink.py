@@ -18,6 +18,7 @@ from waiting import PATIENCE_S
 import raftlog
 from raftlog.data import sink
 from raftlog.data.groups import transactional_id
+from raftlog.data.run_settings import all_or_nothing
 from raftlog.errors import (
     ConfigError,
     GroupNotEmpty,
@@ -349,7 +350,7 @@ def test_task_errors_are_raised_as_raftlog_errors() -> None:
     error = ray.exceptions.RayTaskError(
         "encode", "Traceback …", InvalidRecord("no value")
     ).as_instanceof_cause()
-    with pytest.raises(InvalidRecord) as raised, sink.all_or_nothing(ray.data.DataContext()):
+    with pytest.raises(InvalidRecord) as raised, all_or_nothing(ray.data.DataContext()):
         raise error
     assert type(raised.value) is InvalidRecord
     assert str(raised.value) == "no value"

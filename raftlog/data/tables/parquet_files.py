@@ -13,7 +13,7 @@ from ray.data.datasource import Datasink
 
 from raftlog.data.origin import Origin, dead_letter_table_rejects, prepare_for_table
 from raftlog.data.read_note import note_of
-from raftlog.data.sink import all_or_nothing
+from raftlog.data.run_settings import all_or_nothing
 from raftlog.data.tables.adapting import adapt, warn_of_extra_columns
 from raftlog.data.tables.findings import Findings
 from raftlog.data.tables.fitting import extended, fit, with_columns

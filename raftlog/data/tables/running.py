@@ -4,7 +4,6 @@ needed.
 
 from __future__ import annotations
 
-import contextlib
 import logging
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
@@ -17,7 +16,7 @@ from ray.data.datasource import Datasink
 from raftlog.data.origin import Origin, dead_letter_table_rejects, prepare_for_table
 from raftlog.data.ray_internals import operators_of
 from raftlog.data.read_note import note_of
-from raftlog.data.sink import all_or_nothing
+from raftlog.data.run_settings import all_or_nothing
 from raftlog.data.tables.adapting import adapt, adds_field_to_map, warn_of_extra_columns
 from raftlog.data.tables.blocks import Block
 from raftlog.data.tables.changes import RECORD_KEY, Changes, Keyed
@@ -281,7 +280,7 @@ class TasksTarget(Generic[W]):
             rules = replace(self._table.rules, taken_names=(files or self._creation).partition_names)
             sink = _Sink(files, self._keyed, self._prepare(ds, files), rules)
             if not (missing := sink.predicted_missing_columns()):
-                with all_or_nothing(ds.context), _preserve_row_order(ds, self._keyed is not None):
+                with all_or_nothing(ds.context, in_order=self._keyed is not None):
                     ds.write_datasink(sink, **self._options)
                 if not (missing := sink.result.lacking):
                     return self._finish(ds, files, sink.result)
@@ -380,15 +379,3 @@ def schema_for(fields: Sequence[pa.Field]) -> pa.Schema:
             "cannot add columns to the table: a new column has incompatible types in different blocks "
             f"of the Dataset: {error}"
         ) from error
-
-
-@contextlib.contextmanager
-def _preserve_row_order(ds: ray.data.Dataset, is_needed: bool) -> Iterator[None]:
-    """If ``is_needed`` is set, make Ray return task results in row order for the duration of the block."""
-    options = ds.context.execution_options
-    before = options.preserve_order
-    options.preserve_order = before or is_needed
-    try:
-        yield
-    finally:
-        options.preserve_order = before
