@@ -154,7 +154,7 @@ def acknowledge(
             hint=f"{suggest('raftlog health')} reports a missing leader, and {suggest('raftlog upgrade')} "
             "raises the level",
         )
-    lines = [f"{each.id}: {explain_loss(each).what}" for each in losses]
+    lines = [f"{each.id}: {explain_loss(each, log.name).what}" for each in losses]
     if losses:
         command = acknowledge_command(losses, described.name)
         lines.append(f"{command} acknowledges {'it' if len(losses) == 1 else 'all of them'}")

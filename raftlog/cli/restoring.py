@@ -15,7 +15,9 @@ from raftlog.cli.questions import ask
 from raftlog.cli.session import say, waiting_for
 from raftlog.cli.times import say_time
 from raftlog.errors import NoRestorePoint, RaftlogError
+from raftlog.record.state_records import STATE_SUFFIX, pipeline_of, pipeline_of_stage
 from raftlog.util.commands import shell_command
+from raftlog.util.names import name_with_suffix
 from raftlog.util.units import format_setting
 from raftlog.util.visible import visible
 
@@ -165,18 +167,37 @@ def restorable_until(log: Log, topic: str, *, is_whole: bool) -> str:
     try:
         points = log.describe_points(_LOOKUP_S)
         is_queue = bool(points.archive and log.describe_queues(topic))
+        pipeline = _pipeline_that_owns(log, topic) if points.archive else None
     except RaftlogError as error:
         return f"It is unknown whether the records can be restored: {error.message}"
     if not points.archive:
         return _NO_ARCHIVE
     until = f"until {say_time(time.time_ns() // 10**9 * 1000 + points.keep_ms)}"
     longer = " Named points may keep the records longer." if points.marks else ""
+    if pipeline is not None:
+        rewind = shell_command("raftlog groups rewind", pipeline, to_point="POINT", cluster=log.name)
+        listing = shell_command("raftlog archive points", topic=topic, cluster=log.name)
+        return (
+            f"The topic belongs to the pipeline {pipeline}, and can be restored with it {until}: stop its "
+            f"workers, and run {rewind} with the point of this deletion from {listing}.{longer}"
+        )
     if not is_whole:
-        command = shell_command("raftlog topics restore", topic, from_="POINT", as_="NAME", cluster=log.name)
-        return f"Restore points keep the records at most {until}, and {command} copies them.{longer}"
+        command = shell_command("raftlog topics restore", topic, from_="POINT", cluster=log.name)
+        return f"Restore points keep the records at most {until}; {command} lists the steps back.{longer}"
     if is_queue:
         return f"The records can be restored {until}, but a task queue only with the whole cluster.{longer}"
     return (
         f"The topic can be restored {until}, with "
         f"{shell_command('raftlog topics restore', topic, cluster=log.name)}.{longer}"
     )
+
+
+def _pipeline_that_owns(log: Log, topic: str) -> str | None:
+    """Return the pipeline whose state or regrouped records are in this topic, or None for any other topic."""
+    from raftlog.config import is_compacted  # Imported late, because pydantic is slow to import.
+
+    if topic.endswith(STATE_SUFFIX) and is_compacted(log.describe_topic(topic).config):
+        for group in log.groups():
+            if name_with_suffix(group, STATE_SUFFIX) == topic:
+                return pipeline_of_stage(group) or group
+    return pipeline_of(topic)

@@ -31,6 +31,7 @@ from raftlog.data.spans import Span, Where, resolve
 from raftlog.errors import ConfigError, OffsetOutOfRange
 from raftlog.record.frame import Buffer
 from raftlog.record.gap import offsets_between
+from raftlog.record.losses import recovery_advice
 from raftlog.record.types import TopicPartition
 from raftlog.util.names import validate_topic_name
 
@@ -92,10 +93,11 @@ def find_spans(
         overtaken = {name: first for name, first in firsts if positions.get(name, first) < first}
         if not overtaken:
             raise
+        recovery = recovery_advice(min(overtaken).topic, log.name)
         raise OffsetOutOfRange(
             f"{error.message}: records were removed before group {group!r} processed them",
             **error.details,
-            hint="to skip them without reading any record twice, "
+            hint=f"{recovery}. To skip them without reading any record twice, "
             f"call {format_reset_calls(group, overtaken)}",
         ) from error
 

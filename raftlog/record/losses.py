@@ -12,6 +12,7 @@ from typing import Final
 import msgspec
 
 from raftlog.record.table_findings import KINDS as TABLE_FINDINGS
+from raftlog.util.commands import shell_command
 
 LOSSES_LEVEL: Final = 10
 """The feature level from which the metadata stores reports of lost or skipped data."""
@@ -21,6 +22,16 @@ OTHER_GROUPS: Final = ""
 """A placeholder group name. Once the limit on stored data-loss reports is reached, the losses of any further
 consumer groups are reported together under this name.
 """
+
+
+def recovery_advice(topic: str, cluster: str) -> str:
+    """Return the advice for getting back records that were deleted from a topic which still exists."""
+    points = shell_command("raftlog archive points", topic=topic, cluster=cluster)
+    restore = shell_command("raftlog topics restore", topic, from_="POINT", cluster=cluster)
+    return (
+        "if the cluster has an archive, you can get the records back: find the last point before their "
+        f"deletion with {points}, and run {restore}, which lists the steps"
+    )
 
 
 class Loss(msgspec.Struct, frozen=True, array_like=True):

@@ -55,6 +55,8 @@ class TopicRestore:
             begun = None
         point, cut = await _choose_point(target, source, begun.cut if at is None and begun else at)
         self = cls(target, point, await ArchivedTopics.read(target.bucket, cut), source, name)
+        if (begun is None or begun.is_complete) and at is not None:
+            await self._check_for_deleted_records()
         self._check_name(begun)
         if at is None and begun is None:
             await self._check_default_point()
@@ -139,6 +141,48 @@ class TopicRestore:
                 topic=name,
                 hint=f"choose another name with --as (new_name=), or delete the topic and run {again}",
             )
+
+    async def _check_for_deleted_records(self) -> None:
+        """If the topic exists but has lost records that this point has, raise TopicExists with the steps that
+        bring them back.
+        """
+        target, copy, name = self._target, self._copy, self._copy.name
+        present = target.topics.get(name)
+        if present is None or present.topic_id != copy.source.topic_id or present.internal:
+            return
+        await copy.load()
+        now = (await target.admin.describe_topic(name)).partitions
+        then = {each.source.index: each.source for each in copy.partitions}
+        if not any(then[each.index].start < each.start_offset for each in now if each.index in then):
+            return
+        # The steps begin with a deletion, so reject now what the restore would reject after it.
+        await self._check_stands_alone()
+        problem = f"topic {name!r} already exists, but has lost records that point {self._point.cut} has"
+        obstacles = [f"group {each!r} would run its finished tasks again" for each in copy.queues]
+        obstacles += ["a restore of the cluster has abandoned the point"] * self._point.is_abandoned
+        if obstacle := next(iter(obstacles + copy.defects), None):
+            raise TopicExists(
+                f"{problem}. It cannot be replaced safely, because {obstacle}", topic=name, hint=_COPY_HINT
+            )
+        # The point lacks the records of transactions that were still open, so save those too.
+        firsts = {index: source.undecided_from for index, source in then.items()}
+        later = " ".join(
+            f"-p {each.index}:{max(firsts.get(each.index, 0), each.start_offset)}-" for each in now
+        )
+        by_key, file = len(now) > len(then), f"later-{name}.jsonl"
+        steps = (
+            f"{target.command(f'raftlog consume --json {later}', name).removesuffix('`')} > {file}`",
+            target.command("raftlog topics delete", name),
+            self._command(),
+            f"{target.command('raftlog produce --json', name, by_key=by_key).removesuffix('`')} < {file}`",
+        )
+        raise TopicExists(
+            problem,
+            topic=name,
+            hint="to get them back and keep the later ones, first stop the topic's producers and consumers. "
+            f"Then run {', '.join(steps)}, and start them again. Readers that had read beyond the point get "
+            f"those later records a second time. Or, {_COPY_HINT}",
+        )
 
     def _recreated_error(self) -> TopicExists:
         target, name = self._target, self._copy.name

@@ -45,6 +45,7 @@ from raftlog.errors import (
 )
 from raftlog.net.rpc import OFFSET_EARLIEST, OFFSET_LATEST
 from raftlog.record.codec import decode_batch
+from raftlog.record.losses import recovery_advice
 from raftlog.record.types import Record, TopicPartition
 from raftlog.util.names import validate_topic_name
 
@@ -320,6 +321,8 @@ class ConsumerCore:
             (self.on_missed_tombstones or self.continue_without)(error)
             self.assignment.jump(each, each.position, last_term=each.position_term)
             return
+        if isinstance(error, OffsetOutOfRange) and (each.position or 0) < error.details.get("start", 0):
+            error.hint = recovery_advice(each.view.topic, self._cluster.name)
         if isinstance(error, OffsetOutOfRange) and reset is not None:
             is_at_start = (
                 each.position == 0

@@ -55,6 +55,7 @@ from raftlog.data.tables.restores import RestoreCheck
 from raftlog.data.unfit import dead_letter_rewound_records
 from raftlog.data.write_result import WriteResult
 from raftlog.errors import OffsetOutOfRange, RaftlogError, StaleOffsets
+from raftlog.record.losses import recovery_advice
 from raftlog.record.types import TopicPartition
 from raftlog.util.commands import shell_command
 
@@ -344,8 +345,8 @@ class _Write:
                 raise OffsetOutOfRange(
                     f"cannot resume writing: {gone}, which the topic no longer has",
                     start=first,
-                    hint=f"to skip them without writing any record twice, run {reset} and keep using the "
-                    "same group",
+                    hint=f"{self._recovery_advice(name, firsts)}. To skip them without "
+                    f"writing any record twice, run {reset} and keep using the same group",
                 )
             logger.warning(
                 "%s, which are gone. Resuming from the offsets to which group %r was reset", gone, self._group
@@ -353,6 +354,23 @@ class _Write:
             self._required_starts[name], passed[self._place(name)] = first, at
             self.skipped[name] = range(at, first)
         return passed
+
+    def _recovery_advice(self, name: TopicPartition, firsts: Mapping[TopicPartition, int]) -> str:
+        """Return how the table can get the deleted records of a topic, which now begins at ``firsts``."""
+        if name in self._group_progress and self._table in self._group_progress[name].tables:
+            return recovery_advice(name.topic, self._log.name)
+        # A restore of the topic finds a table's offsets through its group, whose reset has erased that link.
+        # The table would continue at the group's offsets, and still lack the records.
+        end = {each: first for each, first in firsts.items() if each.topic == name.topic}
+        start = {each: min(self._required_starts.get(each, first), first) for each, first in end.items()}
+        since, until = ({tuple(each): at for each, at in offsets.items()} for offsets in (start, end))
+        points = shell_command("raftlog archive points", topic=name.topic, cluster=self._log.name)
+        return (
+            "if the cluster has an archive, you can get the records back: find the last point before their "
+            f"deletion with {points}, read them with raftlog.read_topic({name.topic!r}, archive=URL, "
+            f"at=POINT, start={since}, end={until}) and your schema, write them to the table without "
+            "commit=, and then skip them"
+        )
 
     def _has_nothing_for_table(self) -> bool:
         """Return whether a stream's current micro-batch need not be written to this table.

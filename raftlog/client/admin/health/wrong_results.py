@@ -13,6 +13,7 @@ from raftlog.client.admin.health.report import Problem
 from raftlog.client.admin.health.survey import Survey
 from raftlog.client.admin.losses import LossDescription
 from raftlog.errors import ConfigError
+from raftlog.record.losses import recovery_advice
 from raftlog.record.table_findings import TABLES_PREFIX, parse_findings, parse_long_history
 from raftlog.record.worker_status import REMEMBERED_S
 from raftlog.util.commands import shell_command
@@ -41,10 +42,6 @@ _TABLE_FINDINGS: Final = {
         "drop the tables, run the pipeline again, and raise the topic's delete_retention_ms",
     ),
 }
-_SKIPPED_ADVICE: Final = (
-    "its results lack those records; keep the group from falling behind, or raise the topic's retention (for "
-    "the tombstones of a compacted topic, delete_retention_ms)"
-)
 
 
 def stored_losses(survey: Survey) -> Iterator[Problem]:
@@ -52,11 +49,14 @@ def stored_losses(survey: Survey) -> Iterator[Problem]:
     yet.
     """
     for loss in survey.cluster.losses or ():
-        found, acknowledge = explain_loss(loss), acknowledge_command([loss], survey.cluster.name)
+        found, acknowledge = (
+            explain_loss(loss, survey.cluster.name),
+            acknowledge_command([loss], survey.cluster.name),
+        )
         yield Problem(found.kind, found.severity, found.what, f"{found.do}; then run {acknowledge}")
 
 
-def explain_loss(loss: LossDescription) -> Problem:
+def explain_loss(loss: LossDescription, cluster: str) -> Problem:
     """Turn a report of lost data into a Problem with its remedy. The caller appends the command that
     acknowledges the report.
     """
@@ -64,11 +64,21 @@ def explain_loss(loss: LossDescription) -> Problem:
     since = f"since {datetime.fromtimestamp(loss.start_ms / 1000, UTC):%Y-%m-%d %H:%M} UTC"
     if loss.records is not None:
         what = f"{group} has skipped up to {loss.records:,} records that were deleted unread ({since})"
-        return Problem("skipped", "attention", what, _SKIPPED_ADVICE)
+        return Problem("skipped", "attention", what, _skipped_advice(loss.group or "GROUP", cluster))
     # A newer raftlog release may report a cause that this release does not know. Use a generic message for
     # such a cause.
     what, do = _TABLE_FINDINGS.get(loss.cause, (f"has reported {visible(loss.cause)}", "see its log"))
     return Problem("table", "attention", f"the table pipeline of {group} {what} ({since})", do)
+
+
+def _skipped_advice(group: str, cluster: str) -> str:
+    # A restored topic does not move a processor back, because the processor would repeat its outputs.
+    rewind = shell_command("raftlog groups rewind", group, to_point="POINT", cluster=cluster)
+    return (
+        f"its results lack those records; {recovery_advice('TOPIC', cluster)}, and after those {rewind}, "
+        "which repeats the outputs since that point. To prevent this, keep the group from falling behind, or "
+        "raise the topic's retention (for the tombstones of a compacted topic, delete_retention_ms)"
+    )
 
 
 def acknowledge_command(losses: Sequence[LossDescription], cluster: str) -> str:
@@ -97,7 +107,7 @@ def unstored_skipped_records(survey: Survey) -> Iterator[Problem]:
     for group, count in counts:
         if count > 0:
             what = f"group {visible(group)} has skipped up to {count:,} records that were deleted unread"
-            yield Problem("skipped", "attention", what, _SKIPPED_ADVICE)
+            yield Problem("skipped", "attention", what, _skipped_advice(group, survey.cluster.name))
 
 
 def unstored_table_findings(survey: Survey) -> Iterator[Problem]:
