@@ -181,6 +181,9 @@ def restore(
 
     The command first describes the restore. The cluster keeps its start options, if a node still has them or
     RAFTLOG_OPTIONS is set.
+
+    `before-restore` stands for the state before the latest restore. Each restore keeps such a point, listed
+    as `before-restore-NUMBER`, for as long as other names.
     """
     import asyncio
 

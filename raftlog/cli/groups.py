@@ -338,6 +338,12 @@ def rewind(
 
     With --to-point, the pipeline gets the state that it had at that point. With --to, it starts with empty
     state.
+
+    With --to-point, the plan lists the outputs in the sink since the point, including transaction markers. It
+    omits dead letters, late records, and outputs with a topic of their own. The sink of a stopped processor
+    without state is known only until the brokers restart. If the command is interrupted, the pipeline's
+    topics stay closed. Run it again within a week, or give up by rewinding to the `before-rewind-` point, to
+    any other point, or with --to earliest.
     """
     from raftlog.cli.rewinding import Rewind
 

@@ -90,7 +90,10 @@ def mark(
     cluster: ClusterOption = "default",
     as_json: JsonOption = False,
 ) -> None:
-    """Save everything that has been acknowledged so far as a named restore point."""
+    """Save everything that has been acknowledged so far as a named restore point.
+
+    The command fails if the name is in use, or if a partition is unavailable.
+    """
     from raftlog.util.times import format_time
 
     if keep is not None:
@@ -150,7 +153,12 @@ def points(
     cluster: ClusterOption = "default",
     as_json: JsonOption = False,
 ) -> None:
-    """List the restore points that the archive keeps, oldest first."""
+    """List the restore points that the archive keeps, oldest first.
+
+    The listing says `stopped` for the point of a shutdown, `started` for that of a start or a restore, and
+    `abandoned` for one that a restore has gone back over. A time selects abandoned points too. `archive cuts`
+    is another name for this command. With a URL, the cluster need not be running.
+    """
     import asyncio
 
     import msgspec

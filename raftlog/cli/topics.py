@@ -402,6 +402,13 @@ def restore(
     """Restore a topic from the archive, with its settings and the positions of its groups.
 
     If the command is interrupted, run it again. The topic cannot be used until it is complete.
+
+    The records pass through this process, and retention counts their age from the restore. The present ACLs
+    for the topic's name apply. To undo a restore, delete the topic again.
+
+    An interrupted restore can be continued for a week, while a name that begins with `restoring-` keeps its
+    point. Meanwhile clients of the topic wait, and `raftlog health` shows the command to repeat. To give up,
+    delete the topic, and remove that name with `raftlog archive unmark`.
     """
     with connected(ctx, cluster) as log:
         restore_topic(log, topic, point, name, yes=yes)

@@ -111,7 +111,11 @@ def work(
     interruption does not count as a failed attempt.
 
     Without any of the options from --retries to --results, the worker uses the settings that are stored with
-    the queue. If you pass any of them, they and the defaults of the rest replace the stored settings.
+    the queue. If you pass any of them, they and the defaults of the rest replace the stored settings, except
+    that the order changes only with --order.
+
+    The exit code is 1 if no broker has confirmed the outcomes of the last tasks, which may then run again, or
+    if too many threads are hanging.
     """
     stop_watching_signals()
     from raftlog.config import QueueConfig

@@ -52,6 +52,27 @@ def read_topic(
     ``timestamp`` (UTC, milliseconds) and ``headers`` (a list of pairs of ``key`` and ``value``). With
     ``schema``, the ``value`` column is replaced by one column for each field of the values.
 
+    The Dataset keeps each partition's order. It is read in tasks of 8 to 256 MiB, about four for each CPU.
+    Tasks fetch old records directly from the archive, or with a warning through the brokers if they have no
+    access to it. A record without a timestamp has null there.
+
+    If compaction passes the end of the Dataset, it raises OffsetOutOfRange instead of omitting keys. With
+    ``group`` it does not, because the next read gets the newer records. With an explicit ``end``, you get
+    what compaction has left.
+
+    With a schema, a numeric column also accepts a JSON string that holds a number, as ``raftlog produce
+    --csv`` writes it, and reads an empty string as null. NaN and infinities are the strings "NaN", "Infinity"
+    and "-Infinity". A pydantic ``Decimal`` without ``decimal_places`` gets 18. Values are decoded one by one,
+    which is many times slower, if they do not fit the schema or have such a string. All values are, if the
+    schema has a pydantic validator, a map in JSON or Avro, or a field that allows several types, which
+    becomes JSON text. A Protobuf class or a pydantic model reads values with and without a registry's schema
+    id.
+
+    With ``schema="json"``, null, ``[]`` and ``{}`` do not affect a column's type. The last two are JSON text
+    in a string column, and null in a column that cannot hold them. Values that are nested more than 32 levels
+    deep stay JSON text, and half of a surrogate pair stays an escape sequence. A record does not fit if it is
+    not a JSON object, has a number beyond the range of a double, or would add too many fields.
+
     Args:
         topics: a topic name, or a list of names.
         start: where to start: "earliest", an offset, a timezone-aware datetime (the first record at or after
@@ -73,13 +94,17 @@ def read_topic(
             docs/use/ray-data.md.
         on_error: what to do with a record that does not match the schema. With "column", its fields are null,
             ``_error`` holds the reason, and ``_value`` holds the raw value. With "raise", the Dataset fails.
+            A key that does not match is in ``_raw_key``. Each block with such records logs a warning, and
+            ``write_topic(schema=…)`` writes their original bytes.
         record_columns: an alternative to ``columns`` for use with ``schema``. It lists what to read from each
             record besides its fields, such as ["key", "timestamp"] or "tombstone". These columns get a
             leading underscore (``_key``), so that every field can keep its own name. A field whose name still
             collides with a record column gets a prefix: ``value_timestamp`` without this argument,
             ``value__key`` with it.
         key_schema: how to decode the keys, for use with ``schema``. With any kind of schema, the key column
-            is a struct. With ``pyarrow.string()`` or a numeric type, the key column has that type.
+            is a struct. With ``pyarrow.string()`` or a numeric type, the key column has that type. The
+            numeric types are int16, int32, int64, float32 and float64, in the format of Kafka's standard
+            serializers.
         options: options of ``ray.data.read_datasource``, such as ``override_num_blocks`` or ``num_cpus``.
 
     Raises:
@@ -162,7 +187,10 @@ def write_topic(
     With "at-least-once", each task writes its own rows as soon as it can. This is faster if many nodes
     produce more data than one process can send.
 
-    If the Dataset has a boolean column ``_tombstone``, the rows in which it is true become tombstones.
+    If the Dataset has a boolean column ``_tombstone``, the rows in which it is true become tombstones. With
+    ``value``, that column counts only if it does not come from the read. With ``schema``, and if the Dataset
+    was read without that column, a row whose fields are all null is a tombstone too if the schema has a
+    required field. A sibling column, such as ``postcode__text``, is written as a field of its own.
 
     Args:
         ds: the Dataset.
@@ -202,7 +230,8 @@ def write_topic(
         GroupNotEmpty: the group has members, and only they may commit.
         InvalidRecord, RecordTooLarge, UnknownPartition: a row cannot be converted to a record. Nothing was
             written.
-        UnknownTopic, ConfigError, NotRunning, ConnectionLost, RequestTimeout.
+        ConfigError: an argument is invalid, or ``limit`` could leave records unread that ``commit`` covers.
+        UnknownTopic, NotRunning, ConnectionLost, RequestTimeout.
     """
     with importing("write_topic", "data"):
         from raftlog.data import sink
@@ -261,6 +290,13 @@ def stream(
     point. After a stop, a crash or an exception, the group's next stream resumes after the last committed
     batch.
 
+    An idle stream only keeps one fetch request open at each leader. Ray Data would keep metrics, code and a
+    log file for every batch, and fill the node within hours. Batches, and Datasets that are derived from
+    them, therefore show no progress bars, log only warnings and errors, and do not appear on the dashboard's
+    Ray Data page or in its per-dataset metrics. ``batch.stats()`` and the list of tasks still work. Other
+    Datasets get no such treatment, so do not create one every second. raftlog logs a warning if a release of
+    Ray has changed the private code that this needs, and if each batch starts new actors.
+
     Args:
         group: the consumer group whose offsets are used. It must have no members, and only one stream may use
             it at a time.
@@ -274,7 +310,8 @@ def stream(
         on_error: as in :func:`read_topic`, or "dead-letters". With "dead-letters", records that do not match
             the schema are left out of the batch and go to the topic's dead-letter topic (``orders.dead``),
             with ``dead.*`` headers that give the reason. A record may be dead-lettered twice if the program
-            dies.
+            dies. The same holds if a table is loaded again. Each batch is read one extra time to find these
+            records.
         topics, columns, isolation, log, schema, record_columns, key_schema, options: as in
         :func:`read_topic`.
 

@@ -51,25 +51,53 @@ def write_iceberg(
     *table*. Each record therefore appears in the table exactly once, whichever process crashes. The group's
     own committed offsets only mirror those in the table. Columns that the table lacks are added to it.
 
+    **Names.** A value's field keeps its name, and the record's own timestamp goes to ``_timestamp``. If the
+    table already stores that in ``timestamp``, a field of that name goes to ``value_timestamp``. With
+    ``schema="json"``, a name that the format does not allow gets a checksum, as in ``accept__b320ed34``. That
+    applies to an empty name and to one that differs from another only in case. In Iceberg, it also applies to
+    the path of a nested field and to the name of a partition field. If an Iceberg table already has names
+    that differ only in case, Spark cannot filter it, and the write logs the call that renames one.
+
+    **Siblings.** The sibling of a nested field is in the same struct, and a ``__text`` column holds values
+    other than strings as JSON text. Siblings are recognized by name, so a field ``status__text`` may also get
+    the values that do not fit ``status``. Once a struct has 2,000 fields, an object with a further name goes
+    to its sibling.
+
+    **Debezium.** Events may be wrapped in ``payload``. A delete event takes its key from ``before``, or from
+    the record's key if that is null and the topic is read with ``key_schema``. Every upsert handles
+    Debezium's default placeholder for unchanged values, so the connector may unwrap its events. Erased values
+    cannot be reported in such rows, or in very long ``numeric`` and ``varbit`` values.
+
+    **Iceberg.** A column with durations, or with an empty name in an explicit schema, raises ConfigError.
+    pyiceberg 0.12 reads a null list or map of structs back as an empty one. Unless they are set, the write
+    turns on the table properties ``commit.manifest-merge.enabled`` and
+    ``write.metadata.delete-after-commit.enabled``, so the table keeps its last 100 metadata files. If another
+    program has expired the pipeline's last snapshot and 100 other commits have followed, a rollback can only
+    be detected by the number of rows: with fewer rows than after that snapshot, the write raises ConfigError,
+    and otherwise it continues with a warning.
+
     Args:
         ds: the Dataset. If it starts at the group's committed offsets and the table has different offsets, it
             is read from the table's offsets instead.
         table: the table's name including its namespace, such as "shop.orders".
         catalog: a pyiceberg catalog, the properties of a catalog, or a catalog's name in pyiceberg's
             configuration. Defaults to pyiceberg's default catalog.
-        branch: the branch to commit to. If it does not exist, it is created from the main branch.
+        branch: the branch to commit to. If it does not exist, it is created from the main branch. Each branch
+            has its own offsets, which ``main`` takes over if you move it to a snapshot of the branch.
         create: create the table if it does not exist. Pass a schema to define its columns, or True to infer
             them from the first rows.
         partition_by: how to partition a table that ``create`` creates: column names, or transforms such as
             "year(at)", "month(at)", "day(at)", "hour(at)", "bucket(16, id)" and "truncate(4, name)".
-        key: the key columns for upserts. The last row of each key replaces the table's rows with that key.
+        key: the key columns for upserts. The last row of each key replaces the table's rows with that key. A
+            tombstone's record key is compared with a single key column as a whole, or field by field with
+            ``key_schema``.
         delete: with ``key``, the boolean column that marks the rows which delete their key. Pass None to
-            disable deletes.
+            disable deletes. If a transformation drops the column, the write raises ConfigError.
         changes: with ``key``, pass "debezium" if the rows are Debezium events with ``op``, ``before`` and
             ``after``.
         keep_history: delete the snapshots that are older than this duration, such as "1h", and the files that
             only they use. The table's rows stay. Without it, every write is a little slower than the last,
-            unless something else maintains the table.
+            unless something else maintains the table. One write expires at most 500 snapshots.
         commit: a pair (group, offsets) that identifies the pipeline and says how far it has read. Without it,
             every call appends its rows and no offsets are tracked.
         log: the cluster. Defaults to the one that :func:`connect` finds.
@@ -121,13 +149,22 @@ def write_delta(
     The offsets are stored as the versions of the table's application transactions. Requires Ray 2.58 or
     newer.
 
+    A column raises ConfigError if it holds durations, times of day or decimals of more than 38 digits, or if
+    names in an explicit schema differ only in case. With ``key``, so does a new field in the structs of a
+    map. With ``schema="json"``, such a map goes to the column's ``__text`` sibling. Delta reads an empty
+    string in a partition column as null. A binary partition column must hold valid UTF-8, and rules out
+    ``key``.
+
     Args:
         ds: the Dataset.
         table: the table's folder, or its URL such as ``s3://bucket/orders``.
         storage_options: options that are passed to deltalake, such as credentials.
+            ``AWS_S3_ALLOW_UNSAFE_RENAME`` is not supported.
         partition_by: the partition columns of a table that ``create`` creates.
         keep_history: delete the versions that are older than this duration, such as "1h", and merge small
-            data files. The table's rows stay.
+            data files. The table's rows stay. This sets the table properties ``delta.logRetentionDuration``
+            and ``delta.deletedFileRetentionDuration``, which apply to all writers, and remain without this
+            argument.
         create, key, delete, changes, commit, log, options: as in :func:`write_iceberg`.
 
     Raises:
@@ -159,7 +196,8 @@ def write_parquet(
     :func:`write_iceberg`.
 
     :func:`parquet_files` lists the committed files. During a write, and from a crash until the pipeline's
-    next commit, the folder also contains uncommitted files.
+    next commit, the folder also contains uncommitted files. They remain if the write had no ``commit``, or if
+    the next run starts at other offsets, for example because the topic has new partitions.
 
     Args:
         ds: the Dataset.

@@ -155,6 +155,10 @@ class Task(Record[RecordT], frozen=False, eq=False, weakref=True, gc=True):  # t
     Use it in a ``with`` or ``async with`` block. The task is done when the block ends, and is retried if the
     block raises. Any thread may settle a task.
 
+    The block catches the exceptions of its body, except those that end a program or a coroutine, such as
+    KeyboardInterrupt, SystemExit and CancelledError. If the program ends in good order, as with
+    ``sys.exit(0)``, the task is released without a failed attempt.
+
     Attributes:
         result: the value that :meth:`raftlog.Queue.result` returns for this task, or None for no result.
         is_lost: whether this worker no longer holds the task, because the task was cancelled, exceeded its

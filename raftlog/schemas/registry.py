@@ -30,11 +30,22 @@ class Registry:
     The values may be Avro, JSON or Protobuf. The columns are the fields of the subject's latest schema, and
     values written with earlier schemas are converted to it.
 
+    The schema is requested for each Dataset and each batch of a stream, for the first of the topics. If the
+    registry does not respond, the read raises ConnectionLost.
+
+    - Avro values are converted by Avro's rules for schema resolution, including defaults and aliases. A value
+      does not fit if its record type has another name than in the latest schema.
+    - Of a JSON Schema, the columns use the fields' types, ``required``, and the formats ``date-time`` and
+      ``date``. The other keywords are validated in writes, but not in reads. A recursive field, or one that
+      allows several types, becomes JSON text.
+    - With ``message``, the Protobuf values that you write begin with the registry's schema id.
+
     Args:
         url: The registry's URL, such as ``http://user:password@registry:8081``. Separate several URLs with
             commas. In a password, write ``%2F``, ``%3F``, ``%23`` and ``%2C`` for ``/``, ``?``, ``#`` and a
             comma. Error messages do not show the credentials.
         subject: The registry subject. The default is the topic's name followed by ``-value`` or ``-key``.
+            Outside the default schema context, pass the full name, such as ``:.eu:purchases-value``.
         message: For Protobuf, the generated message class.
         settings: Further settings for confluent-kafka's ``SchemaRegistryClient``, such as
             ``ssl.ca.location``, or the credentials as ``basic.auth.user.info``.

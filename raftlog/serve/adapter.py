@@ -57,6 +57,16 @@ class TaskQueue(TaskProcessorAdapter):
             queue_name="videos", adapter="raftlog.serve.TaskQueue", adapter_config={"cluster": "default"}
         )
 
+    Each task is a record whose header ``task`` holds the handler's name, and whose value is ``{"args": […],
+    "kwargs": {…}}``. Its result is committed in the step that finishes it.
+
+    A failed task is retried after a second, and the delay doubles up to 60 seconds. If no replica has its
+    handler, the delay begins at 10 seconds. A task that two replicas have died with runs alone in the next
+    one. Without ``failed_task_queue_name``, failed tasks go to the queue's name plus ``.dead``, and without
+    ``unprocessable_task_queue_name``, tasks without a handler go with the failed ones. A deployment that
+    consumes failed tasks gets the same arguments as with Celery: ``(task_id, error_text, args_text,
+    kwargs_text, error)``.
+
     Args:
         config: the task processor's configuration. Its ``adapter_config`` takes the settings of
             :class:`raftlog.serve.settings.TaskQueueConfig`.
@@ -174,7 +184,7 @@ class TaskQueue(TaskProcessorAdapter):
             options: ``countdown`` delays the task by a number of seconds, and ``eta`` until a datetime.
                 ``key`` is a string, for ``order="key"``. ``priority`` is an integer from -100 to 100, for
                 ``order="priority"``. ``task_id`` is your own id for the task; a second task with the same id
-                is not added.
+                is not added. An ``eta`` without a time zone is deprecated, and means UTC.
 
         Raises:
             TypeError: an option is unknown, or an argument has the wrong type.
@@ -205,6 +215,8 @@ class TaskQueue(TaskProcessorAdapter):
         The ``status`` is one of Celery's: PENDING, STARTED (with ``track_started``), RETRY, SUCCESS, FAILURE
         or REVOKED. With ``results="none"``, the last three are reported as FINISHED. The ``result`` is the
         handler's return value, or an exception.
+
+        The exception of a failed task is a TaskFailed, with the name and message of what the handler raised.
 
         Raises:
             ConfigError, UnknownTask: there is no such task, or its result has expired.

@@ -37,6 +37,9 @@ class Backlog:
     divided by ``target_ongoing_requests``. A delayed task may be counted at first, until one of the replicas
     has seen that it is not due yet.
 
+    The policy checks the queue every 2 seconds. If it cannot reach any broker, it leaves the number of
+    replicas unchanged.
+
     Args:
         queue: the task processor's ``queue_name``.
         cluster: the cluster's name, as in ``adapter_config``.

@@ -34,7 +34,8 @@ class TaskQueueConfig(Settings):
     """The name of the worker group. Each task is delivered to one replica in each group."""
     order: Literal["none", "key", "priority"] = "none"
     """The order in which tasks start. With "key", tasks with the same key run one at a time, in the order in
-    which they were enqueued. With "priority", tasks with a higher priority start first.
+    which they were enqueued. With "priority", tasks with a higher priority start first. Without this setting,
+    the queue keeps the order that is stored with it.
     """
     rate_limit: Annotated[float, Field(ge=1e-6, le=1e6)] | None = None
     """The maximum number of tasks that start per second, across all replicas."""

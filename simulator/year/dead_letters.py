@@ -8,8 +8,8 @@ from simulator.year.health import find_problems
 from simulator.year.site import OPERATOR, Site
 
 
-def remove_dead_letters(site: Site, topic: str, values: Sequence[bytes]) -> None:
-    """Wait until a topic has exactly these dead letters and ``health`` reports them, and then remove them."""
+def wait_for_dead_letters(site: Site, topic: str, values: Sequence[bytes]) -> list[str]:
+    """Wait until a topic has exactly these dead letters and ``health`` reports them, and return their ids."""
     log = site.connect(OPERATOR)
     ids: list[str] = []
 
@@ -22,5 +22,11 @@ def remove_dead_letters(site: Site, topic: str, values: Sequence[bytes]) -> None
             yield f"health does not report the dead letters of {topic}"
 
     site.wait(obstacles, "dead letters")
-    site.run(OPERATOR, log.remove_dead_letters(topic, ids))
+    return ids
+
+
+def remove_dead_letters(site: Site, topic: str, values: Sequence[bytes]) -> None:
+    """Remove a topic's dead letters, once it has exactly these and ``health`` reports them."""
+    ids = wait_for_dead_letters(site, topic, values)
+    site.run(OPERATOR, site.connect(OPERATOR).remove_dead_letters(topic, ids))
     site.counts["dead letters removed"] += len(ids)

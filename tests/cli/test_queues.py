@@ -65,9 +65,10 @@ def test_dead_letters_are_revived_once(run: Run, cluster: LocalCluster) -> None:
         assert "2 dead letters" in ok(run("queues", "revive", "films"))
         assert "0 dead letters" in ok(run("queues", "revive", "films"))
         again = queue.take(2, timeout=10)
+        headers = (("task.only_for", b"films/workers"),)
         assert sorted((task.value, task.attempt, task.headers) for task in again) == [
-            (b"a", 1, ()),
-            (b"b", 1, ()),
+            (b"a", 1, headers),
+            (b"b", 1, headers),
         ]
         for task in again:
             task.done()

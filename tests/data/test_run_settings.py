@@ -7,7 +7,6 @@ override it in ``raftlog/data/run_settings.py``.
 from __future__ import annotations
 
 import json
-import time
 from pathlib import Path
 from typing import Any
 
@@ -15,7 +14,7 @@ import pyarrow as pa
 import pytest
 import ray.data
 from ray.data import DataContext
-from waiting import PATIENCE_S
+from waiting import until
 
 import raftlog
 from raftlog.data.run_settings import WRITE_SETTINGS, all_or_nothing
@@ -107,7 +106,7 @@ def test_a_write_leaves_the_settings_as_it_found_them() -> None:
 
 
 def read_versions(log: raftlog.Log, topic: str, **options: Any) -> ray.data.Dataset:
-    """Write 20 versions of 100 keys to one partition, and return a Dataset that reads them in two tasks."""
+    """Write 20 versions of 100 keys to one partition, and return a Dataset that has them in three blocks."""
     if topic not in log.topics():
         log.create_topic(topic)
         with log.producer() as producer:
@@ -116,28 +115,26 @@ def read_versions(log: raftlog.Log, topic: str, **options: Any) -> ray.data.Data
                 producer.send(topic, json.dumps(row).encode(), key=row["id"].encode())
     columns = ["key", "tombstone"]
     return raftlog.read_topic(
-        topic, schema=ROWS, record_columns=columns, override_num_blocks=2, log=log, **options
+        topic, schema=ROWS, record_columns=columns, override_num_blocks=3, log=log, **options
     )
 
 
-def last_task_first(ds: ray.data.Dataset, marker: Path, failure: Path | None = None) -> ray.data.Dataset:
-    """Hold the first rows back until the last ones are done. With ``failure``, the first rows fail once."""
+def delay_first_block(ds: ray.data.Dataset, marker: Path, failure: Path | None = None) -> ray.data.Dataset:
+    """Hold the first block back until the second is done. With ``failure``, the first block then fails
+    once.
+    """
 
     def hold_back(rows: pa.Table) -> pa.Table:
-        if rows["version"][0].as_py():
+        if rows["version"][-1].as_py() == 1999:  # With two tasks at a time, the second one has ended by now.
             marker.touch()
-            return rows
-        deadline = time.monotonic() + PATIENCE_S
-        while not marker.exists():
-            assert time.monotonic() < deadline, "the last rows should be read at the same time"
-            time.sleep(0.05)
-        time.sleep(2)  # The other task needs time to deliver its block. Too little would only hide a fault.
-        if failure is not None and not failure.exists():
-            failure.touch()
-            raise ValueError("the first rows fail")
+        if rows["version"][0].as_py() == 0:
+            until("the last block has started", marker.exists)
+            if failure is not None and not failure.exists():
+                failure.touch()
+                raise ValueError("the first rows fail")
         return rows
 
-    return ds.map_batches(hold_back, batch_format="pyarrow", batch_size=None, num_cpus=0.25)
+    return ds.map_batches(hold_back, batch_format="pyarrow", batch_size=None, concurrency=2, num_cpus=0.25)
 
 
 @pytest.mark.ray
@@ -147,14 +144,14 @@ class TestOnRay:
         self, log: raftlog.Log, tmp_path: Path
     ) -> None:
         ds, lake = read_versions(log, "materialized", group="materializers"), Lake("delta", tmp_path)
-        rows = last_task_first(ds, tmp_path / "done").materialize()
+        rows = delay_first_block(ds, tmp_path / "done").materialize()
         assert [row["version"] for row in rows.take_all()] == [*range(2000)]
         lake.write(rows, create=ROWS, key="id", commit=("materializers", raftlog.offsets_of(ds)), log=log)
         assert sorted(lake.rows("version")) == [(version,) for version in range(1900, 2000)]
         assert not DataContext.get_current().execution_options.preserve_order
 
     def test_iterating_keeps_the_order_of_a_partition(self, log: raftlog.Log, tmp_path: Path) -> None:
-        ds = last_task_first(read_versions(log, "iterated"), tmp_path / "done")
+        ds = delay_first_block(read_versions(log, "iterated"), tmp_path / "done")
         assert [each for rows in ds.iter_batches() for each in rows["version"]] == [*range(2000)]
 
     @pytest.mark.parametrize("kind", ["delta", "iceberg", "parquet"])
@@ -169,8 +166,10 @@ class TestOnRay:
 
         def write() -> None:
             ds = read_versions(log, name, group=name)
-            rows = last_task_first(ds, tmp_path / "done", tmp_path / "failed")
-            lake.write(rows, create=ROWS, commit=(name, raftlog.offsets_of(ds)), log=log)
+            rows = delay_first_block(ds, tmp_path / "done", tmp_path / "failed")
+            # With the same options, Ray fuses the write into the tasks of the transformation.
+            options = {"concurrency": 2, "ray_remote_args": {"num_cpus": 0.25}}
+            lake.write(rows, create=ROWS, commit=(name, raftlog.offsets_of(ds)), log=log, **options)
 
         with pytest.raises(ValueError, match="the first rows fail"):
             write()

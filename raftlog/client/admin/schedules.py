@@ -108,12 +108,25 @@ class ScheduleMethods(ClusterMethods):
         The schedule replaces any schedule of the same name in the topic. Setting an identical schedule
         changes nothing, so a program can safely call this method on every start.
 
+        The tasks go to partition 0. With ``order="key"``, they overlap neither with each other nor with the
+        schedule's extra and retried tasks. A task that you put with the same key may go to another partition,
+        and can overlap.
+
+        A fixed time such as 2:30 runs once a day: at 3:00 if the clocks skip it, and the first time if it
+        occurs twice. If the hour or minute begins with ``*``, the schedule runs whenever the local time
+        matches, so never in a skipped hour and twice in a repeated one.
+
+        Schedules follow the wall clock of partition 0's leader. If that is set back by up to 3 hours, they
+        pause until it has caught up. After a larger correction they follow it at once, so a task may run
+        again. After a restore of the cluster, all times since the restore point count as missed.
+
         Args:
             topic: An existing topic. Deleting the topic also deletes its schedules.
             name: The schedule's name, 1 to 200 characters long. It is also the key of the tasks.
             value: The value of the tasks. Value and headers together may take up to 64 KiB.
             cron: A cron expression as in Debian's crontab: minute, hour, day of the month, month and day of
-                the week. You can also pass "@hourly", "@daily", "@weekly", "@monthly" or "@yearly".
+                the week. You can also pass "@hourly", "@daily", "@weekly", "@monthly" or "@yearly". In
+                addition, "L" is the last day of a month, "5L" its last Friday, and "MON#1" its first Monday.
             every: An interval of at least one second, as an alternative to ``cron``. Tasks are due at
                 multiples of the interval since 1970, so "1h" or 3600 means on the hour.
             timezone: The time zone of the cron expression, as a name such as "America/New_York" or as a

@@ -208,6 +208,9 @@ class TopicMethods(ClusterMethods):
         """Delete a topic and all of its records. Once this method returns, no broker accepts records for the
         topic.
 
+        While the restore point is taken, the topic accepts no records. If the deletion fails, the topic
+        reopens within seconds.
+
         Args:
             name: The topic's name.
             timeout: The timeout in seconds.

@@ -1,7 +1,8 @@
-"""A task queue with delayed tasks, custom ids, results, dead letters and a daily schedule."""
+"""A task queue with delayed tasks, custom ids, results, retried dead letters and a daily schedule."""
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterator
 from contextlib import ExitStack
 from functools import cached_property
@@ -10,8 +11,9 @@ from typing import Final
 from raftlog import Task, aio
 from raftlog.config import DAY_MS
 from raftlog.errors import UnknownTask
+from raftlog.record.task_records import ONLY_FOR_HEADER
 from simulator.checks.observed_state import Violation
-from simulator.year.dead_letters import remove_dead_letters
+from simulator.year.dead_letters import wait_for_dead_letters
 from simulator.year.site import OPERATOR, RETENTION
 from simulator.year.workloads.workload import Workload
 
@@ -26,7 +28,10 @@ def _result_of(value: bytes) -> bytes | None:
 
 
 class Queues(Workload):
-    """Every task must run once, no earlier than it is due, and its result must be readable afterwards."""
+    """Every task must run once, no earlier than it is due, and its result must be readable afterwards.
+
+    A second group must get every task once too, although the first one retries its dead letters.
+    """
 
     name = "queues"
 
@@ -36,6 +41,7 @@ class Queues(Workload):
         site.create_topic(f"{_TOPIC}.dead", retention_ms=RETENTION)
         site.add_program(_WORKER, self._work)
         self._calls = site.add_results(_TOPIC, _WORKER, semantics="at-least-once")
+        self._copies = site.add_results(f"{_TOPIC} of the second group", _WORKER, semantics="at-least-once")
         self._unread: dict[bytes, str] = {}
         """The ids of the tasks whose result or dead letter has not been checked yet, by value."""
         self._scheduled: set[str] = set()
@@ -45,15 +51,22 @@ class Queues(Workload):
         site.run(OPERATOR, schedule)
 
     async def _work(self, log: aio.Log) -> None:
-        await log.queue(_TOPIC, retries=0).work(self._handle)
+        async with asyncio.TaskGroup() as workers:
+            workers.create_task(log.queue(_TOPIC, retries=0).work(self._handle))
+            workers.create_task(log.queue(_TOPIC, group="second", results="none").work(self._copy))
+
+    async def _copy(self, task: Task[bytes]) -> None:
+        if task.value != _DAILY:
+            self._copies.arrive(task.value)
 
     async def _handle(self, task: Task[bytes]) -> bytes | None:
         if task.value == _DAILY:
             self._scheduled.add(task.id)
             return None
-        self._calls.arrive(task.value)
-        if task.value.startswith(b"bad"):
-            raise ValueError("this task always fails")
+        is_retry = ONLY_FOR_HEADER in dict(task.headers)
+        self._calls.arrive(("retry", task.value) if is_retry else task.value)
+        if task.value.startswith(b"bad") and not is_retry:
+            raise ValueError("this task fails until an operator retries it")
         return _result_of(task.value)
 
     @cached_property
@@ -72,6 +85,7 @@ class Queues(Workload):
         # Visits are between 9 and 15 o'clock. The extra half day keeps a task from becoming due during one.
         delay_ms = delay_days and delay_days * DAY_MS + DAY_MS // 2
         self._calls.expect(value, self.site.now_ms + delay_ms)
+        self._copies.expect(value, self.site.now_ms + delay_ms)
         self._unread[value] = await self._queue.put(value, delay=delay_ms / 1000, id=task_id)
 
     def unfinished(self) -> Iterator[str]:
@@ -85,7 +99,16 @@ class Queues(Workload):
             if value not in bad:
                 self.site.run(self.writer, self._check_result(value, task_id))
         if bad:
-            remove_dead_letters(self.site, _TOPIC, bad)
+            self._retry(bad)
+
+    def _retry(self, values: list[bytes]) -> None:
+        """Retry the dead letters of these tasks, which then succeed."""
+        site = self.site
+        ids = wait_for_dead_letters(site, _TOPIC, values)
+        for value in values:
+            self._calls.expect(("retry", value))
+        site.run(OPERATOR, site.connect(OPERATOR).retry_dead_letters(_TOPIC, ids))
+        site.counts["dead letters retried"] += len(ids)
 
     async def _check_result(self, value: bytes, task_id: str) -> None:
         try:
