@@ -21,7 +21,6 @@ from raftlog.api.extension import (
     OffsetFinder,
     PartitionView,
     client_of,
-    partition_of,
 )
 from raftlog.config import is_compacted
 from raftlog.data.gaps import split_at_gaps
@@ -152,8 +151,8 @@ async def estimate_sizes(cluster: ClusterClient, spans: Sequence[Span], isolatio
 async def _estimate_size(cluster: ClusterClient, span: Span, isolation: str) -> Span:
     if span.start >= span.end:
         return span
-    topic = await cluster.topic(span.topic, timeout=LOOKUP_TIMEOUT_S)
-    view, compacted = partition_of(topic, span.partition), is_compacted(topic.config)
+    view = await cluster.partition(span.topic, span.partition, timeout=LOOKUP_TIMEOUT_S)
+    compacted = is_compacted((await cluster.topic(span.topic, timeout=LOOKUP_TIMEOUT_S)).config)
     places, level = sample_offsets(span, compacted), ISOLATIONS[isolation]
     fetched = await asyncio.gather(
         *(fetch(cluster, view, place, -1, level, SAMPLE_BYTES) for place in places)

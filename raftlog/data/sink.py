@@ -175,7 +175,7 @@ def _limits_of(log: Log, topic: str) -> tuple[int, int]:
     """Return a topic's number of partitions and its maximum batch size."""
     runtime = client_of(log)
     view: TopicView = runtime.io.call(
-        runtime.cluster.topic(validate_topic_name(topic), timeout=LOOKUP_TIMEOUT_S)
+        runtime.cluster.current_topic(validate_topic_name(topic), timeout=LOOKUP_TIMEOUT_S)
     )
     if view.internal:
         raise InvalidTopic(f"cannot write the Dataset: topic {topic!r} is internal: only brokers write to it")

@@ -22,7 +22,7 @@ from typing import Any, Final, NamedTuple
 
 from raftlog.client.admin.methods import CALL_TIMEOUT_S
 from raftlog.client.admin.topics import Admin
-from raftlog.client.cluster.cluster_client import ClusterClient, partition_of
+from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.metadata_cache import PartitionView, TopicView
 from raftlog.client.consumer.aio_consumer import Consumer
 from raftlog.client.consumer.offsets import OffsetFinder
@@ -300,8 +300,8 @@ class _Reader:
                 found.set_result(result)
 
     async def _view(self) -> PartitionView:
-        topic = await self._cluster.topic(self._topic.name, timeout=CALL_TIMEOUT_S)
-        return partition_of(topic, self._topic_partition.partition)
+        index = self._topic_partition.partition
+        return await self._cluster.partition(self._topic.name, index, timeout=CALL_TIMEOUT_S)
 
     async def _read(self) -> None:
         try:
