@@ -13,7 +13,7 @@ The subpackages are:
 - ``faults``: the injected faults. ``nemesis`` chooses them, and limits them to what the log must survive.
   ``total_loss`` destroys all brokers and disks at once and restores the cluster from its archive.
 - ``workloads``: programs that use raftlog's own clients (producers, consumers, groups, transactions,
-  compacted topics and queues), each with its final checks.
+  ``log.once``, compacted topics and queues), each with its final checks.
 - ``kafka``: simulated Kafka clients, which share topics with raftlog's own clients.
 - ``checks``: the rules that judge a run. ``invariants`` checks the brokers after every event, and ``checker``
   looks for anomalies in the history of client operations.

@@ -19,6 +19,7 @@ from simulator.faults.clocks import draw_clocks
 from simulator.kafka.profile import KafkaProfile, draw_kafka
 from simulator.life.profile import LifeProfile, draw_life
 from simulator.workloads.compacted_topic import CompactedProfile, draw_compacted
+from simulator.workloads.once_tasks import OnceProfile, draw_once
 from simulator.workloads.pipeline_profile import CLIENT_FAULTS, PipelineProfile, draw_pipeline
 from simulator.workloads.processors import ProcessorsProfile, draw_processors
 from simulator.workloads.queue_workers import QueueProfile, draw_queue
@@ -153,6 +154,8 @@ class Profile:
     progress."""
     pipeline: PipelineProfile | None = None
     """Groups and transactions, if the run has any."""
+    once: OnceProfile | None = None
+    """Tasks that use ``log.once``, if the run has any."""
     kafka: KafkaProfile | None = None
     """Kafka clients, if the run has any."""
     compacted: CompactedProfile | None = None
@@ -257,7 +260,7 @@ def draw(seed: int) -> Profile:
         if pipeline.offsets_retention_ms is not None:
             forgets = {"offsets_retention_ms": pipeline.offsets_retention_ms}
             profile = replace(profile, config=profile.config.model_copy(update=forgets))
-        profile = replace(profile, pipeline=pipeline, weights=weights)
+        profile = replace(profile, pipeline=pipeline, once=draw_once(seed), weights=weights)
     work = random.Random(f"work {seed}")
     if brokers > 1 and work.random() < 0.1:
         seconds = work.uniform(0.0005, WORK_SECONDS_MAX) * profile.config.election_timeout_ms / 1000

@@ -40,6 +40,8 @@ class TransactionEnds:
                     last = ended.identity.epoch, ended.number
                     known = self._complete.get(ended.identity.producer_id, last)
                     self._complete[ended.identity.producer_id] = max(known, last)
+            for _, producer_id, epoch in replica.machine.committed_once.commits():
+                self._complete[producer_id] = max(self._complete.get(producer_id, (epoch, 0)), (epoch, 0))
             return
         for producer_id, opened in replica.machine.open.items():
             if (opened.epoch, opened.number) <= self._complete.get(producer_id, (-1, 0)):

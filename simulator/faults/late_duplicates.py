@@ -38,7 +38,13 @@ from raftlog.net.rpc import (
     ProduceResponse,
     StageOffsetsRequest,
 )
-from raftlog.net.rpc_transactions import EndTransactionRequest, EnlistRequest, MarkerRow, WriteMarkersRequest
+from raftlog.net.rpc_transactions import (
+    EndTransactionRequest,
+    EnlistRequest,
+    MarkerRow,
+    OpenOnceRequest,
+    WriteMarkersRequest,
+)
 from raftlog.record.control import Marker
 from raftlog.record.frame import Buffer
 from simulator.environment.sim_cluster import PORT, SimCluster, broker_name
@@ -56,6 +62,7 @@ _REPEATED: Final = (
     EndTransactionRequest,
     EnlistRequest,
     GroupHeartbeatRequest,
+    OpenOnceRequest,
     WriteMarkersRequest,
 )
 _Answer: TypeAlias = "asyncio.Future[Any]"

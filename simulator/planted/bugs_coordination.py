@@ -7,6 +7,7 @@ from dataclasses import replace
 from typing import Any, Final
 
 from simulator.planted.mutation import Mutation
+from simulator.workloads.once_tasks import OnceProfile
 from simulator.workloads.pipeline_profile import PipelineProfile
 
 _FAULTS: Final = ("client crash", "client pause", "kill coordinator", "isolate", "leader transfer")
@@ -48,6 +49,25 @@ _ZOMBIES: Final = _FAR_APART | {
 }
 """Settings in which workers are often paused for longer than their session timeout, but not their transaction
 timeout."""
+_RETRIES: Final = _FAR_APART | {"pipeline": None, "once": OnceProfile(tasks=30, stall=0.0)}
+"""Settings in which several attempts at the same id of ``log.once`` often run at the same time."""
+_CHECK_THEN_FENCE: Final = """
+        def fence(has_committed, error):
+            if error is not None or has_committed:
+                return reply(None, error)
+            try:
+                self._decide(name, open_unless_committed, reply)
+            except RaftlogError as error:
+                done(None, error)
+
+        staged = self.check_serving()
+        is_decided = name in staged.attempts and staged.transactions[name].phase is Phase.PREPARE_COMMIT
+        TransactionsState.has_committed_once = lambda state, name: False
+        self.reply_when_confirmed(is_decided or staged.committed_once.find(name) is not None, None, fence)
+"""
+"""Reads an id's outcome, and then fences without checking again. The state machine's own check is turned off,
+because it would stop the bug before the workload could see any repeated record.
+"""
 
 
 def _planted(name: str, module: str, old: str, new: str, profile: Mapping[str, Any] = _PROFILE) -> Mutation:
@@ -55,6 +75,27 @@ def _planted(name: str, module: str, old: str, new: str, profile: Mapping[str, A
 
 
 COORDINATION: Final = (
+    _planted(
+        "log.once checks the outcome and fences in two steps",
+        "raftlog.broker.coordinators.transaction_replica",
+        "        self._decide(name, open_unless_committed, reply)\n",
+        _CHECK_THEN_FENCE,
+        _RETRIES,
+    ),
+    _planted(
+        "log.once forgets its committed ids when the leader changes",
+        "raftlog.state.transactions",
+        "        copied.committed_once = self.committed_once.copy()\n",
+        "",
+        _RETRIES,
+    ),
+    _planted(
+        "log.once tells a fenced attempt that it has committed",
+        "raftlog.broker.coordinators.once_coordinator",
+        "found is not None and (found.producer_id, found.epoch) == identity",
+        "found is not None",
+        _RETRIES | {"once": OnceProfile(tasks=30, timeout_ms=10_000, stall=0.3)},
+    ),
     _planted(
         "a late marker ends the transaction of a later epoch",
         "raftlog.state.producers",

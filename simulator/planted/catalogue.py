@@ -422,14 +422,17 @@ def check_applies(mutation: Mutation) -> None:
 def shaped(mutation: Mutation, profile: Profile) -> Profile:
     """Give a profile the faults and settings that reveal a rare bug.
 
-    Kafka clients, queues, lifecycle runs, ``log.process`` workers and the ``last_voters`` scenario are
+    Kafka clients, queues, lifecycle runs, ``log.process``, ``log.once`` and the ``last_voters`` scenario are
     included only if the bug's own profile requests them, and so are passing read errors. A simulated year
     replaces the whole run.
     """
     kafka, queue = mutation.profile.get("kafka"), mutation.profile.get("queue")
     profile = replace(profile, kafka=kafka, queue=queue, life=None, last_voters=False, unflushed_bytes_max=0)
     profile = replace(
-        profile, processors=mutation.profile.get("processors"), year=mutation.profile.get("year")
+        profile,
+        processors=mutation.profile.get("processors"),
+        once=mutation.profile.get("once"),
+        year=mutation.profile.get("year"),
     )
     if not mutation.faults:
         weights = {name: each for name, each in profile.weights.items() if name not in PASSING_READ_ERRORS}

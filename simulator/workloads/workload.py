@@ -40,6 +40,8 @@ from simulator.swarm import HALF_WORKING, PASSING_READ_ERRORS, Profile
 from simulator.workloads.compacted_topic import TOPIC as COMPACTED
 from simulator.workloads.compacted_topic import CompactedTopic
 from simulator.workloads.next_cluster import go_on_elsewhere
+from simulator.workloads.once_tasks import TOPIC as ONCE
+from simulator.workloads.once_tasks import OnceTasks
 from simulator.workloads.pipeline import IN, OUT, Pipeline
 from simulator.workloads.processors import PREFIX as PROCESSED
 from simulator.workloads.processors import Processors
@@ -103,6 +105,11 @@ class Workload:
         if profile.pipeline is not None:
             rng = random.Random(f"pipeline of {profile.seed}")
             self.pipeline = Pipeline(self.cluster, profile.pipeline, profile.replication, self.history, rng)
+        self.once: OnceTasks | None = None
+        """Tasks that use ``log.once``, if the profile has any."""
+        if profile.once is not None:
+            rng = random.Random(f"once tasks of {profile.seed}")
+            self.once = OnceTasks(self.cluster, profile.once, profile.replication, rng)
         self.kafka = self._kafka_clients()
         """Kafka clients, if the profile has any."""
         self.compacted: CompactedTopic | None = None
@@ -179,6 +186,8 @@ class Workload:
         self._start_client("reader")
         if self.pipeline is not None:
             self.pipeline.start()
+        if self.once is not None:
+            self.once.start()
         if self.kafka is not None:
             self.kafka.start()
             if self.pipeline is not None:
@@ -240,6 +249,8 @@ class Workload:
         successor = go_on_elsewhere(self.cluster, self.profile.seed)
         try:
             successor.run(self._audit(successor, "heir"), node="heir", seconds=QUIET_SECONDS)
+            if self.once is not None:
+                self.once.audit(successor)
             for group in successor.invariants.groups.values():
                 if not group.internal:
                     self.history.starts[group.name] += group.starts[1:]
@@ -262,6 +273,8 @@ class Workload:
             task.result()
         if self.kafka is not None:
             self._wait_until(self.kafka.are_writers_done)
+        if self.once is not None:
+            self.once.finish(self._wait_until)
         if self.processors is not None:
             self.processors.finish(self._wait_until)
         if self.pipeline is not None:
@@ -281,6 +294,8 @@ class Workload:
         if self.compacted is not None:
             self.compacted.finish(self._wait_until, self.nemesis.damaged_volumes)
         self.cluster.run(self._audit(self.cluster, "auditor"), node="auditor", seconds=QUIET_SECONDS)
+        if self.once is not None:
+            self.once.audit(self.cluster)
         if self.kafka is not None:
             self.cluster.run(self.kafka.audit(), node="auditor", seconds=QUIET_SECONDS)
             self.kafka.stop()
@@ -353,11 +368,15 @@ class Workload:
             others += self.kafka.clients
         if self.processors is not None:
             others += self.processors.clients
+        if self.once is not None:
+            others += self.once.clients
         return self.random.choice(sorted([*self._clients, *others]))
 
     def _committing(self) -> list[str]:
         """Return the nodes of the clients that are waiting for the response to a commit."""
         committing = set() if self.pipeline is None else self.pipeline.committing
+        if self.once is not None:
+            committing = committing | self.once.committing
         return sorted(committing if self.kafka is None else committing | self.kafka.committing)
 
     def _crash_client(self) -> None:
@@ -369,6 +388,8 @@ class Workload:
             self.kafka.restart(node)
         elif self.processors is not None and node in self.processors.clients:
             self.processors.restart(node)
+        elif self.once is not None and node in self.once.clients:
+            self.once.restart(node)
         else:
             self.cluster.loop.kill(node)
             self._start_client(node)
@@ -613,7 +634,7 @@ class Workload:
 def _has_own_checks(topic: str) -> bool:
     """Return whether a topic is checked by its own clients instead of the checker, because its values are not
     unique."""
-    return topic in (COMPACTED, LETTERS) or topic.startswith((QUEUE, PROCESSED))
+    return topic in (COMPACTED, LETTERS, ONCE) or topic.startswith((QUEUE, PROCESSED))
 
 
 def _place(partition: int) -> Place:

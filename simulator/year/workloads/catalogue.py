@@ -12,6 +12,7 @@ from simulator.year.workloads.failures import Failures
 from simulator.year.workloads.jobs import Jobs
 from simulator.year.workloads.kafka import Kafka
 from simulator.year.workloads.mirrors import Mirrors
+from simulator.year.workloads.once import Once
 from simulator.year.workloads.processors import Processors
 from simulator.year.workloads.queues import Queues
 from simulator.year.workloads.readings import Readings
@@ -25,6 +26,7 @@ from simulator.year.workloads.workload import Workload
 _ALL: Final = (
     Consumers,
     Transactions,
+    Once,
     Processors,
     Failures,
     Windows,
