@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 from aiohttp import web
 
-from raftlog.api.extension import READ_UNCOMMITTED, OffsetFinder, cluster_of, partition_of, window_results
+from raftlog.api.extension import READ_UNCOMMITTED, OffsetFinder, cluster_of, window_results
 from raftlog.console.listing import bool_param, int_param, parse_number
 from raftlog.console.record_follow import follow
 from raftlog.console.record_rows import DETAIL_BYTES, record_at, to_display_data
@@ -119,7 +119,7 @@ async def _record(request: web.Request) -> Record:
     site, query = request.app[SITE], request.query
     partition = parse_number(query.get("partitions", ""), "partitions")
     offset = parse_number(query.get("offset", ""), "offset")
-    view = partition_of(await _topic(site, query), partition)
+    view = await _partition(site, query, partition)
     frames, _ = await OffsetFinder(cluster_of(site.log), READ_UNCOMMITTED).read_at(view, offset, 1)
     found = record_at(frames, offset)
     if found is None:
@@ -192,8 +192,13 @@ async def _partitions(site: Site, query: Mapping[str, str]) -> Sequence[Partitio
     numbers = [
         parse_number(each, "partitions") for each in query.get("partitions", "").split(",") if each.strip()
     ]
-    topic = await _topic(site, query)
-    return [partition_of(topic, index) for index in dict.fromkeys(numbers)] or topic.partitions
+    named = [await _partition(site, query, index) for index in dict.fromkeys(numbers)]
+    return named or (await _topic(site, query)).partitions
+
+
+async def _partition(site: Site, query: Mapping[str, str], index: int) -> PartitionView:
+    name = validate_topic_name(query.get("topic", ""))
+    return await cluster_of(site.log).partition(name, index, timeout=TIMEOUT_S)
 
 
 async def _topic(site: Site, query: Mapping[str, str]) -> TopicView:

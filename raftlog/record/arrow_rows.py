@@ -283,6 +283,8 @@ def as_column(given: Any, what: str) -> pa.LargeBinaryArray:
     Raises:
         InvalidRecord: ``given`` is not a column, or has an unsupported type.
     """
+    if isinstance(given, np.ndarray) and given.dtype.kind == "O" and given.ndim == 1:
+        given = given.tolist()  # Ray Data and pandas hand over bytes and strings in arrays of objects.
     if isinstance(given, np.ndarray):
         return _numpy_to_column(given, what)
     if isinstance(given, (list, tuple)):

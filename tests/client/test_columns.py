@@ -12,6 +12,7 @@ from raftlog import aio
 from raftlog.errors import ConfigError, CorruptFrame, InvalidRecord, RecordTooLarge, StaleMember
 from raftlog.record.codec import encode_batch
 from raftlog.record.types import TopicPartition
+from raftlog.testing import LocalCluster
 from tests.client.fake_cluster import SimWorld
 from tests.client.fake_partition import FakePartition
 from tests.client.group_kit import GROUP, GroupWorld
@@ -265,3 +266,23 @@ def test_invalid_columns_are_rejected_before_anything_is_sent(world: SimWorld) -
 
     produce(world, with_serializer, value_serializer=str.encode)
     assert partition.records() == []
+
+
+def test_what_map_batches_hands_over_can_be_sent():
+    values = pa.array([b"tea\0", None, b""]).to_numpy(zero_copy_only=False)
+    keys = pa.array(["ann", "bob", "zoë"]).to_numpy(zero_copy_only=False)
+    at, partition = np.int64(1_700_000_000_000), np.int32(0)
+    with LocalCluster() as cluster, cluster.log.producer() as producer:
+        cluster.log.create_topic("groceries")
+        producer.send_batch("groceries", values, keys, partition, at)
+        producer.send_batch("groceries", [b"jam"], None, partition, at)
+        sent = producer.send("groceries", values[0], partition=partition, timestamp_ms=at).result()
+        assert (type(sent.partition), type(sent.timestamp_ms)) == (int, int)
+        for wrong in (True, np.True_, np.float64(at), np.uint64(2**63)):
+            with pytest.raises(InvalidRecord, match="64-bit integer"):
+                producer.send("groceries", b"", timestamp_ms=wrong)
+        with cluster.log.consumer("groceries") as consumer:
+            records = list(consumer.records(until="end"))
+    assert [each.value for each in records] == [b"tea\0", None, b"", b"jam", b"tea\0"]
+    assert [each.key for each in records] == [b"ann", b"bob", "zoë".encode(), None, None]
+    assert {each.timestamp_ms for each in records} == {at}

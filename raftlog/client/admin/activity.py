@@ -19,7 +19,7 @@ from raftlog.client.admin.descriptions import (
 )
 from raftlog.client.admin.groups import GroupAdmin
 from raftlog.client.admin.topics import Admin
-from raftlog.client.cluster.cluster_client import ClusterClient, partition_of
+from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.coordinators import GROUPS_TOPIC
 from raftlog.client.cluster.metadata_cache import PartitionView
 from raftlog.client.cluster.process_client import HasProcessClient
@@ -94,11 +94,14 @@ async def _rates(
         if any(each.leader is None for each in topic.partitions):
             continue
         try:
-            known = await cluster.topic(topic.name, timeout=timeout)
+            views |= {
+                await cluster.partition(topic.name, each.index, timeout=timeout): each
+                for each in topic.partitions
+                if each.records
+            }
         except RaftlogError:  # the topic was just deleted
             continue
         rates[topic.name] = 0.0
-        views |= {partition_of(known, each.index): each for each in topic.partitions if each.records}
     found = await OffsetFinder(cluster, READ_UNCOMMITTED, timeout).find_all(views, since_ms)
     for view, partition in views.items():
         offset = found[view]

@@ -35,7 +35,7 @@ from raftlog.client.admin.methods import CALL_TIMEOUT_S, ClusterMethods, OfClust
 from raftlog.client.admin.queues import QueueAdmin
 from raftlog.client.admin.stages import reject_stage, stages_in
 from raftlog.client.admin.topic_changes import remove_topic
-from raftlog.client.cluster.cluster_client import ClusterClient, partition_of
+from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.coordinators import GROUPS_TOPIC, CommitRequest, coordinator
 from raftlog.client.cluster.metadata_cache import PartitionView
 from raftlog.client.cluster.process_client import HasProcessClient
@@ -516,8 +516,9 @@ class GroupMethods(ClusterMethods):
 
     async def _partition(self, place: PartitionName) -> PartitionView:
         name = to_topic_partition(place)
-        topic = await self._cluster.topic(validate_topic_name(name.topic), timeout=CALL_TIMEOUT_S)
-        return partition_of(topic, name.partition)
+        return await self._cluster.partition(
+            validate_topic_name(name.topic), name.partition, timeout=CALL_TIMEOUT_S
+        )
 
     async def _call(
         self,

@@ -9,7 +9,6 @@ import asyncio
 
 from raftlog.client.admin.display import Description
 from raftlog.client.admin.methods import CALL_TIMEOUT_S, ClusterMethods, OfCluster
-from raftlog.client.cluster.cluster_client import partition_of
 from raftlog.client.cluster.coordinators import TRANSACTIONS_TOPIC, coordinator
 from raftlog.client.cluster.metadata_cache import PartitionView, TopicView
 from raftlog.errors import UnknownTransactionalId
@@ -180,7 +179,7 @@ class TransactionMethods(ClusterMethods):
             InvalidTransaction: A coordinator knows the transaction. Use :meth:`abort_transaction` instead.
             UnknownTopic, UnknownPartition, ConnectionLost, RequestTimeout.
         """
-        target = partition_of(await self._cluster.topic(topic, timeout=timeout), partition)
+        target = await self._cluster.partition(topic, partition, timeout=timeout)
         owner = next((each for each in await self.transactions() if producer_id in _producer_ids(each)), None)
         name = "" if owner is None else owner.transactional_id
         view = await self._coordinator_of(name)

@@ -13,6 +13,7 @@ import contextlib
 import itertools
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence, Sized
 from functools import partial
+from numbers import Integral
 from operator import attrgetter
 from typing import Any, Final, Protocol, TypeVar
 
@@ -289,12 +290,21 @@ class ClusterClient:
         return view
 
     async def partition(self, topic: str, index: int, *, timeout: float) -> PartitionView:
-        """Return one partition of a topic.
+        """Return one partition of a topic. If the cache lacks it, ask the brokers whether it was just added.
 
         Raises:
             UnknownTopic, UnknownPartition, ConnectionLost, RequestTimeout.
         """
+        deadline = asyncio.get_running_loop().time() + timeout
         view = await self.topic(topic, timeout=timeout)
+        if is_beyond(index, len(view.partitions)):
+
+            async def attempt_lookup() -> MetadataResponse:
+                # Ask all brokers, because one of them may not have applied the change yet.
+                return await self._ask_all(await self.connections.any(deadline=deadline), [topic], timeout)
+
+            await retry(attempt_lookup, random=self.runtime.random, deadline=deadline)
+            view = await self.topic(topic, timeout=timeout)
         return partition_of(view, index)
 
     @inherits_deadline
@@ -801,8 +811,17 @@ def _has_any(*handles: Sized) -> bool:
     return any(map(len, handles))
 
 
+def is_beyond(index: Any, count: int) -> bool:
+    """Return whether ``index`` is a partition number that a topic with ``count`` partitions may gain."""
+    return (type(index) is int or isinstance(index, Integral)) and bool(index >= count)
+
+
 def partition_of(topic: TopicView, index: int) -> PartitionView:
-    """Return a partition of a topic, or raise UnknownPartition if the index is out of range."""
+    """Return a cached partition of a topic, or raise UnknownPartition if the index is out of range.
+
+    The cache may be some seconds old. For an index from a user or from another process, call
+    :meth:`ClusterClient.partition` instead.
+    """
     try:
         if 0 <= index < len(topic.partitions):
             return topic.partitions[index]

@@ -167,8 +167,9 @@ class ConsumerCore:
             self._fetcher.partitions_at_start = {name: len(view.partitions) for name, view in views.items()}
             await self.rebalance.member.start()
         elif self.config.assign:
+            places = dict.fromkeys(self.config.assign)
             self.assignment.add(
-                [partition_of(views[topic], index) for topic, index in dict.fromkeys(self.config.assign)]
+                [await self._cluster.partition(*each, timeout=LOOKUP_TIMEOUT_S) for each in places]
             )
         else:
             self._whole_topics = views

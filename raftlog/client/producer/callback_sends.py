@@ -16,7 +16,7 @@ from raftlog.client.producer.accumulator import Accumulator
 from raftlog.client.producer.batches import ProducerBatch
 from raftlog.client.producer.delivery import NO_OFFSET, BatchDelivery, Completion, Delivery
 from raftlog.client.producer.routes import EncodedBatch, Pending
-from raftlog.errors import RaftlogError, UnknownTopic
+from raftlog.errors import RaftlogError
 
 Work: TypeAlias = Callable[[Completion], Awaitable[None]]
 """A coroutine function that buffers the records of a deferred send. If it is cancelled, it is called again
@@ -32,7 +32,7 @@ class Core(Protocol):
     @property
     def max_block_s(self) -> float: ...
 
-    async def load_topic(self, name: str, timeout: float) -> None: ...
+    async def load_topic(self, name: str, timeout: float, partition: int | None = None) -> None: ...
     def resume(self, pending: Pending) -> Delivery | Pending: ...
     def split(
         self, topic: str, values: Any, keys: Any, partition: int | None, timestamp_ms: int | None
@@ -106,8 +106,9 @@ class DeferredSends:
         core = self._core
         while not isinstance(sent := core.resume(pending), Delivery):
             if sent.needs_topic:
-                raise UnknownTopic(f"topic {pending.topic!r} was deleted")
-            await wait_until(core.accumulator.when_room, None)
+                await core.load_topic(pending.topic, core.max_block_s, pending.partition)
+            else:
+                await wait_until(core.accumulator.when_room, None)
         sent.add_done_callback(partial(self._sent, placeholder))
 
     def _sent(self, placeholder: Completion, sent: Delivery) -> None:
@@ -137,6 +138,7 @@ class _Batches:
         core = self._core
         try:
             if self._encoded is None:
+                await core.load_topic(self._topic, core.max_block_s, partition=self._arguments[2])
                 self._encoded = core.split(self._topic, *self._arguments)
             while (each := self._next or next(self._encoded, None)) is not None:
                 self._next = each

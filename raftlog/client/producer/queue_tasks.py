@@ -54,6 +54,6 @@ async def _send(core: ProducerCore, output: Any) -> None:
     checked = output.topic, output.value, output.key, headers, output.partition, now_ms, True
     while isinstance(pending := core.send(*checked), Pending):
         if pending.needs_topic:
-            await core.load_topic(output.topic, deadline.left() or 0.0)
+            await core.load_topic(output.topic, deadline.left() or 0.0, output.partition)
         elif not await wait_until(core.accumulator.when_room, deadline.left()) or deadline.over():
             raise core.buffer_full()

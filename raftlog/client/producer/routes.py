@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, Final, NamedTuple
 
-from raftlog.client.cluster.cluster_client import partition_of
+from raftlog.client.cluster.cluster_client import is_beyond, partition_of
 from raftlog.client.cluster.metadata_cache import TopicView
 from raftlog.client.producer.batches import PartitionQueue
 from raftlog.config import ProducerConfig, TopicConfig, is_compacted
@@ -26,6 +26,7 @@ class Route:
         "bytes_max",
         "first",
         "needs_keys",
+        "partition_count",
         "partitioner",
         "queues",
         "record_bytes_max",
@@ -38,6 +39,12 @@ class Route:
         self.topic = topic
         self.first = topic.partitions[0]
         """The topic's first partition. Checking it is enough to detect that the topic was deleted."""
+        self.partition_count = len(topic.partitions)
+        """The number of partitions when the producer last loaded the topic.
+
+        The cached topic may have more by now. Records for those still wait for a load, or they could overtake
+        deferred records that are waiting for the same partition.
+        """
         self.partitioner = partitioner
         self.queues: dict[int, PartitionQueue] = {}
         self._config = config
@@ -55,6 +62,10 @@ class Route:
         for queue in list(self.queues.values()):
             queue.batch_bytes = min(self._config.batch_bytes, self.bytes_max)
             queue.bulk_bytes = self.bulk_bytes
+
+    def lacks(self, partition: int | None) -> bool:
+        """Return whether the topic must be loaded again before a record is sent to this partition."""
+        return is_beyond(partition, self.partition_count)
 
     def queue(self, index: int) -> PartitionQueue:
         """Return the queue of a partition. Thread-safe.
@@ -102,8 +113,8 @@ class EncodedBatch(NamedTuple):
 
 
 class Pending:
-    """A record that could not be buffered yet, because its topic is not loaded (``needs_topic``) or the
-    buffer is full.
+    """A record that could not be buffered yet, because its topic or partition is not loaded
+    (``needs_topic``), or because the buffer is full.
     """
 
     __slots__ = ("arguments", "needs_topic", "topic")
@@ -112,6 +123,12 @@ class Pending:
         self.topic = topic
         self.needs_topic = needs_topic
         self.arguments = arguments
+
+    @property
+    def partition(self) -> int | None:
+        """The partition that the user has asked for, if any."""
+        partition: int | None = self.arguments[3]
+        return partition
 
 
 def too_large(size: int, bytes_max: int, topic: str) -> RecordTooLarge:

@@ -628,10 +628,11 @@ class TransactionManager:
         Raises:
             TaskLost: The tasks' topic was deleted.
         """
+        timeout = self._request_timeout_s
         try:
-            topic = await self._cluster.same_topic(
-                owner.topic, owner.topic_id, timeout=self._request_timeout_s
-            )
+            topic = await self._cluster.same_topic(owner.topic, owner.topic_id, timeout=timeout)
+            # The tasks may come from a Log that has seen a new partition before this one.
+            await self._cluster.partition(owner.topic, max(tasks, default=0), timeout=timeout)
         except UnknownTopic as error:
             index = min(tasks)
             raise TaskLost(

@@ -57,7 +57,7 @@ class SendRecord(Action, frozen=True):
 
     async def plan(self, site: Site) -> Plan:
         content = self._content()
-        topic = await _topic(site, self.topic)
+        topic = await _topic(site, self.topic, content.partition)
         warnings = _check(topic, content) + _invalid_json_warning(content.value)
         return Plan(
             _command(site, self.topic, content), warnings=warnings, destroys=_deletes_key(topic, content)
@@ -82,7 +82,8 @@ class SendAgain(Action, frozen=True):
     """
 
     async def _record(self, site: Site) -> Record:
-        view = partition_of(await _topic(site, self.topic), parse_number(self.partition, "partition"))
+        index = parse_number(self.partition, "partition")
+        view = partition_of(await _topic(site, self.topic, index), index)
         offset = parse_number(self.offset, "offset")
         frames, aborted = await OffsetFinder(cluster_of(site.log), READ_COMMITTED).read_at(view, offset, 1)
         is_visible = find_rows(
@@ -99,7 +100,8 @@ class SendAgain(Action, frozen=True):
         return _Content(found.value, found.key, found.headers, partition, found.timestamp_ms)
 
     async def plan(self, site: Site) -> Plan:
-        content, to = await self._content(site), await _topic(site, self.to)
+        content = await self._content(site)
+        to = await _topic(site, self.to, content.partition)
         place = f"{int(self.partition)}:{int(self.offset)}"
         read = site.shell.command("raftlog consume --json", [self.topic], [("-p", place)])
         write = site.shell.command("raftlog produce --json", [self.to], [("--by-key", self.to != self.topic)])
@@ -113,7 +115,10 @@ class SendAgain(Action, frozen=True):
         return await _send(site, self.to, await self._content(site))
 
 
-async def _topic(site: Site, name: str) -> TopicView:
+async def _topic(site: Site, name: str, partition: int | None) -> TopicView:
+    """Return a topic. If a partition is given, make sure that the topic has it."""
+    if partition is not None:
+        await cluster_of(site.log).partition(validate_topic_name(name), partition, timeout=TIMEOUT_MS / 1000)
     return await cluster_of(site.log).topic(validate_topic_name(name), timeout=TIMEOUT_MS / 1000)
 
 
@@ -126,8 +131,6 @@ def _parse_header(line: str) -> tuple[str, bytes]:
 
 def _check(topic: TopicView, content: _Content) -> list[str]:
     """Raise an error if the topic would reject the record. Otherwise return warnings for the user."""
-    if content.partition is not None:
-        partition_of(topic, content.partition)
     if is_compacted(topic.config) and content.key is None:
         raise ConfigError(f"topic {topic.name!r} is compacted, so each record needs a key")
     return (
