@@ -62,6 +62,8 @@ class ProducerSettings(TypedDict, total=False):
       ``send`` blocks when the limit is reached.
     - compression = 'lz4': How batches are compressed: lz4, zstd or none.
     - delivery_timeout_ms = 120000: A record is either acknowledged or fails within this time after ``send``.
+      A producer's first batch for a partition is retried for at most an hour, including any time in which its
+      machine is suspended.
     - request_timeout_ms = 10000: How long to wait for the response to a single produce attempt.
     - max_block_ms = 60000: How long ``send`` may wait for room in the buffer or for a topic's metadata. After
       that it raises BufferFull, or the error that kept it from getting the metadata.

@@ -25,8 +25,8 @@ gets the same response as the first, and can never end the next transaction by m
 *Classic* Kafka producers keep their epoch when they end a transaction. Their transactions are numbered within
 the epoch. The number only distinguishes their markers, because the producer's requests do not carry it.
 
-An id of ``log.once`` is a transactional id only while an attempt holds it. When the attempt has committed, the
-id moves to a compact table (``once_ids``), where it stays unchanged until it expires. See
+An id of ``log.once`` is a transactional id only while an attempt holds it. When the attempt has committed,
+the id moves to a compact table (``once_ids``), where it stays unchanged until it expires. See
 ``raftlog.broker.coordinators.once_coordinator``.
 """
 

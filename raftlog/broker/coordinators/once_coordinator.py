@@ -20,9 +20,9 @@ The records of at most one attempt are committed, for these reasons:
 - *An id without a commit can be dropped at any time.* No producer id and epoch are ever given out twice, so
   an earlier attempt cannot be mistaken for the one that opens the id next.
 
-Partitions remember every producer id for a day, and at most 100,000 of them. If each block had its own, blocks
-would crowd out other producers and the ids of queue tasks. The leader therefore passes the producer id of a
-finished attempt on to the next one, with a higher epoch. To a partition, these attempts look like the
+Partitions remember every producer id for a day, and at most 100,000 of them. If each block had its own,
+blocks would crowd out other producers and the ids of queue tasks. The leader therefore passes the producer id
+of a finished attempt on to the next one, with a higher epoch. To a partition, these attempts look like the
 transactions of one producer.
 """
 

@@ -252,6 +252,9 @@ class GroupMethods(ClusterMethods):
     ) -> None:
         """Delete a group and its committed offsets.
 
+        The group must have no members, and no transaction may be about to commit offsets for it. A member
+        that was frozen meanwhile cannot commit its old position, and joins a new group of the same name.
+
         If the group is a pipeline with :func:`raftlog.regroup`, its earlier stages are deleted too, with
         their internal topics and the state of the whole pipeline.
 

@@ -211,6 +211,26 @@ class TopicMethods(ClusterMethods):
         While the restore point is taken, the topic accepts no records. If the deletion fails, the topic
         reopens within seconds.
 
+        If a topic of the same name is created, running clients switch to it:
+
+        - A producer sends its unacknowledged records there, in order. They fail with UnknownTopic if the
+          topic is missing or has another number of partitions. An open transaction can still commit, unless
+          it had already written to the old topic.
+        - A consumer starts where ``auto_offset_reset`` says, and raises UnknownTopic until the topic exists.
+          No old offset is committed for the new topic, except by Kafka clients of the classic group protocol.
+        - ``log.table`` keeps the old rows until it has loaded the new topic. Once it has found no topic, it
+          raises UnknownTopic for good.
+        - A queue or a share group starts empty. For an old task, ``task.is_lost`` is true, finishing has no
+          effect, and its id raises UnknownTask. The id may instead find the new task at its offset if the
+          caller may not read the topic, a client's clock was ahead, or the topic has ``LogAppendTime``.
+        - ``log.process`` continues with a new source, unless it keeps state, and recreates its topics for
+          dead letters and results. If its sink is missing, it stops with UnknownTopic, and loses no input.
+        - The archive stores the two topics separately.
+
+        If an unreachable broker could still acknowledge records for the topic, this method, and
+        ``create_topic`` for the same name, wait for it. After 90 seconds they assume that Ray has ended it. A
+        broker that runs without Ray keeps serving the old topic to the clients that can reach it.
+
         Args:
             name: The topic's name.
             timeout: The timeout in seconds.

@@ -813,7 +813,7 @@ def _has_any(*handles: Sized) -> bool:
 
 def is_beyond(index: Any, count: int) -> bool:
     """Return whether ``index`` is a partition number that a topic with ``count`` partitions may gain."""
-    return (type(index) is int or isinstance(index, Integral)) and bool(index >= count)
+    return (type(index) is int or isinstance(index, Integral)) and int(index) >= count
 
 
 def partition_of(topic: TopicView, index: int) -> PartitionView:

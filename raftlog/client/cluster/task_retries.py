@@ -13,8 +13,9 @@ if TYPE_CHECKING:
 log = logging.getLogger("raftlog.client")
 
 _REPEATED_RECORDS: Final = (
-    "a producer, so records that an earlier attempt has sent are written again. To write them once, send them "
-    "in `with log.once(id) as txn:`. To turn retries off, set max_retries=0 (for an actor, max_task_retries=0)."
+    "a producer, so records that an earlier attempt has sent are written again. To write them once, send "
+    "them in `with log.once(id) as txn:`. To turn retries off, set max_retries=0 (for an actor, "
+    "max_task_retries=0)."
 )
 _SKIPPED_RECORDS: Final = (
     "a consumer in a group, so it skips the records whose offsets an earlier attempt has committed, even if "

@@ -83,6 +83,14 @@ class Consumer(Handle, Generic[ValueT]):
 
     Only one thread may use a consumer at a time, but any thread may call ``close``. A partition is given as
     ``(topic, number)``. Methods that take several partitions accept them as separate arguments or as a list.
+    In a group, ``lag``, ``position`` and ``seek`` wait for the consumer's first assignment. A consumer that
+    is closed without ever having committed logs a warning.
+
+    After an interruption, such as Ctrl-C, the next call returns the records that the interrupted call had
+    fetched, and an interrupted ``on_assigned`` runs again. Repeat an interrupted ``commit`` yourself. With
+    "at-most-once", the fetched records are already committed, so they are lost if you close the consumer
+    instead of polling again. A signal handler may always call ``commit`` and ``close``, whereas other methods
+    raise ConcurrentUse while the consumer is fetching.
     """
 
     def __init__(
@@ -141,8 +149,9 @@ class Consumer(Handle, Generic[ValueT]):
         The columns are key, value (binary), topic, partition, offset, timestamp (milliseconds, UTC; null if
         the producer gave none) and headers (lists of pairs).
 
-        The cost per record is low if batches are large. The table has one chunk per batch, and no rows if no
-        record arrived. This method requires ``raftlog[data]``, and may be mixed with calls to :meth:`poll`.
+        The cost per record is low if batches are large and their records have equal sizes. Otherwise, as with
+        most JSON, :meth:`poll` is faster. The table has one chunk per batch, and no rows if no record
+        arrived. This method requires ``raftlog[data]``, and may be mixed with calls to :meth:`poll`.
 
         Args:
             timeout: The timeout in seconds. With 0 the call does not wait.
@@ -260,11 +269,14 @@ class Consumer(Handle, Generic[ValueT]):
                 requested. For a partition that is assigned later, its end offset at that time is used. A
                 group member first waits for its share of the partitions, which other members may have to give
                 up. If there are more members than partitions, that share may be empty, and the iteration ends
-                immediately. With None the iteration continues forever.
+                immediately. If compaction passes that end during the read, a consumer without a group
+                continues as far as compaction has got, and a group gets the newer records in its next run.
+                With None the iteration continues forever.
             idle_timeout: Stop when no record has arrived for this many seconds.
 
         Raises:
             ConfigError: ``until`` is neither "end" nor None.
+            OffsetOutOfRange: Compaction has passed the end more than ten times.
             Any error that :meth:`poll` raises, except Closed.
         """
         return Records(self, until, idle_timeout)
@@ -400,7 +412,10 @@ class Consumer(Handle, Generic[ValueT]):
 
     @exclusive(needs_assignment=True)
     def lag(self) -> dict[TopicPartition, int]:
-        """Return the number of records between the consumer's position and the end of each partition."""
+        """Return the number of records between the consumer's position and the end of each partition.
+
+        The offsets of records that compaction has removed count too.
+        """
         return self._perform(self._core.lag())
 
     def close(self) -> None:

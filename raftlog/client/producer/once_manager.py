@@ -55,7 +55,7 @@ def once_config(once_id: object, settings: Mapping[str, Any]) -> ProducerConfig:
     if not isinstance(once_id, str | UUID):
         raise ConfigError(
             f"the id of log.once must be a string or a UUID, got {type(once_id).__name__}",
-            hint='all programs of a cluster share these ids, so name the kind of work, as in f"order-{number}"',
+            hint='all programs share these ids, so name the kind of work, as in f"order-{number}"',
         )
     name = str(once_id) if isinstance(once_id, UUID) else once_id
     if not 0 < len(name) <= ONCE_ID_LENGTH_MAX:

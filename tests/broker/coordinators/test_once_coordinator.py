@@ -100,7 +100,7 @@ STEPS = st.sampled_from(
 
 
 def perform(once, step, name, identity):
-    """Send one request, as any client might. Return the identity that it gets, and whether it has committed."""
+    """Send one request. Return the identity that the client gets, and whether it has committed."""
     coordinator, state = once.coordinator, once.state
     match step:
         case "open":

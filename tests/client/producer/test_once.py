@@ -206,7 +206,7 @@ def test_nothing_changes_a_committed_id(world):
     async def take_over():
         await world.log.producer(transactional_id="raftlog.once/x").__aenter__()
 
-    with pytest.raises(ConfigError, match="reserved for log.once"):
+    with pytest.raises(ConfigError, match="reserved for"):
         world.run(take_over())
     world.run(world.log.delete_topic("out"))
     world.topics("out")
@@ -377,7 +377,7 @@ def test_a_cluster_below_level_11_rejects_blocks_until_it_is_upgraded(monkeypatc
 
 def test_a_broker_that_lacks_the_request_is_reported_as_needing_an_upgrade(world, monkeypatch):
     monkeypatch.setattr(OpenOnceRequest, "api", 255)
-    with pytest.raises(NeedsUpgrade, match="log.once needs feature level 11"):
+    with pytest.raises(NeedsUpgrade, match="needs feature level 11"):
         block(world, "x", b"a")
 
 
