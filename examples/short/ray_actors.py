@@ -1,16 +1,18 @@
 """Three Ray tasks write to a topic, and two Ray actors read it as one consumer group."""
 
+import uuid
+
 import ray
 
 import raftlog
 
 
 @ray.remote
-def measure(log: raftlog.Log, sensor: int) -> None:
-    """Send 100 readings of one sensor. They stay in order, because they have the same key."""
-    with log.producer(value_serializer=raftlog.serde.json) as producer:
+def measure(log: raftlog.Log, upload: uuid.UUID, sensor: int) -> None:
+    """Send 100 readings of one sensor in order, and only once even if Ray retries the task."""
+    with log.once(upload, value_serializer=raftlog.serde.json) as txn:
         for number in range(100):
-            producer.send("temperatures", {"celsius": 20 + number % 5}, key=b"%d" % sensor)
+            txn.send("temperatures", {"celsius": 20 + number % 5}, key=b"%d" % sensor)
 
 
 class Reader:
@@ -32,7 +34,7 @@ class Reader:
 
 log = raftlog.start()
 log.create_topic("temperatures", partitions=4, exist_ok=True)
-ray.get([measure.remote(log, sensor) for sensor in range(3)])
+ray.get([measure.remote(log, uuid.uuid4(), sensor) for sensor in range(3)])
 
 readers = [ray.remote(Reader).remote(log) for _ in range(2)]
 print("read", sum(ray.get([reader.read.remote() for reader in readers])), "records")
