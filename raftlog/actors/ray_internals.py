@@ -31,8 +31,8 @@ def current_retry() -> TaskRetry | None:
     """
     worker = ray_private("worker", "global_worker")
     try:
-        # Only a connected process has ``core_worker``, so a Ray Client or a plain program ends here.
-        number = worker.core_worker.get_current_task_attempt_number()
+        # Do not ask in a driver, where another thread may be shutting the core worker down.
+        number = worker.core_worker.get_current_task_attempt_number() if worker.mode == ray.WORKER_MODE else 0
         if number > 0:
             return TaskRetry(worker.current_task_id.hex(), worker.current_task_name, number)
     except (AttributeError, TypeError):  # Ray has changed its private API, which only costs a warning.

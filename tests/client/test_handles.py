@@ -601,6 +601,7 @@ def test_only_blocking_methods_are_coroutines_in_the_asyncio_api() -> None:
     properties is never awaited.
     """
     plain = {
+        "once",
         "producer",
         "consumer",
         "records",
