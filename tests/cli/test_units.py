@@ -28,7 +28,7 @@ COUNTS = {
     *("limit", "missed_max", "n", "num_partitions", "partition", "partitions", "port", "producer_id"),
     *("replication_factor", "retries", "threads", "workers", "rate_limit", "key_rate_limit", "max_rows"),
     *("batch_records", "inflight_messages_max", "internal_partitions", "max_in_flight", "max_poll_records"),
-    *("metrics_series_max", "min_cleanable_dirty_ratio", "snapshots_sent_max"),
+    *("metrics_series_max", "once_ids_max", "min_cleanable_dirty_ratio", "snapshots_sent_max"),
     *("broker_cpus", "lines", "native_port", "nodes", "num_cpus", "num_gpus", "replica", "replicas", "to"),
 }
 """Numeric options and settings that are neither durations nor sizes. A new numeric option must either take
