@@ -441,6 +441,8 @@ class SimDisk:
         if has_bytes and not self._is_retry:
             self.commits += 1
         ordinal, synced = self.commits, self.commits_done
+        if self._is_retry and not has_bytes:
+            ordinal -= 1  # A sync between two attempts does not cover the commit that is being retried.
         try:
             yield
         except (StorageFull, unreadable.UnreadablePage):
