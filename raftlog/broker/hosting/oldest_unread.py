@@ -35,13 +35,15 @@ async def find_oldest_unread(replica: PartitionReplica, request: OldestUnreadReq
         elif not any(replica.count_tasks(group)[:2]):  # tasks that are not due yet wait on purpose
             found.append(OldestUnread(queue.start, -1))
         else:
-            found.append(await _first_record(replica, queue))
+            found.append(await _first_record(replica, queue, group))
     return OldestUnreadResponse(found)
 
 
-async def _first_record(replica: PartitionReplica, queue: QueueState) -> OldestUnread:
+async def _first_record(
+    replica: PartitionReplica, queue: QueueState, group: str | None = None
+) -> OldestUnread:
     """Find the first record that ``queue`` has not finished, skipping markers and aborted records."""
-    finder, offset = TaskFinder(replica, queue), max(queue.start, replica.first_offset)
+    finder, offset = TaskFinder(replica, queue, group), max(queue.start, replica.first_offset)
     for _ in range(_READS_MAX):
         end = replica.machine.last_stable_offset
         first = finder.first(offset, end)
