@@ -542,6 +542,28 @@ def scrubbing(figures: Figures) -> str:
     return table(["scrubbing", "p99 of a write, ms", "ratio"], rows)
 
 
+def once(figures: Figures) -> str:
+    """Show the cost of ``log.once``, in an empty cluster and in one that remembers many ids."""
+    titles = {
+        "plain_ms": "a plain producer with one record, ms",
+        "block_ms": "a block with one record, ms",
+        "repeat_ms": "a repeated block, ms",
+        "blocks_per_s": "blocks per second, 32 at a time",
+        "memory_mb": "memory of a broker, MB",
+        "snapshot_ms": "pause for a coordinator's snapshot, ms",
+        "health_ms": "`raftlog.health`, ms",
+        "console_ms": "the console's overview and transactions, ms",
+        "list_ms": "`raftlog transactions list --all`, ms",
+        "point_ms": "a restore point that uploads the ids, ms",
+        "archive_mb": "the archive after that, MB",
+        "restart_ms": "a killed broker has caught up, ms",
+        "restore_ms": "the cluster is restored from its archive, ms",
+    }
+    columns = figures["ids"]
+    rows = [[title, *(mid(each[name], 2) for each in columns.values())] for name, title in titles.items()]
+    return table(["", *(f"{int(ids):,} ids" for ids in columns)], rows)
+
+
 def mirror(figures: Figures) -> str:
     """Compare the speed and the memory of ``log.mirror`` and MirrorMaker 2."""
     titles = {"mirror": "`log.mirror`", "mirrormaker": f"MirrorMaker 2 of Kafka {figures['kafka_version']}"}
@@ -624,6 +646,7 @@ BLOCKS: Final = {
     "table": section("table", tables),
     "failover": section("failover", failover),
     "mirror": section("mirror", mirror),
+    "once": section("once", once),
     "scrub": section("scrub", scrubbing),
     "sizing": section("sizing", sizing),
     "partitions": section("partitions", partitions),

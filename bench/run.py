@@ -111,6 +111,7 @@ PARTS: Final = {
     "mirror": Part(
         "mirror.py", "--rounds 1 --records 20000 --warm-ups 0", ("ray", "Java", "confluent-kafka")
     ),
+    "once": Part("once.py", "--ids 1000 --calls 10", ("ray",), 800),
     "scrub": Part("scrub.py", "--rounds 1", ("ray",)),
     "sizing": Part("sizing.py", "--seconds 0.5", ("ray",)),
     "queues": Part(
