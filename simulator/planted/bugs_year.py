@@ -24,6 +24,13 @@ YEAR: Final = (
         profile=_year("processors", "programs are suspended"),
     ),
     Mutation(
+        "year: the ids of log.once never expire",
+        "raftlog.broker.coordinators.once_coordinator",
+        "if oldest is not None and oldest.time_ms < before_ms else []",
+        "if False else []",
+        profile=_year("once", months=13),
+    ),
+    Mutation(
         "year: an outage counts as idleness",
         "raftlog.processing.state.inputs",
         "max(self.quiet_since_ms, self.watched_since_ms)",

@@ -318,6 +318,19 @@ def test_health_warns_at_80_percent_and_a_full_cluster_rejects_only_new_ids(worl
     assert world.values("out") == [b"0", b"1", b"2", b"3", b"last", b"ordinary", b"beyond"]
 
 
+@with_world(config={"once_ids_max": 1})
+@pytest.mark.parametrize("change", [{"once_ids_max": 2}, {"once_id_expiry_ms": 5000}])
+def test_the_advice_for_a_full_cluster_works(world, change):
+    block(world, "x", b"x")
+    with pytest.raises(TooManyOnceIds, match=next(iter(change))):
+        block(world, "y", b"y")
+    world.cluster.stop_broker(0)
+    world.cluster.config = world.cluster.config.model_copy(update=change)
+    world.cluster.start_broker(0)
+    world.wait(20)
+    assert not block(world, "y", b"y")
+
+
 def test_blocks_share_producer_ids_so_that_partitions_do_not_fill_up(world):
     for number in range(30):
         block(world, f"empty-{number}")
