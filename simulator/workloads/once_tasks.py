@@ -17,6 +17,7 @@ from typing import Final
 
 from raftlog import aio
 from raftlog.errors import RaftlogError
+from raftlog.util.names import ONCE_PREFIX
 from simulator.checks.observed_state import Violation
 from simulator.environment.sim_cluster import SimCluster
 
@@ -165,12 +166,12 @@ class OnceTasks:
             each.result()
 
     def audit(self, cluster: SimCluster) -> None:
-        """Retry every task once more, and check the records. ``cluster`` may be a restored one.
+        """Check that every id is committed, and check the records. ``cluster`` may be a restored one.
 
         Raises:
             Violation: a task does not have the records of exactly one attempt.
         """
-        written = cluster.run(self._retry_and_read(cluster), node="once auditor", seconds=AUDIT_SECONDS)
+        written = cluster.run(self._read(cluster), node="once auditor", seconds=AUDIT_SECONDS)
         for task in range(self._profile.tasks):
             found = sorted((attempt, line) for each, attempt, line in written if each == task)
             attempt = found[0][0] if found else None
@@ -181,11 +182,16 @@ class OnceTasks:
                     f"{sorted(self._winners[task])} have reported a commit"
                 )
 
-    async def _retry_and_read(self, cluster: SimCluster) -> list[tuple[int, ...]]:
+    async def _read(self, cluster: SimCluster) -> list[tuple[int, ...]]:
         async with _connect(cluster, "once auditor") as log:
             for task in range(self._profile.tasks):
-                async with log.once(f"task-{task}") as txn:
-                    await txn.send(TOPIC, b"%d 0 0" % task)
+                # The simulator's restored cluster has not taken the archive over, so it may not commit.
+                if cluster is self._cluster:
+                    async with log.once(f"task-{task}") as txn:
+                        await txn.send(TOPIC, b"%d 0 0" % task)
+                state = (await log.describe_transaction(f"{ONCE_PREFIX}task-{task}")).state
+                if state not in ("prepare_commit", "complete_commit"):
+                    raise Violation(f"log.once: task {task} has ended, but its id is in the state {state}")
             records = log.consumer(TOPIC).records(until="end")
             return [tuple(map(int, record.value.split())) async for record in records]
 
