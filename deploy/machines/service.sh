@@ -7,8 +7,9 @@
 # mounted with nofail.
 #
 # `sudo journalctl -u raftlog` shows Ray's output. On an overloaded machine, Ray may need several attempts, because it gives its
-# agents only 15 seconds. The unit discards the head's RocksDB store when the version of Ray or Python changes, or when the head
-# keeps failing with it. Ray then restarts on all nodes, and raftlog recovers from its disks.
+# agents only 15 seconds. The unit replaces the head's RocksDB store when the version of Ray or Python changes, or when the head
+# keeps failing with it, and keeps the last working one in ~/.raftlog-service/ray-head.previous. Ray then restarts on all nodes,
+# and raftlog recovers from its disks.
 #
 # /tmp/ray is exempt from systemd's cleanup, because a running node needs its files. Ray's old logs stay there too, and you may
 # delete the folder while the unit is stopped.

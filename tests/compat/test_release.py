@@ -34,7 +34,7 @@ def test_the_description_for_a_package_index_has_no_dead_link(repository: str | 
     links = re.findall(r"\]\(([^)]*)\)", text)
     assert all(link.startswith("https://") for link in links)
     assert (f"{URL}/raw/v1.0.0/docs/images/console-records.webp" in links) is bool(repository)
-    assert (f"{URL}/blob/v1.0.0/docs/operate/upgrade.md" in links) is bool(repository)
+    assert (f"{URL}/blob/v1.0.0/docs/start/install.md" in links) is bool(repository)
     assert re.findall("(?s)```.*?```", text) == re.findall("(?s)```.*?```", readme)
 
 
