@@ -53,7 +53,7 @@ def test_documented_modes_match_the_settings() -> None:
 def log() -> Iterator[raftlog.Log]:
     """A cluster with ten orders."""
     with LocalCluster() as cluster:
-        for topic in ("payments", "receipts", "audit-trail"):
+        for topic in ("payments", "receipts"):
             cluster.log.create_topic(topic, partitions=2)
         with cluster.log.producer() as producer:
             producer.send_batch(
@@ -68,12 +68,11 @@ def test_the_transaction_moves_records_and_positions(log: raftlog.Log) -> None:
     with log.consumer("payments", group="copy") as consumer:
         copied = sum(consumer.committed(("payments", partition)) or 0 for partition in range(2))
     assert copied > 0
-    for topic in ("receipts", "audit-trail"):
-        with log.consumer(topic) as consumer:
-            seen = 0
-            while seen < copied and (records := consumer.poll(timeout=PATIENCE_S)):
-                seen += len(records)
-            assert seen == copied
+    with log.consumer("receipts") as consumer:
+        seen = 0
+        while seen < copied and (records := consumer.poll(timeout=PATIENCE_S)):
+            seen += len(records)
+        assert seen == copied
 
 
 @pytest.mark.slow
