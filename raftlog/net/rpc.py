@@ -389,6 +389,10 @@ class MetadataRequest(Request[MetadataResponse], frozen=True):
     """True if the response need not list the brokers, because the client gets them from another broker."""
     activity: int = 0
     """FINISHED or STILL_READING (``raftlog.net.activity``), or 0 if the client has nothing to report."""
+    among: list[str] | None = None
+    """If ``topics`` is None, lists only the topics with these names. Unlike a request by name, this neither
+    creates an internal topic nor counts as a denial. Brokers before release 1.5 list all topics.
+    """
 
     api = 13
     response = MetadataResponse

@@ -437,7 +437,8 @@ class RequestDispatcher:
         if request.seen == state:
             topics = []
         elif request.topics is None:
-            topics = list(image.topics.values())
+            names = image.topics if request.among is None else dict.fromkeys(request.among)
+            topics = [image.topics[name] for name in names if name in image.topics]
         else:
             topics = []
             for name in dict.fromkeys(request.topics):

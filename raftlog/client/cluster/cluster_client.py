@@ -327,14 +327,39 @@ class ClusterClient:
 
         async def attempt_lookup() -> MetadataResponse:
             answer = await self._ask_one(await self.connections.any(deadline=deadline), topics, timeout)
-            if answer.version < self.cache.version:
-                raise Busy(
-                    f"the broker has outdated metadata (version {answer.version}); this client has "
-                    f"already seen version {self.cache.version}"
-                )
+            self._reject_outdated(answer)
             return answer
 
         return await retry(attempt_lookup, random=self.runtime.random, deadline=deadline)
+
+    @inherits_deadline
+    async def list_topics(self, among: list[str] | None = None, *, timeout: float) -> list[TopicRow]:
+        """List the topics that the user may see, or only those of them that ``among`` names.
+
+        Unlike :meth:`metadata`, this adds only the named topics to the cache. The client downloads every cached
+        topic again whenever any topic changes, which a worker that runs for months should not do for all.
+        """
+        deadline = asyncio.get_running_loop().time() + timeout
+        self.may_forget_topics = False
+
+        async def attempt_listing() -> list[TopicRow]:
+            connection = await self.connections.any(deadline=deadline)
+            answer, _ = await self.call(connection, MetadataRequest(None, among=among), timeout=timeout)
+            # Brokers before release 1.5 ignore ``among``.
+            rows = [row for row in answer.topics if among is None or row.name in among]
+            cached = [row for row in rows if among is not None or row.name in self.cache.topics]
+            self._apply_metadata(msgspec.structs.replace(answer, topics=cached))
+            self._reject_outdated(answer)
+            return rows
+
+        return await retry(attempt_listing, random=self.runtime.random, deadline=deadline)
+
+    def _reject_outdated(self, answer: MetadataResponse) -> None:
+        if answer.version < self.cache.version:
+            raise Busy(
+                f"the broker has outdated metadata (version {answer.version}); this client has "
+                f"already seen version {self.cache.version}"
+            )
 
     async def _ask_all(
         self, first: RpcConnection, topics: list[str] | None, timeout: float

@@ -31,8 +31,8 @@ RETRY_TOPIC_PREFIX: Final = "raftlog.retry."
 _GROUP_CHARS_MAX: Final = 100
 WINDOW_KEY_HEADER: Final = "dead.window_key"
 
-_listings: WeakKeyDictionary[ClusterClient, tuple[int, set[str]]] = WeakKeyDictionary()
-"""The retry topics and internal topics that each client may see, with the metadata's version."""
+_listings: WeakKeyDictionary[ClusterClient, tuple[int, dict[str, bool]]] = WeakKeyDictionary()
+"""For each client, a version of the metadata, and the results of :func:`is_listed` at that version."""
 
 
 def retry_topic_for(group: str, source: str) -> str:
@@ -49,19 +49,19 @@ def retry_topic_for(group: str, source: str) -> str:
 
 
 async def is_listed(cluster: ClusterClient, name: str) -> bool:
-    """Return whether a retry topic or an internal topic exists, and the user may see it.
+    """Return whether a topic exists, and the user may see it.
 
     A request by name would create an internal topic. It would also be audited as a denial for the many users
-    who have no permission for a retry topic. A listing does neither, and is cached until topics change.
+    who have no permission for a retry topic or a state topic. A listing does neither, and is cached until
+    topics change.
     """
     version = (await cluster.metadata([], timeout=LOOKUP_TIMEOUT_S)).version
     if cluster not in _listings or _listings[cluster][0] < version:
-        listing = await cluster.metadata(None, timeout=LOOKUP_TIMEOUT_S)
-        names = {
-            each.name for each in listing.topics if each.internal or each.name.startswith(RETRY_TOPIC_PREFIX)
-        }
-        _listings[cluster] = listing.version, names
-    return name in _listings[cluster][1]
+        _listings[cluster] = version, {}
+    known = _listings[cluster][1]
+    if name not in known:
+        known[name] = bool(await cluster.list_topics([name], timeout=LOOKUP_TIMEOUT_S))
+    return known[name]
 
 
 async def find_retry_topic(cluster: ClusterClient, group: str, source: str) -> TopicView | None:
