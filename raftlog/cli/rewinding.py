@@ -61,11 +61,8 @@ class Rewind:
         self._running: dict[str, list[str]] = {}
         """The member ids of the running workers, by consumer group. Groups without members are left out."""
         self._offsets: dict[str, dict[TopicPartition, int]] = {}
-        committed = {each: self._committed_offsets(each) for each in (group, *self._stages)}
-        self._has_lost_offsets = not committed[group]
-        """True if the pipeline's main group was deleted, or its offsets have expired."""
         for each in (group, *self._stages):
-            offsets = committed[each] or self._stored_offsets(each)
+            offsets = self._committed_offsets(each) or self._stored_offsets(each)
             self._offsets[each] = {place: at for place, at in offsets.items() if place.topic in existing}
 
     def _committed_offsets(self, group: str) -> dict[TopicPartition, int]:
@@ -130,25 +127,21 @@ class Rewind:
             stage + REGROUPED_SUFFIX for stage in self._stages if to != "current" or not self._is_due(stage)
         ]
         log, found = self._log, dict[TopicPartition, int]()
+        admin = log._admin()
         counts: dict[str, int] = {}
         for group, offsets in self._offsets.items():
             for topic in sorted({place.topic for place in offsets if not self._is_internal(place.topic)}):
                 starts = [each.start_offset for each in log.describe_topic(topic).partitions]
                 counts[group] = max(counts.get(group, 0), len(starts))
-                current = _current(offsets, topic, starts)
-                if self._stages and group == self._group and self._has_lost_offsets:
-                    # A reset is rejected if only the earlier stages have offsets in the topic. The main
-                    # group's state shows that it reads this topic too, so commit its lost offsets first.
-                    log.commit_offsets(group, current)
-                target = to if to != "current" else current
-                found |= log.reset_offsets(group, topic, target, create=True, require_point=require_point)
+                target = to if to != "current" else _current(offsets, topic, starts)
+                found |= log._call(admin._reset_stage(group, topic, target, require_point=require_point))
         for topic in emptied:
             readers = [
                 group for group, read in self._offsets.items() if any(each.topic == topic for each in read)
             ]
             self._empty(topic, counts.get(readers[0]) if readers else None)
             for group in readers:
-                log.reset_offsets(group, topic, "earliest", create=True)
+                log._call(admin._reset_stage(group, topic, "earliest"))
         for group in self._offsets:
             if (name := name_with_suffix(group, STATE_SUFFIX)) in self._existing:
                 self._empty(name, counts.get(group))

@@ -17,7 +17,7 @@ from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.consumer.offsets import LOOKUP_TIMEOUT_S, Offset, OffsetFinder, PartitionName
 from raftlog.client.work.retries import find_retry_topic
 from raftlog.client.work.work import ProcessStats, Work
-from raftlog.errors import RaftlogError, UnknownGroup, UnknownQueue, UnknownTopic
+from raftlog.errors import RaftlogError, UnknownQueue, UnknownTopic
 from raftlog.net.rpc import OFFSET_EARLIEST, OFFSET_LATEST
 from raftlog.record.gap import offsets_between
 from raftlog.record.mirror_notes import mirrored_topic
@@ -68,10 +68,7 @@ async def _measure_sources(cluster: ClusterClient, work: Work) -> Backlog:
     if work.config.order != "partition":
         queue = await QueueAdmin(cluster).describe_queue(work.source[0], work.group)
         return Backlog(queue.waiting + queue.running, None, {}, queue.skipped)
-    rows = []
-    with suppress(UnknownGroup):  # no worker has joined yet
-        group = await GroupAdmin(cluster).describe_group(work.group)
-        rows = [row for row in group.offsets if row.topic in work.source]
+    rows = await GroupAdmin(cluster).offsets_in(work.group, work.source)
     topics = [await cluster.topic(name, timeout=LOOKUP_TIMEOUT_S) for name in work.source]
     views = [view for topic in topics for view in topic.partitions]
     described = {(row.topic, row.partition) for row in rows}

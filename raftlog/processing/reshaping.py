@@ -219,7 +219,7 @@ class _Reshaper:
         """Look up the pipeline's stages in the cluster, and the topics in which each stage has offsets."""
         for name in sorted(self._wanted - {*self._work.internal_topics}):
             await self._cluster.topic(name, timeout=CALL_TIMEOUT_S)
-        rows = (await self._cluster.metadata(None, timeout=CALL_TIMEOUT_S)).topics
+        rows = await self._cluster.list_topics(timeout=CALL_TIMEOUT_S)
         names = {row.topic_id: row.name for row in rows}
         stored = stages_in(names.values(), self._work.pipeline)
         removed = [each for each in stored if each + REGROUPED_SUFFIX not in self._wanted]
@@ -501,7 +501,7 @@ class _Reshaper:
                     # GroupNotEmpty means that another worker has already joined the group. That is fine,
                     # because that worker set the same offsets before it joined.
                     with suppress(GroupNotEmpty):
-                        await self._groups.reset_offsets(stage.group, topic, "earliest", create=True)
+                        await self._groups._reset_stage(stage.group, topic, "earliest")
 
     async def _delete_unfit_state(self, survey: _Survey, plan: _Plan) -> None:
         """Delete a stage's state topic if it holds no state, and its partition count differs from that of the

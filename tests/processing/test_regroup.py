@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
+import re
 import zlib
 from collections.abc import Iterator
 from itertools import permutations
@@ -12,6 +14,7 @@ import pytest
 
 from raftlog import EventTime, KeyState, Output, Record, State, joins, regroup, serde, windows
 from raftlog.client.admin.health.groups import backlogs, scattered_keys
+from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.errors import ConfigError, GroupNotEmpty, ProcessingFailed, StateMismatch, UnknownTopic
 from raftlog.processing.stages import plan_stages
 from raftlog.testing import ProcessDriver
@@ -70,6 +73,24 @@ def test_stages_are_named_after_their_first_topic_and_numbered() -> None:
         ("raftlog.stage.g.all", True),
         ("g", False),
     ]
+
+
+def test_stages_that_differ_only_by_position_are_told_the_names_that_keep_their_state(caplog) -> None:
+    def groups(inner=None, outer=None, last=None):
+        sources = [regroup(regroup("in", by_value, name=inner), by_value, name=outer)]
+        sources.append(regroup("in", by_value, name=last))
+        return [each.work.group for each in plan_stages(sources, "out", "g", by_value, None, {})]
+
+    unnamed = groups()
+    [warning] = caplog.messages
+    assert groups(*re.findall(r"'(.+?)'", warning)) == unnamed
+    assert caplog.messages == [warning]
+
+
+def test_stages_with_the_same_key_field_are_not_promised_their_present_names(caplog) -> None:
+    plan_stages([regroup("in", "item"), regroup("in", "item")], "out", "g", by_value, None, {})
+    [warning] = caplog.messages
+    assert warning.endswith("Pass name= to each")
 
 
 def test_the_field_is_also_part_of_a_chosen_name() -> None:
@@ -241,6 +262,15 @@ def test_create_does_not_allow_a_reset_that_the_pipeline_would_ignore(world: Wor
     assert {row.topic for row in described.offsets} == {"raftlog.stage.g.in.regrouped"}
 
 
+def test_create_does_not_allow_a_reset_of_one_stage(world: World) -> None:
+    world.write([(b"a", b"x", 0)])
+    world.count(names=NAMES)
+    with pytest.raises(ConfigError, match=r"is a stage(?s:.*)groups rewind g"):
+        world.ask(lambda log: log.reset_offsets("raftlog.stage.g.in", "in", "earliest", create=True))
+    world.count(names=NAMES)
+    assert world.values() == ["x1"]
+
+
 def test_an_output_of_a_regroup_cannot_choose_its_partition(world: World) -> None:
     world.add("a")
     with pytest.raises(ConfigError, match="remove partition="):
@@ -407,3 +437,23 @@ def test_a_drain_says_how_many_timers_it_has_left(world: World, caplog: pytest.L
     world.add("abc")
     world.process(remind, "drain", state=State(again), event_time=ON_TIME)
     assert "the drain has left 3 timers unfired" in caplog.text
+
+
+@pytest.mark.parametrize("source", ["in", BY_VALUE])
+def test_a_worker_downloads_only_its_own_topics_when_others_are_created(world: World, source, monkeypatch):
+    world.create("unrelated")
+    downloaded, apply = [], ClusterClient._apply_metadata
+
+    def record(client, response):
+        downloaded.extend((client, row.name) for row in response.topics)
+        apply(client, response)
+
+    world.add("a")
+    world.start(lambda record: record.value, names=(source, "out", "g"))
+    world.run(asyncio.sleep(10))
+    monkeypatch.setattr(ClusterClient, "_apply_metadata", record)
+    world.create("new")
+    world.run(asyncio.sleep(10))
+    workers = {client for client, name in downloaded if name == "in"}
+    assert workers
+    assert not {name for client, name in downloaded if client in workers} & {"unrelated", "new"}

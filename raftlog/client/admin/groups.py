@@ -174,13 +174,21 @@ class GroupMethods(ClusterMethods):
         topics = {row.topic_id: row for row in (await cluster.metadata(None, timeout=CALL_TIMEOUT_S)).topics}
         return with_status(described, status, topics, queues, letters)
 
-    async def _describe_consumer_group(self, group: str) -> GroupDescription | None:
-        """Describe a consumer group's members and offsets, or return None if it does not exist."""
+    async def _describe_consumer_group(
+        self, group: str, among: list[str] | None = None
+    ) -> GroupDescription | None:
+        """Describe a consumer group's members and offsets, or return None if it does not exist.
+
+        With ``among``, the description covers only the topics with these names.
+        """
         answer = await self._call(group, lambda topic, index: DescribeGroupsRequest(topic, index, [group]))
         if not answer.groups:
             return None
         row = answer.groups[0]
-        topics = (await self._cluster.metadata(None, timeout=CALL_TIMEOUT_S)).topics
+        if among is None:
+            topics = (await self._cluster.metadata(None, timeout=CALL_TIMEOUT_S)).topics
+        else:
+            topics = await self._cluster.list_topics(among, timeout=CALL_TIMEOUT_S)
         names = {topic.topic_id: topic.name for topic in topics}
         members = describe_members(row, names)
         places = {
@@ -385,22 +393,17 @@ class GroupMethods(ClusterMethods):
             timeout=timeout,
         )
 
-    async def _check_no_stage_reads(
-        self, group: str, places: list[TopicPartition], timeout: float, *, allows_one_stage: bool
-    ) -> None:
+    async def _check_no_stage_reads(self, group: str, places: list[TopicPartition], timeout: float) -> None:
         """Reject an offset reset that cannot work in a pipeline with ``regroup``.
 
-        Such a reset would either move only one stage of the pipeline, or have no effect at all. With
-        ``allows_one_stage``, only a reset without any effect is rejected.
+        Such a reset would either have no effect, or move only one stage, whose records the later stages would
+        then count twice or miss.
         """
-        if not allows_one_stage:
-            reject_stage(group, "raftlog groups rewind", self._cluster.name)
+        reject_stage(group, "raftlog groups rewind", self._cluster.name)
         admin = GroupAdmin(self._cluster)
         topics = (await self._cluster.metadata(None, timeout=timeout)).topics
         for stage in stages_in((row.name for row in topics), group):
             if await admin.committed(stage, places, timeout):
-                if allows_one_stage and await admin.committed(group, places, timeout):
-                    return  # The main group also reads the topic directly, so the reset has an effect.
                 raise ConfigError(
                     f"group {group!r} reads {places[0].topic!r} through a regroup, which ignores a reset",
                     hint=f"use {shell_command('raftlog groups rewind', group, cluster=self._cluster.name)}",
@@ -440,15 +443,27 @@ class GroupMethods(ClusterMethods):
         """
         check_timeout(timeout)
         offsets = await self._targets(topic, to)
-        # In a pipeline with ``regroup``, each stage has its own consumer group. Reject a reset of just one of
-        # these groups, which would make the stages inconsistent. Code that resets all stages one by one, such
-        # as `raftlog groups rewind`, passes create=True to allow that.
-        await self._check_no_stage_reads(group, list(offsets), timeout, allows_one_stage=bool(create))
+        await self._check_no_stage_reads(group, list(offsets), timeout)
         if not create and await self._is_missing(group, timeout):
             unknown = await self._unknown_group_error(group)
             if create is not None:
                 raise unknown
             log.warning("%s (creating it; pass create=True to silence this warning)", unknown.message)
+        return await self._move_offsets(group, offsets, timeout, require_point=require_point)
+
+    async def _reset_stage(
+        self, group: str, topic: str, to: ResetTo, *, require_point: bool = False
+    ) -> dict[TopicPartition, int]:
+        """Reset one stage of a pipeline, which :meth:`reset_offsets` rejects, and create its group if necessary.
+
+        The caller must keep the other stages and their state consistent with this one.
+        """
+        offsets = await self._targets(topic, to)
+        return await self._move_offsets(group, offsets, CALL_TIMEOUT_S, require_point=require_point)
+
+    async def _move_offsets(
+        self, group: str, offsets: Mapping[TopicPartition, Offset], timeout: float, *, require_point: bool
+    ) -> dict[TopicPartition, int]:
         named: dict[PartitionName, Offset] = dict(offsets.items())
         await self._with_point(
             partial(self._commit, group, named, timeout), timeout, is_required=require_point
@@ -549,6 +564,11 @@ class GroupAdmin(GroupMethods, OfCluster):
 
     _describes_status = False
     _takes_points = False
+
+    async def offsets_in(self, group: str, topics: Sequence[str]) -> list[GroupOffsetDescription]:
+        """Return a group's offsets and lags in these topics, at a cost that does not depend on other topics."""
+        described = await self._describe_consumer_group(group, list(topics))
+        return [] if described is None else described.offsets
 
     async def describe_all(
         self, topics: Sequence[TopicDescription], nothing_left: dict[Span, bool] | None = None
