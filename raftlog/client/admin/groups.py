@@ -454,7 +454,7 @@ class GroupMethods(ClusterMethods):
     async def _reset_stage(
         self, group: str, topic: str, to: ResetTo, *, require_point: bool = False
     ) -> dict[TopicPartition, int]:
-        """Reset one stage of a pipeline, which :meth:`reset_offsets` rejects, and create its group if necessary.
+        """Reset one stage of a pipeline, which :meth:`reset_offsets` rejects. The group may be new.
 
         The caller must keep the other stages and their state consistent with this one.
         """
@@ -566,7 +566,7 @@ class GroupAdmin(GroupMethods, OfCluster):
     _takes_points = False
 
     async def offsets_in(self, group: str, topics: Sequence[str]) -> list[GroupOffsetDescription]:
-        """Return a group's offsets and lags in these topics, at a cost that does not depend on other topics."""
+        """Return a group's offsets and lags in these topics, without listing any other topic."""
         described = await self._describe_consumer_group(group, list(topics))
         return [] if described is None else described.offsets
 

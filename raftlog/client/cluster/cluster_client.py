@@ -336,8 +336,8 @@ class ClusterClient:
     async def list_topics(self, among: list[str] | None = None, *, timeout: float) -> list[TopicRow]:
         """List the topics that the user may see, or only those of them that ``among`` names.
 
-        Unlike :meth:`metadata`, this adds only the named topics to the cache. The client downloads every cached
-        topic again whenever any topic changes, which a worker that runs for months should not do for all.
+        Unlike :meth:`metadata`, this adds only the named topics to the cache. The client downloads every
+        cached topic again whenever any topic changes, so a worker should cache only its own.
         """
         deadline = asyncio.get_running_loop().time() + timeout
         self.may_forget_topics = False
