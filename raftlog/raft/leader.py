@@ -289,6 +289,14 @@ def handle_heartbeat_response(node: Node, message: HeartbeatResponse) -> None:
 # -- connections and time ------------------------------------------------------------------------------------
 
 
+def _restart_probing(node: Node, progress: Progress) -> None:
+    progress.become_probe()
+    if not progress.match and progress.next < node.log.offset:
+        # Nothing is known about the follower's log, so probe at the end. A probe at the start would succeed,
+        # and the leader would then resend its whole log from disk, or stall at entries that it cannot read.
+        progress.next = node.log.last_index + 1
+
+
 def peer_lost(node: Node, replica: int) -> None:
     """Handle a broken connection to a follower's broker. Messages in flight are assumed to be lost."""
     progress = node.progress.get(replica)
@@ -296,7 +304,7 @@ def peer_lost(node: Node, replica: int) -> None:
         progress.connected = False
         progress.unanswered_heartbeat_ms = 0
         if progress.state is not SNAPSHOT:
-            progress.become_probe()
+            _restart_probing(node, progress)
         if node.transfer_to == replica:
             node.transfer_to = 0
 
@@ -314,7 +322,7 @@ def peer_restored(node: Node, replica: int, forgot: bool) -> None:
             # on acknowledgements of entries that it has lost.
             node.messages = [message for message in node.messages if message.to != replica]
         progress.connected = True
-        progress.become_probe()
+        _restart_probing(node, progress)
         progress.next = node.log.last_index + 1 if forgot else progress.next
         node.replication_due = True
 

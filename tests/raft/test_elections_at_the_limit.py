@@ -92,7 +92,7 @@ def stays_loyal(node: Node, message: VoteRequest) -> bool:
 @pytest.mark.parametrize(
     ("rule", "bug", "fault", "voters", "seed"),
     [
-        ("_has_priority_over", stays_loyal, killed_twice, 5, 179),
+        ("_has_priority_over", stays_loyal, killed_twice, 5, 8),
         ("peer_restored", lambda *_: None, killed_twice, 5, 15),
         ("_hasten_campaign", lambda *_: None, restarted, 4, 38),
     ],

@@ -453,6 +453,25 @@ def test_a_lost_connection_stops_sending_and_a_restored_one_probes_immediately()
     cluster.nodes[2].peer_restored(1, cluster.now)
 
 
+@pytest.mark.parametrize("is_restored", [False, True])
+def test_a_follower_that_missed_the_election_gets_only_the_entries_that_it_lacks(is_restored: bool) -> None:
+    cluster = streaming()
+    cluster.propose(1, *[b"x"] * 5)
+    cluster.settle()
+    cluster.isolate(3)
+    cluster.nodes[1].transfer_leadership(2, cluster.now)
+    cluster.settle()
+    cluster.nodes[2].evict(6)
+    cluster.nodes[2].peer_lost(3, cluster.now)
+    cluster.heal()
+    cluster.sent.clear()
+    if is_restored:
+        cluster.nodes[2].peer_restored(3, cluster.now)
+    cluster.advance(300)
+    assert {entry.index for each in cluster.of(AppendRequest, to=3) for entry in each.entries} == {7}
+    assert cluster.nodes[3].applied == 7
+
+
 def test_a_response_proves_that_the_connection_is_back() -> None:
     cluster = streaming()
     cluster.nodes[1].peer_lost(2, cluster.now)

@@ -371,5 +371,7 @@ async def _skip_lost_range(
     segment.end_offset, segment.end_position = after.offset, after.position
     if following is None:
         segment.last_term = end.term
+        if segment.terms[-1][1] < end.term:  # Other replicas compare the term of the log's last entry.
+            segment.terms.append((end.index, end.term))
     else:
         index.add(after.position, after.index + 1, after.offset, segment.max_timestamp, after.crc)

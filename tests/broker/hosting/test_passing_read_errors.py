@@ -148,6 +148,32 @@ def test_a_replica_that_cannot_rebuild_its_state_waits(host: Host, outcome: str)
     assert_whole(host)
 
 
+@pytest.mark.quick_cases("2")
+@pytest.mark.parametrize("page", [1, 2])
+def test_all_replicas_rejoin_as_soon_as_a_loss_is_accepted(host: Host, page: int) -> None:
+    def restart_all() -> None:
+        for step in (host.cluster.kill_broker, host.cluster.start_broker):
+            for broker_id in range(3):
+                step(broker_id)
+        host.loop.run_for(10.0)
+
+    host.loop.on_step = None  # The invariants do not allow for lost entries.
+    host.produce(10)
+    host.wait(host.is_equal)
+    restart_all()
+    flush(host)
+    last = host.replica(0).log.segments[-1]
+    last_index, last_term = last.last_index, last.last_term
+    fail_reads(host, segment=-1, page=page)
+    restart_all()
+    consent(host)
+    host.produce(3)
+    host.loop.run_for(LASTING_S - 5)
+    assert problems(host) == {}
+    for broker_id in range(3):
+        assert host.replica(broker_id).node._node.log.term(last_index) == last_term
+
+
 @pytest.mark.quick_cases("4000")
 @pytest.mark.parametrize("size", [4000, 20_000])
 def test_a_lasting_bad_sector_in_one_active_segment_is_rewritten(
