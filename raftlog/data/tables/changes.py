@@ -28,6 +28,10 @@ from raftlog.schemas.siblings import TEXT_SUFFIX
 TOMBSTONE: Final = "_tombstone"
 RECORD_KEY: Final = "_key"
 _ERROR: Final = "_error"
+_READ_TOMBSTONES: Final = (
+    'pass record_columns=["key", "tombstone"] to the read, which a materialized Dataset needs for its '
+    f"tombstones, and keep the columns {RECORD_KEY!r} and {TOMBSTONE!r} in your transformations"
+)
 _ROW: Final = "raftlog.row"
 _TEXTS: Final = (pa.string(), pa.large_string())
 
@@ -236,11 +240,14 @@ class Keyed:
         if self.delete == TOMBSTONE and TOMBSTONE not in rows.column_names and _are_records(rows):
             rows = rows.append_column(TOMBSTONE, rows.column("value").is_null())
         if self.delete not in rows.column_names or not kinds.is_boolean(rows.column(self.delete).type):
+            keep = (
+                _READ_TOMBSTONES if self.delete == TOMBSTONE else "keep that column in your transformations"
+            )
             raise ConfigError(
                 f"cannot tell which rows to delete: the rows have no boolean column {self.delete!r} to "
                 "mark deletes",
-                hint="keep that column in your transformations, name another one with delete=, or pass "
-                "delete=None",
+                hint=f"{keep}; or name another column with delete=, or pass delete=None if nothing "
+                "is deleted",
             )
         found: np.ndarray = rows.column(self.delete).fill_null(False).to_numpy()
         return found
@@ -352,6 +359,7 @@ def _with_valid_key(block: Block, name: str, is_in_table: bool) -> Block:
         _reject_invalid_records(rows.filter(nulls))
     error = InvalidRecord(
         f"key column {name!r} must not be null, but is null in some rows, whose records lack the field or "
-        "have a value of another type in it"
+        "have a value of another type in it",
+        hint=f"if those records are tombstones, {_READ_TOMBSTONES}; do not pass delete=None",
     )
     return block.reject(nulls, error)

@@ -68,6 +68,15 @@ def test_invalid_change_rows_are_rejected(rows: Any, error: Any, text: str) -> N
         changes_of(rows)
 
 
+@pytest.mark.parametrize(
+    ("tombstone", "error"), [({"id": None}, ConfigError), ({"id": None, "_tombstone": True}, InvalidRecord)]
+)
+def test_a_tombstone_without_its_record_columns_names_them(tombstone: Any, error: Any) -> None:
+    with pytest.raises(error, match=r'record_columns=\["key", "tombstone"\]'):
+        changes_of([tombstone])
+    assert plain(changes_of([{**tombstone, "_key": b"2", "_tombstone": True}])) == ({}, [2])
+
+
 @pytest.mark.parametrize("wrap", [lambda event: event, lambda event: {"payload": event}])
 def test_debezium_events_become_changes(wrap: Any) -> None:
     def of(*events: Any) -> Any:
