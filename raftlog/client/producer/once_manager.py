@@ -7,6 +7,7 @@ discards them instead of sending them.
 
 from __future__ import annotations
 
+import copy
 import logging
 from collections.abc import Callable, Mapping
 from typing import Any, Final
@@ -28,7 +29,7 @@ from raftlog.errors import (
     TransactionAborted,
     TransactionTimedOut,
 )
-from raftlog.net.rpc_transactions import OpenOnceRequest
+from raftlog.net.rpc_transactions import EnlistRequest, OpenOnceRequest
 from raftlog.util.commands import for_cluster
 from raftlog.util.names import ID_LENGTH_MAX, ONCE_PREFIX
 
@@ -36,11 +37,17 @@ log = logging.getLogger("raftlog.client")
 
 ONCE_ID_LENGTH_MAX: Final = ID_LENGTH_MAX - len(ONCE_PREFIX)
 _FEATURE_LEVEL: Final = 11
+_CAUSE_TIMEOUT_S: Final = 5.0
+"""How long a failed block waits for the coordinator to report why it was aborted."""
+_RETRY_ADVICE: Final = (
+    "concurrent attempts abort each other, so wait for a random time longer than a block takes, and then run "
+    "the block again with the same id"
+)
 _HINTS: Final[Mapping[type[RaftlogError], str]] = {
-    ProducerFenced: "leave the work to the other attempt, or run the block again; unrelated blocks need "
+    ProducerFenced: f"leave the work to the other attempt, or retry: {_RETRY_ADVICE}; unrelated blocks need "
     "different ids",
     CommitInDoubt: "run the block again with the same id, which writes the records only if they are missing",
-    TransactionAborted: "run the block again with the same id",
+    TransactionAborted: _RETRY_ADVICE,
     TransactionTimedOut: "do slow work before the first send, or pass a higher transaction_timeout_ms",
 }
 """Replaces the errors' usual hints, which assume a producer that continues with another transaction."""
@@ -80,9 +87,12 @@ def input_not_allowed(action: str) -> ConfigError:
 class OnceManager(TransactionManager):
     """Runs one attempt at an id of ``log.once``. Used only on the event loop."""
 
-    is_repeat = False
-    """True if the id had committed before this attempt opened it."""
+    _is_repeat = False
     _has_begun = False
+    _unexplained_abort: TransactionAborted | None = None
+    """The error with which the attempt failed, if a partition reported the abort. Only the coordinator knows
+    the cause of an abort.
+    """
     _must_release = False
     """True if the coordinator keeps the id for this attempt until it gets a request to commit or abort."""
 
@@ -91,13 +101,45 @@ class OnceManager(TransactionManager):
         """The id that the user passed."""
         return self.transactional_id.removeprefix(ONCE_PREFIX)
 
-    def begin(self) -> bool:
-        """Begin the only transaction. Return False if :meth:`recover` must be called first."""
+    @property
+    def description(self) -> str:
+        """Names the transaction in messages for the user."""
+        return f"the transaction of log.once({self.once_id!r})"
+
+    @property
+    def is_repeat(self) -> bool:
+        """Whether the id had committed before this attempt opened it. Any thread may read this."""
+        if not self._has_begun:
+            raise InvalidTransaction(
+                f"is_repeat is not known yet, because {self.description} has not begun",
+                hint="read it inside or after `with log.once(id) as txn:`",
+            )
+        return self._is_repeat
+
+    def outside_block_error(self) -> InvalidTransaction:
+        """Build the error for a call before the transaction has begun, or after it has ended."""
+        if not self._has_begun:
+            return InvalidTransaction(
+                f"{self.description} has not begun",
+                hint="use it inside `with log.once(id) as txn:`, or `async with` in asyncio",
+            )
+        return InvalidTransaction(
+            f"{self.description} has already ended",
+            hint="to retry a block that failed, run a new `with log.once(id)` block with the same id; "
+            "further records need a block with another id",
+        )
+
+    def check_not_begun(self) -> None:
+        """Raise InvalidTransaction if the only transaction has already begun."""
         if self._has_begun:
             raise InvalidTransaction(
-                f"this transaction of log.once({self.once_id!r}) has already begun",
+                f"{self.description} has already begun",
                 hint="call log.once again for each attempt",
             )
+
+    def begin(self) -> bool:
+        """Begin the only transaction. Return False if :meth:`recover` must be called first."""
+        self.check_not_begun()
         self._has_begun = super().begin()
         return self._has_begun
 
@@ -113,7 +155,7 @@ class OnceManager(TransactionManager):
         if answer.identity is not None:
             self._identity, self._must_release = Identity(*answer.identity), True
             return
-        self.is_repeat = True
+        self._is_repeat = True
         self._sender.discard_records()
         log.warning(
             "log.once(%r) has committed before, so the records that this block sends are discarded. That is "
@@ -126,8 +168,60 @@ class OnceManager(TransactionManager):
         try:
             await super().commit(timeout)
         except RaftlogError as error:
+            await self.raise_cause(error)
             _replace_hint(error)
             raise
+
+    def explain(self, error: BaseException) -> BaseException:
+        """Return a failed batch's error with the id, the cause if it is known, and advice for a block."""
+        if type(error) is TransactionAborted and self.state in (State.OPEN, State.COMMITTING):
+            self._unexplained_abort = TransactionAborted(
+                f"{self.description} was aborted, because another attempt took over the id, the block was "
+                f"open for more than {self._timeout_ms} ms (transaction_timeout_ms), or an operator "
+                "aborted it"
+            )
+            self._unexplained_abort.__cause__ = error
+            return _replace_hint(self._unexplained_abort)
+        if type(error) is TransactionAborted and isinstance(self.error, ProducerFenced | TransactionAborted):
+            error = self.error  # This batch only fails because the transaction has failed.
+        if isinstance(error, RaftlogError) and type(error) in _HINTS:
+            explained = _replace_hint(copy.copy(error))
+            explained.__cause__ = error.__cause__
+            return explained
+        return error
+
+    def is_unexplained(self, error: BaseException | None) -> bool:
+        """Return whether the error reports an abort of this attempt without its cause. Thread-safe."""
+        abort = self._unexplained_abort
+        # The user's block gets copies of the error, so identity cannot be compared.
+        return abort is not None and isinstance(error, TransactionAborted) and error.message == abort.message
+
+    async def raise_cause(self, error: BaseException | None) -> None:
+        """If the error reports an abort without its cause, raise the cause that the coordinator reports.
+
+        Return normally for any other error, or if the coordinator names no cause in time.
+        """
+        if not self.is_unexplained(error) or self.state is not State.FAILED:
+            return
+        # An enlistment without partitions changes nothing, but is rejected with the reason for the abort.
+        place = self._coordinator
+        request = EnlistRequest(place.topic_id, place.index, self.transactional_id, *self._identity, [], [])
+        try:
+            await self._cluster.call_leader(place, request, timeout=_CAUSE_TIMEOUT_S)
+        except (ProducerFenced, TransactionAborted) as cause:
+            if self.state is State.FAILED:  # Another thread may have ended the transaction meanwhile.
+                if cause.fatal:
+                    self._fail_permanently(cause)
+                else:
+                    self.error = cause
+            raise _replace_hint(cause) from error
+        except RaftlogError as failure:
+            log.info("could not find out why %s was aborted: %s", self.description, failure)
+
+    def warn_of_silent_abort(self, error: BaseException) -> None:
+        """Warn like the base class, except in a repeat, whose records an earlier attempt has committed."""
+        if not self._is_repeat:
+            super().warn_of_silent_abort(error)
 
     def _refusal(self) -> RaftlogError:
         return _replace_hint(super()._refusal())

@@ -61,6 +61,9 @@ class IdentitySource(Protocol):
         That happens when a batch has failed permanently, or the partition was idle for :data:`IDLE_S`.
         """
 
+    def explain(self, error: BaseException) -> BaseException:
+        """Return the error that the user gets for a batch that is about to fail with ``error``."""
+
     def failed(self, error: BaseException) -> None:
         """Report that a batch has failed permanently."""
 
@@ -134,6 +137,10 @@ class IdempotentIdentity:
         if self._lease is not None and self._lease.identity == identity:
             renewed = identity.renewed()
             self._lease = None if renewed is None else Lease(renewed, self._now_s())
+
+    def explain(self, error: BaseException) -> BaseException:
+        """Return a failed batch's error unchanged."""
+        return error
 
     def failed(self, error: BaseException) -> None:
         """Do nothing: other batches are not affected."""

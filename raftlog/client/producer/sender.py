@@ -676,6 +676,8 @@ class Sender:
     def _fail(self, batch: ProducerBatch, error: BaseException) -> None:
         if batch.done:
             return  # it already failed together with its transaction
+        if self._identities is not None:
+            error = self._identities.explain(error)
         in_doubt = batch.in_doubt and not self._transactional  # a failed transaction's records are aborted
         if isinstance(error, RaftlogError) and in_doubt and not error.indeterminate:
             cause = error

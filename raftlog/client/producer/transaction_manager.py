@@ -180,6 +180,8 @@ class TransactionManager:
         """The partitions in which the transaction has actually finished tasks."""
         self._previous_queues: dict[PartitionView, None] = {}
         self._when_committed: list[Callable[[], None]] = []
+        self._has_discarded_records = False
+        """True if the latest transaction had records when it failed or was aborted."""
         self._wanted: dict[PartitionView, Obtained] = {}
         self._wanted_queues: dict[PartitionView, asyncio.Future[None]] = {}
         self._wanted_groups: dict[str, asyncio.Future[None]] = {}
@@ -194,6 +196,11 @@ class TransactionManager:
         """Set the sender that writes the records of the transactions."""
         self._sender = sender
         sender.accumulator.refuse_records(self._refusal)
+
+    @property
+    def description(self) -> str:
+        """Names the transaction in messages for the user."""
+        return f"the transaction of {self.transactional_id!r}"
 
     # -- states ----------------------------------------------------------------------------------------------
 
@@ -250,7 +257,7 @@ class TransactionManager:
             return False
         if self.state is not State.READY:
             raise self._refusal()
-        self.state = State.OPEN
+        self.state, self._has_discarded_records = State.OPEN, False
         self._sender.accumulator.accept_records()
         return True
 
@@ -311,6 +318,10 @@ class TransactionManager:
     def broken(self, identity: Identity | None) -> None:
         """Do nothing, because the failed batch has already failed the transaction."""
 
+    def explain(self, error: BaseException) -> BaseException:
+        """Return a failed batch's error unchanged."""
+        return error
+
     def failed(self, error: BaseException) -> None:
         """Fail the transaction and all of its outstanding batches. The transaction can then only be
         aborted.
@@ -324,7 +335,8 @@ class TransactionManager:
         self._fail_unresolved()
 
     def _fail_unresolved(self) -> None:
-        self._sender.accumulator.refuse_records(self._refusal)
+        if self._sender.accumulator.refuse_records(self._refusal) or self._written:
+            self._has_discarded_records = True
         error: RaftlogError = TransactionAborted(f"the transaction of {self.transactional_id!r} is aborted")
         if isinstance(self.error, PermissionDenied):
             error = _copy_error(self.error)
@@ -747,6 +759,17 @@ class TransactionManager:
             self.ending = None
             ending.set_result(None)
         self._finish(State.READY)
+
+    def warn_of_silent_abort(self, error: BaseException) -> None:
+        """Log a warning if this exception has aborted a block with records, but Python will not show it."""
+        if self._has_discarded_records and isinstance(error, GeneratorExit | SystemExit):
+            log.warning(
+                "%s was aborted and its records were discarded, because its block was left through %s. That "
+                "happens when Ray Tune stops a trial, the program exits, or a generator is not run to its "
+                "end. End the block before tune.report, sys.exit or yield.",
+                self.description,
+                type(error).__name__,
+            )
 
     async def _end(self, commit: bool, timeout: float, retriable: Callable[[BaseException], bool]) -> None:
         loop = asyncio.get_running_loop()

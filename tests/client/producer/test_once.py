@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import sys
 import uuid
 
 import pytest
@@ -23,7 +25,7 @@ from raftlog.errors import (
     TransactionTimedOut,
     UnknownTransactionalId,
 )
-from raftlog.net.rpc_transactions import OpenOnceRequest
+from raftlog.net.rpc_transactions import EnlistRequest, OpenOnceRequest
 from raftlog.state.metadata import MetadataState
 from raftlog.testing import LocalCluster
 from tests.broker.archiving.archive_kit import Site, close_clusters  # noqa: F401
@@ -130,6 +132,85 @@ def test_a_new_attempt_fences_an_open_one(world, sent, second):
     if second == "is open":
         leave(world, txn, "second")
     assert (world.values("out"), world.values("other")) == ([] if second == "is empty" else [b"second"], [])
+
+
+@pytest.mark.parametrize("waits", [True, False])
+@pytest.mark.parametrize("cause", [ProducerFenced, TransactionTimedOut])
+def test_a_block_that_sends_after_its_abort_ends_with_the_cause(world, cause, waits):
+    txn = enter(world, "x", b"early", transaction_timeout_ms=5000)
+    if cause is ProducerFenced:
+        winner = enter(world, "x", node="second")
+    world.wait(1 if cause is ProducerFenced else 7)
+
+    async def finish():
+        async with contextlib.AsyncExitStack() as stack:
+            stack.push_async_exit(txn)
+            sent = await txn.send("out", b"late")
+            if waits:
+                with pytest.raises(
+                    TransactionAborted, match=r"once\('x'\).*another attempt.*5000 ms.*random"
+                ):
+                    await sent
+                await sent
+
+    with pytest.raises(cause, match=r"once/x.*(random time|slow work)"):
+        world.run(finish(), "first")
+    if cause is ProducerFenced:
+        world.run(winner.send("out", b"winner"), "second")
+        leave(world, winner, "second")
+    else:
+        assert remembered(world) == 0
+        block(world, "x", b"winner")
+    assert world.values("out") == [b"winner"]
+
+
+def test_an_abort_names_its_possible_causes_if_the_coordinator_reports_none(world, monkeypatch):
+    txn = enter(world, "x", b"early")
+    enter(world, "x", node="second")
+    world.wait(1)
+    monkeypatch.setattr(EnlistRequest, "api", 255)
+    world.run(txn.send("out", b"late"), "first")
+    with pytest.raises(TransactionAborted, match=r"once\('x'\).*another attempt.*timeout_ms.*random"):
+        leave(world, txn)
+
+
+def test_a_fenced_attempt_gets_advice_for_blocks(world):
+    txn = enter(world, "x", b"early")
+    block(world, "x", b"winner")
+
+    async def send(topic):
+        await (await txn.send(topic, b"late"))
+
+    with pytest.raises(ProducerFenced, match="leave the work to the other attempt"):
+        world.run(send("other"), "first")
+    with pytest.raises(ProducerFenced):
+        leave(world, txn)
+    for call in (txn.commit(), txn.abort(), send("out")):
+        with pytest.raises(InvalidTransaction, match=r"has already ended.*new `with log.once"):
+            world.run(call, "first")
+    with pytest.raises(InvalidTransaction, match=r"call log\.once again"):
+        world.run(txn.begin(), "first")
+
+
+@pytest.mark.parametrize("has_sent", [True, False])
+@pytest.mark.parametrize("is_once", [True, False])
+def test_a_generator_that_is_closed_in_a_block_warns_of_its_records(world, caplog, is_once, has_sent):
+    async def generate(txn):
+        async with txn:
+            if has_sent:
+                await (await txn.send("out", b"a"))
+            yield
+
+    async def run():
+        log = world.log_of("app")
+        generator = generate(log.once("x") if is_once else log.producer(transactional_id="x").transaction())
+        await anext(generator)
+        await generator.aclose()
+
+    world.run(run(), "app")
+    assert world.values("out") == []
+    assert len(caplog.records) == has_sent
+    assert all(("'x'" in each and "GeneratorExit" in each and "yield" in each) for each in caplog.messages)
 
 
 def test_a_fenced_attempt_neither_commits_nor_releases_the_id_of_its_successor(world):
@@ -456,3 +537,27 @@ def test_the_blocking_interface(caplog):
         with log.consumer("out") as consumer:
             assert [record.value for record in consumer.records(until="end")] == [b"a", b"b", b"c"]
     assert caplog.text.count("has committed before") == 1
+    assert "was aborted" not in caplog.text
+
+
+def test_blocking_blocks_that_fail_say_why(caplog):
+    with LocalCluster() as cluster:
+        log = cluster.log
+        log.create_topic("out")
+        for _ in range(2):  # The second block is a repeat, which loses nothing by its exit.
+            with pytest.raises(SystemExit), log.once("x") as txn:  # noqa: PT012
+                txn.send("out", b"buffered")
+                sys.exit()
+            with log.once("x") as txn:
+                txn.send("out", b"x")
+        assert caplog.text.count("log.once('x') was aborted and its records were discarded") == 1
+        with pytest.raises(InvalidTransaction, match="is_repeat is not known yet"):
+            _ = log.once("x").is_repeat
+        with pytest.raises(ProducerFenced, match="random time"), log.once("y") as txn:  # noqa: PT012
+            txn.send("out", b"early").result()
+            with log.once("y") as winner:
+                winner.send("out", b"y")
+            txn.send("out", b"late").result()
+        for call in (txn.commit, lambda: txn.send("out", b"after")):
+            with pytest.raises(InvalidTransaction, match="has already ended"):
+                call()
