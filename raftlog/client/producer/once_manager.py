@@ -174,7 +174,14 @@ class OnceManager(TransactionManager):
 
     def explain(self, error: BaseException) -> BaseException:
         """Return a failed batch's error with the id, the cause if it is known, and advice for a block."""
-        if type(error) is TransactionAborted and self.state in (State.OPEN, State.COMMITTING):
+        is_from_partition = self.state in (State.OPEN, State.COMMITTING)
+        if isinstance(error, ProducerFenced) and is_from_partition:
+            fenced = ProducerFenced(
+                f"another attempt has taken over log.once({self.once_id!r})", **error.details
+            )
+            fenced.__cause__ = error
+            return _replace_hint(fenced)
+        if type(error) is TransactionAborted and is_from_partition:
             self._unexplained_abort = TransactionAborted(
                 f"{self.description} was aborted, because another attempt took over the id, the block was "
                 f"open for more than {self._timeout_ms} ms (transaction_timeout_ms), or an operator "

@@ -553,7 +553,7 @@ def test_blocking_blocks_that_fail_say_why(caplog):
         assert caplog.text.count("log.once('x') was aborted and its records were discarded") == 1
         with pytest.raises(InvalidTransaction, match="is_repeat is not known yet"):
             _ = log.once("x").is_repeat
-        with pytest.raises(ProducerFenced, match="random time"), log.once("y") as txn:  # noqa: PT012
+        with pytest.raises(ProducerFenced, match=r"'y'.*random time"), log.once("y") as txn:  # noqa: PT012
             txn.send("out", b"early").result()
             with log.once("y") as winner:
                 winner.send("out", b"y")
