@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import gc
 import sys
 import uuid
 
@@ -538,6 +539,22 @@ def test_the_blocking_interface(caplog):
             assert [record.value for record in consumer.records(until="end")] == [b"a", b"b", b"c"]
     assert caplog.text.count("has committed before") == 1
     assert "was aborted" not in caplog.text
+
+
+def test_a_generator_in_a_reference_cycle_warns_when_it_is_collected(caplog):
+    def generate(cycle):
+        with cluster.log.once("x") as txn:
+            txn.send("out", b"a").result()
+            yield
+
+    with LocalCluster() as cluster:
+        cluster.log.create_topic("out")
+        cycle = []
+        cycle.append(generate(cycle))
+        next(cycle[0])
+        del cycle
+        gc.collect()
+    assert caplog.text.count("log.once('x') was aborted") == 1
 
 
 def test_blocking_blocks_that_fail_say_why(caplog):
