@@ -18,6 +18,7 @@ from collections.abc import Callable
 from typing import Final, TypeAlias
 
 from raftlog.errors import DamagedData, StorageFailed
+from raftlog.record.frame import FRAME_HEADER_BYTES, frame_length
 
 PAGE_BYTES: Final = mmap.PAGESIZE
 _FILLER: Final = b"unreadable page " * (PAGE_BYTES // 16)
@@ -66,11 +67,33 @@ def unreadable_error(path: str, position: int) -> DamagedData:
     )
 
 
+def describe_bad_frame(data: bytes, at: int, otherwise: str) -> str:
+    """Say that the log frame at ``at`` is unreadable, or return ``otherwise`` if it was read and is invalid.
+
+    A user who took an unreadable frame for a corrupt one might give up intact data.
+    """
+    length = frame_length(data, at) if len(data) - at >= FRAME_HEADER_BYTES else 0
+    end = at + max(length, FRAME_HEADER_BYTES)
+    if any(each.start < end and at < each.stop for each in unreadable_ranges(data)):
+        return "the disk cannot read the log frame, which may be intact,"
+    return otherwise
+
+
 def mark_unreadable(data: bytes) -> bytes:
     """Return ``data``, marked as unreadable. Use this for a peer's response that contains filler."""
     marked = _PartlyUnreadable(data)
     marked.ranges = [range(len(data))]
     return marked
+
+
+def join_reads(first: bytes, second: bytes) -> bytes:
+    """Concatenate the results of two reads, and keep track of their unreadable ranges."""
+    shifted = [range(each.start + len(first), each.stop + len(first)) for each in unreadable_ranges(second)]
+    if not (ranges := unreadable_ranges(first) + shifted):
+        return first + second
+    joined = _PartlyUnreadable(first + second)
+    joined.ranges = ranges
+    return joined
 
 
 def round_up_to_page(position: int) -> int:

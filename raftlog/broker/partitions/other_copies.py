@@ -47,10 +47,10 @@ def waiting_error(start: int, end: int, brokers: Collection[int]) -> Busy:
     """Return an error which says that the records from ``start`` to ``end`` are damaged, and that their
     repair is waiting for these unresponsive brokers.
     """
-    listed = ", ".join(map(str, sorted(brokers)))
+    listed = " and ".join(map(str, sorted(brokers)))
     return Busy(
         f"it has damaged records between offsets {start} and {max(start, end - 1)}, and "
-        f"{WAITS_FOR_BROKERS} ({listed})"
+        f"{WAITS_FOR_BROKERS} (broker {listed})"
     )
 
 

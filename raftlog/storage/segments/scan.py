@@ -17,6 +17,7 @@ from raftlog.record.frame import (
 from raftlog.storage.disk import DiskFile
 from raftlog.storage.segments.damage import BrokenLog
 from raftlog.storage.segments.segment import Segment
+from raftlog.storage.unreadable import describe_bad_frame, join_reads
 
 _SCAN_BYTES = 4 << 20
 ANY_FRAME: Final = re.compile(
@@ -47,7 +48,7 @@ async def scan_frames(
         if len(pending) >= FRAME_HEADER_BYTES:
             wanted = max(wanted, min(frame_length(pending), FRAME_BYTES_MAX))
         more = await file.read(position + len(pending), wanted - len(pending))
-        data = pending + more
+        data = join_reads(pending, more)
         at = _take_frames(segment, data, position, upto_index, final=len(data) < wanted)
         if at == 0 and not more:
             break
@@ -67,7 +68,7 @@ def _take_frames(segment: Segment, data: bytes, position: int, upto_index: int, 
         try:
             header = parse_frame(data, at)
         except CorruptFrame as error:
-            raise BrokenLog.at(segment, str(error)) from error
+            raise BrokenLog.at(segment, describe_bad_frame(data, at, str(error))) from error
         if (header.index, header.prev_crc) != (segment.last_index + 1, segment.last_crc):
             raise BrokenLog.at(
                 segment,

@@ -25,6 +25,7 @@ from raftlog.record.volume import Volume
 from raftlog.storage.disk import Disk
 from raftlog.storage.segments.index import read_index
 from raftlog.storage.segments.segment import SEGMENT_HEADER_BYTES, Segment
+from raftlog.storage.unreadable import describe_bad_frame
 from raftlog.storage.volumes.reader import damaged_frames, open_volume
 
 READ_BYTES: Final = 1 << 20
@@ -157,7 +158,8 @@ async def read_segment(
             if not at:  # The next entry is either longer than what was read, or invalid.
                 longer = frame_length(data) if len(data) >= FRAME_HEADER_BYTES else 0
                 if not len(data) < longer <= min(FRAME_BYTES_MAX, segment.end_position - position):
-                    raise _damage_error(segment, position, "the frame is truncated or has an invalid length")
+                    what = describe_bad_frame(data, 0, "the frame is truncated or has an invalid length")
+                    raise _damage_error(segment, position, what)
                 wanted = longer
                 continue
             position, wanted = position + at, _next_read_size(data, at, read_bytes)
@@ -187,7 +189,7 @@ def _verify_frame(
     try:
         header = parse_frame(data, at)
     except CorruptFrame as error:
-        raise _damage_error(segment, position + at, str(error)) from error
+        raise _damage_error(segment, position + at, describe_bad_frame(data, at, str(error))) from error
     if (header.index, header.prev_crc) != (index, prev_crc):
         raise _damage_error(
             segment,
