@@ -110,6 +110,7 @@ class Scrubber:
         self._paced = PacedDisk(disk, BYTES_PER_S_MIN)
         self._device = cast(Disk, self._paced)
         self._progress = _Progress(wall_ms(), wall_ms())
+        self._urgent_check = asyncio.Lock()
 
     @property
     def age_s(self) -> int:
@@ -134,6 +135,15 @@ class Scrubber:
                 self._progress = _Progress(now_ms, min(progress.finished_ms, now_ms))
             if self._progress.checked is not None:
                 await self._finish_pass(self._progress.checked)
+
+    async def check_replica(self, log: ReplicaLog) -> None:
+        """Check one replica's files now, at the highest pace, and report any damage for repair."""
+        async with self._urgent_check:
+            urgent = Scrubber(self._disk, self._store, self._wall_ms, self._rewrite_identity)
+            urgent._paced.bytes_per_s = BYTES_PER_S_MAX
+            for file in urgent._files_of(log):
+                if file.is_needed():
+                    await urgent._check(file)
 
     async def _finish_pass(self, after: _Place) -> None:
         loop, progress = asyncio.get_running_loop(), self._progress

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterator
+from contextlib import closing
 
 import pytest
 
@@ -14,6 +15,7 @@ from raftlog.client.admin.topics import Admin
 from raftlog.errors import InvalidTopic
 from raftlog.storage import flusher, scrubber
 from raftlog.storage.repair import missing_records
+from raftlog.storage.verify import verify
 from simulator.environment.loop import ConditionTimeout
 from simulator.environment.page_cache import PAGE_BYTES
 from simulator.environment.sim_cluster import broker_name
@@ -25,6 +27,7 @@ from tests.broker.hosting.test_only_replica import read_all
 from tests.broker.hosting.test_replica_repair import restart
 from tests.broker.hosting.test_unreadable_disks import problems, scrub
 from tests.broker.partitions.test_volume_repair import compacted
+from tests.broker.replication.test_reconfiguration import Moving
 
 RECORDS = 40
 LASTING_S = 40
@@ -172,6 +175,33 @@ def test_all_replicas_rejoin_as_soon_as_a_loss_is_accepted(host: Host, page: int
     assert problems(host) == {}
     for broker_id in range(3):
         assert host.replica(broker_id).node._node.log.term(last_index) == last_term
+
+
+@pytest.mark.quick_cases("True")
+@pytest.mark.parametrize("is_leader", [True, False])
+def test_the_last_replica_is_repaired_before_the_others_are_deleted(is_leader: bool) -> None:
+    with closing(Moving(7, 3)) as host:
+        host.loop.lift_limits()
+        host.produce(RECORDS)
+        host.wait(host.is_equal)
+        flush(host)
+        kept = host.leader_id if is_leader else host.followers_of()[0]
+        path = host.replica(kept).log.segments[0].path
+        host.cluster.disks[kept].make_unreadable(path, 5 * PAGE_BYTES)
+        host.alter(kept)
+        host.wait(host.has_settled)
+        flush(host)
+        assert read_all(host) == (list(range(host.count)), [])
+
+
+@alone
+def test_verify_and_the_scrub_do_not_call_an_unreadable_page_corrupt(host: Host, caplog) -> None:
+    host.cluster.disks[0].make_unreadable(host.replica(0).log.segments[0].path, 5 * PAGE_BYTES)
+    [found] = host.cluster.run(verify(host.cluster.disks[0].copy())).problems
+    scrub(host)
+    for text in (repr(found), caplog.text):
+        assert "the disk cannot read the log frame, which may be intact" in text
+    assert "checksum mismatch" not in caplog.text
 
 
 @pytest.mark.quick_cases("4000")
