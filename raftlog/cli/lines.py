@@ -131,7 +131,10 @@ def _universal_newline_lines(stream: BinaryIO, keep_endings: bool) -> Iterator[b
         for line in iter(partial(text.readline, LINE_MAX_BYTES), ""):
             yield line.encode("latin-1")
     finally:
-        text.detach()  # Detach the text wrapper, which would otherwise close the underlying stream.
+        # Detach the text wrapper, which would otherwise close the underlying stream. An abandoned generator
+        # may get here only after the stream was closed, and detaching would then raise an error.
+        if not text.closed:
+            text.detach()
 
 
 def _check_encoding(first: bytes) -> None:
