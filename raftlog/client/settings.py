@@ -270,8 +270,11 @@ class ProcessSettings(TypedDict, total=False):
 class QueueSettings(TypedDict, Generic[ValueT], total=False):
     """Settings, as in :class:`raftlog.config.QueueConfig`:
 
-    - group = ...: The worker group. Each task is delivered to one worker in each group. If nothing else
-      determines the value, it is 'workers'.
+    - group = ...: The worker group. Each task is delivered to one worker in each group. If you name no group,
+      and "workers" has had neither a worker nor a call of ``create()``, then ``result``, ``inspect`` and
+      ``size`` use the topic's only other group. That is deprecated: they issue a FutureWarning, and
+      ``inspect`` names the group in ``assumed_group``. ``cancel`` raises ConfigError instead, as all four do
+      if there are several other groups. If nothing else determines the value, it is 'workers'.
     - serde = None: Converts tasks and results to and from bytes. Pass a serde from ``raftlog.serde``, or an
       object with ``serialize`` and ``deserialize``. By default, tasks and results are bytes.
     - retries = ...: How many times a failed task is retried before it goes to the dead-letter topic. If
@@ -285,10 +288,14 @@ class QueueSettings(TypedDict, Generic[ValueT], total=False):
       the permission to write to the new topic, and to create it if it does not exist.
     - order = ...: The order in which tasks are delivered. With "key", tasks with the same key run one at a
       time, in the order in which they were enqueued. With "priority", tasks with a higher priority go first.
-      If nothing else determines the value, it is 'none'.
-    - rate_limit = ...: The maximum number of tasks that start per second, across all workers.
+      A new leader reads all waiting tasks for their priorities before it delivers any. If nothing else
+      determines the value, it is 'none'.
+    - rate_limit = ...: The maximum number of tasks that start per second, across all workers. Unused capacity
+      is not saved up, but each broker may start the tasks of the next 50 ms at once. The leader of partition
+      0 enforces the limit, so the queue pauses while that partition has none.
     - key_rate_limit = ...: The maximum number of tasks that start per second for each key. A throttled key
-      does not delay other keys.
+      does not delay other keys. The tasks of a key also start in order. After a change of leader, one task of
+      each key may start at once.
     - results = ...: Whether the results of tasks are kept. With "none" they are discarded, and no results
       topic is created. If nothing else determines the value, it is 'keep'.
     - result_serde = None: Converts results to and from bytes, if they have another type than the tasks.

@@ -43,14 +43,14 @@ def folders(tmp_path: Path) -> Path:
 def test_a_renamed_broker_folder_is_ignored(folders: Path) -> None:
     (folders / "broker-1").rename(folders / "broker-1.old")
     identities, damaged = asyncio.run(broker._identities(sorted(folders.glob("broker-*"))))
-    assert (identities.keys(), damaged) == ({0}, ())
+    assert (identities.keys(), damaged) == ({0}, {})
 
 
 def test_a_damaged_identity_file_does_not_hide_other_brokers(folders: Path) -> None:
     path = folders / "broker-1" / "IDENTITY"
     path.write_bytes(path.read_bytes()[:-3] + b"xxx")
     identities, damaged = asyncio.run(broker._identities(sorted(folders.glob("broker-*"))))
-    assert (identities.keys(), damaged) == ({0}, (str(folders / "broker-1"),))
+    assert (identities.keys(), list(damaged)) == ({0}, [str(folders / "broker-1")])
 
 
 def test_brokers_join_in_one_directory_one_after_another(
