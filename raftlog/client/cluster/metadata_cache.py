@@ -95,7 +95,7 @@ class TopicView:
         """Merge metadata about this topic, and return the partitions that are new or whose leader has
         changed.
         """
-        known = len(self.partitions)
+        known, deposed = len(self.partitions), set[PartitionView]()
         if version >= self.version:
             self.version = version
             if row.config != self.config:
@@ -103,13 +103,18 @@ class TopicView:
                 for user in list(self.config_users):
                     user.config_changed()
             for view, each in zip(self.partitions, row.partitions, strict=False):
-                view.replicas = [*each.replicas, *each.leaving]
+                before, view.replicas = view.replicas, [*each.replicas, *each.leaving]
+                # A broker that has lost its replica cannot name the new leader. If it is the only one that
+                # this client is connected to, a queue's worker would wait there for tasks forever.
+                if view.leader in before and view.leader not in view.replicas:
+                    view.leader = NO_LEADER
+                    deposed.add(view)
             for index in range(len(self.partitions), len(row.partitions)):
                 self.partitions.append(PartitionView(self.name, self.topic_id, index, row.partitions[index]))
         changed = [
             view
             for view, each in zip(self.partitions, row.partitions, strict=False)
-            if view.learn(each.leader, each.term)
+            if view.learn(each.leader, each.term) or view in deposed
         ]
         return changed + self.partitions[known:]
 

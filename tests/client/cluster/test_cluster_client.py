@@ -101,6 +101,17 @@ def row(name: str, topic_id: bytes, partitions: int = 1) -> TopicRow:
     return TopicRow(name, topic_id, [PartitionRow([0], 0, 1)] * partitions, {})
 
 
+def test_a_leader_is_forgotten_when_the_partition_has_left_its_broker() -> None:
+    cache = MetadataCache()
+    cache.learn(row("a", b"a" * 16), 1)
+    [view] = cache.topics["a"].partitions
+    leaving = PartitionRow([1], NO_LEADER, 0, leaving=[0])
+    assert cache.learn(TopicRow("a", b"a" * 16, [leaving], {}), 2) == []
+    assert view.leader == 0
+    assert cache.learn(TopicRow("a", b"a" * 16, [PartitionRow([1], NO_LEADER, 0)], {}), 3) == [view]
+    assert view.leader == NO_LEADER
+
+
 def test_stale_metadata_neither_deletes_nor_revives_a_topic() -> None:
     cache = MetadataCache()
     cache.merge(answer(5, row("a", b"1")))
