@@ -20,6 +20,7 @@ from raftlog.cli.session import ClusterOption, JsonOption, connected, console, p
 from raftlog.cli.tables import Table
 from raftlog.cli.times import POINT_HELP, TIMES_HELP, check_number, say_time
 from raftlog.errors import ConfigError, UnknownGroup
+from raftlog.record.pipeline_layout import PipelineLayout
 from raftlog.record.state_records import REPLAY_EFFECTS
 from raftlog.util.times import parse_time
 from raftlog.util.units import format_rounded_duration
@@ -90,11 +91,10 @@ def describe(
     """Show what a group's processor is doing, the group's dead letters and members, and its committed offset
     and lag in each partition.
     """
-    from raftlog.client.admin.stages import stages_in
 
     with connected(ctx, cluster) as log:
         described = [log.describe_group(group)]
-        for stage in [] if as_json else stages_in(log.topics(), group):
+        for stage in [] if as_json else PipelineLayout.find(group, log.topics()).stages:
             # Each ``regroup`` stage of a pipeline has its own consumer group. Skip a stage that has not
             # started yet, because its group does not exist.
             with suppress(UnknownGroup):
@@ -236,10 +236,9 @@ def delete(
     yes: Annotated[bool, flag_option("--yes", "-y", help="Do not ask for confirmation.")] = False,
 ) -> None:
     """Delete a group and its committed offsets. The group must have no members."""
-    from raftlog.client.admin.stages import stages_in
 
     with connected(ctx, cluster) as log:
-        stages = stages_in(log.topics(), group)
+        stages = PipelineLayout.find(group, log.topics()).stages
         # Raise UnknownGroup before prompting the user.
         if not stages and log.describe_group(group).protocol == "queue" and group not in log.groups():
             raise UnknownGroup(
@@ -345,7 +344,7 @@ def rewind(
     topics stay closed. Run it again within a week, or give up by rewinding to the `before-rewind-` point, to
     any other point, or with --to earliest.
     """
-    from raftlog.cli.rewinding import Rewind
+    from raftlog.restoring.empty_rewind import EmptyRewind
 
     if point is not None and to is None:
         with connected(ctx, cluster) as log:
@@ -359,13 +358,13 @@ def rewind(
     if isinstance(target, int):
         typer.echo(f"rewinding to the first records at or after {say_time(target)}", err=True)
     with connected(ctx, cluster) as log:
-        pipeline = Rewind(log, group)
+        plan = log._call(EmptyRewind.plan(log._connected().cluster, group))
         if to != "latest":
             effects = "the open windows will be written incomplete" if to == "current" else REPLAY_EFFECTS
             typer.echo(f"note: {effects}", err=True)
         if not yes:
             ask(f"Delete all state of group {group}, and move its offsets?")
-        found = with_restore_point(partial(pipeline.run, target), asks=not yes)
+        found = with_restore_point(lambda **point: log._call(plan.run(target, **point)), asks=not yes)
     _print_offsets(found, as_json=False)
 
 

@@ -15,9 +15,8 @@ from raftlog.cli.questions import ask
 from raftlog.cli.session import say, waiting_for
 from raftlog.cli.times import say_time
 from raftlog.errors import NoRestorePoint, RaftlogError
-from raftlog.record.state_records import STATE_SUFFIX, pipeline_of, pipeline_of_stage
+from raftlog.record.pipeline_layout import group_of_state, pipeline_of, pipeline_of_stage, state_topic_of
 from raftlog.util.commands import shell_command
-from raftlog.util.names import name_with_suffix
 from raftlog.util.units import format_setting
 from raftlog.util.visible import visible
 
@@ -196,8 +195,8 @@ def _pipeline_that_owns(log: Log, topic: str) -> str | None:
     """Return the pipeline whose state or regrouped records are in this topic, or None for any other topic."""
     from raftlog.config import is_compacted  # Imported late, because pydantic is slow to import.
 
-    if topic.endswith(STATE_SUFFIX) and is_compacted(log.describe_topic(topic).config):
+    if group_of_state(topic) and is_compacted(log.describe_topic(topic).config):
         for group in log.groups():
-            if name_with_suffix(group, STATE_SUFFIX) == topic:
+            if state_topic_of(group) == topic:
                 return pipeline_of_stage(group) or group
     return pipeline_of(topic)

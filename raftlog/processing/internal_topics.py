@@ -27,9 +27,8 @@ from raftlog.net.rpc import OFFSET_EARLIEST, OFFSET_LATEST, READ_UNCOMMITTED, To
 from raftlog.processing.state.layout import is_watermark
 from raftlog.processing.state.topic import SEGMENT_BYTES, read_batches
 from raftlog.record.batch import BATCH_BYTES_LIMIT
-from raftlog.record.state_records import STATE_SUFFIX
+from raftlog.record.pipeline_layout import state_topic_of
 from raftlog.record.types import Record, TopicPartition
-from raftlog.util.names import name_with_suffix
 
 log = logging.getLogger("raftlog.client")
 
@@ -63,7 +62,7 @@ def partitions_for(work: Work, reader: Stage, topics: Mapping[str, TopicRow]) ->
     Args:
         topics: the existing topics, which include all sources that are not internal.
     """
-    state = name_with_suffix(reader.group, STATE_SUFFIX)
+    state = state_topic_of(reader.group)
     origins = [name for each in work.stages for name in _plain_sources(work, each)]
     existing = [name for name in (*reader.source, state) if name in topics]
     return max(len(topics[name].partitions) for name in _plain_sources(work, reader) or existing or origins)

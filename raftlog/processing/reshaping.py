@@ -30,7 +30,7 @@ from raftlog.client.admin.dead_letter_counts import count_dead_letters
 from raftlog.client.admin.groups import GroupAdmin
 from raftlog.client.admin.methods import CALL_TIMEOUT_S
 from raftlog.client.admin.queues import QueueAdmin
-from raftlog.client.admin.stages import describe_kept, stages_in
+from raftlog.client.admin.stages import describe_kept
 from raftlog.client.admin.topics import Admin
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.coordinators import GROUPS_TOPIC
@@ -60,10 +60,16 @@ from raftlog.processing.stage_start import Start, read_start
 from raftlog.processing.stages import PlannedStage
 from raftlog.processing.state.function import operator_for
 from raftlog.processing.state.topic import StateTopic, sources_of_state, stored_progress
-from raftlog.record.state_records import REGROUPED_SUFFIX, REPLAY_EFFECTS, STATE_SUFFIX, pipeline_of, stage_of
+from raftlog.record.pipeline_layout import (
+    PipelineLayout,
+    internal_topic_of,
+    pipeline_of,
+    stage_of,
+    state_topic_of,
+)
+from raftlog.record.state_records import REPLAY_EFFECTS
 from raftlog.record.types import TopicPartition
 from raftlog.util.commands import shell_command
-from raftlog.util.names import name_with_suffix
 
 log = logging.getLogger("raftlog.client")
 
@@ -221,8 +227,8 @@ class _Reshaper:
             await self._cluster.topic(name, timeout=CALL_TIMEOUT_S)
         rows = await self._cluster.list_topics(timeout=CALL_TIMEOUT_S)
         names = {row.topic_id: row.name for row in rows}
-        stored = stages_in(names.values(), self._work.pipeline)
-        removed = [each for each in stored if each + REGROUPED_SUFFIX not in self._wanted]
+        stored = PipelineLayout.find(self._work.pipeline, set(names.values())).stages
+        removed = [each for each in stored if internal_topic_of(each) not in self._wanted]
         survey = _Survey({row.name: row for row in rows}, removed)
         for group in (*self._sources, *removed):
             row = await self._describe(group)
@@ -295,7 +301,7 @@ class _Reshaper:
         its sources. ``plan`` must already contain the offsets of the downstream stage that read the output
         topic.
         """
-        cluster, topic = self._cluster, stage + REGROUPED_SUFFIX
+        cluster, topic = self._cluster, internal_topic_of(stage)
         position = await offsets_at(cluster, topic, OFFSET_EARLIEST) | plan.positions.pop(topic, {})
         in_state = await sources_of_state(cluster, stage)
         is_unfinished = await has_records(cluster, topic, position)
@@ -452,7 +458,7 @@ class _Reshaper:
         """
         await self._delete_unfit_state(survey, plan)
         new_stages = {each.group for each in self._stages[:-1] if each.sink not in survey.topics}
-        newly_kept = {each + REGROUPED_SUFFIX for each in plan.kept if survey.read[each]}
+        newly_kept = {internal_topic_of(each) for each in plan.kept if survey.read[each]}
         for topic, offsets in sorted(plan.positions.items()):
             # If no stage reads the topic any more, store its position in the pipeline's main group, so that a
             # later version of the program can continue there.
@@ -465,7 +471,7 @@ class _Reshaper:
         # Create the topics only after committing the offsets, because other workers start a new stage as soon
         # as its topic exists.
         await self._create_topics(survey)
-        kept = sorted(each + REGROUPED_SUFFIX for each in plan.kept)
+        kept = sorted(internal_topic_of(each) for each in plan.kept)
         former = [(each.group, topic) for each in self._stages[:-1] for topic in kept]
         for group, topic in (*plan.moved, *former):
             if topic in survey.read[group]:
@@ -508,7 +514,7 @@ class _Reshaper:
         stage's new sources.
         """
         for stage in self._stages if plan.moved or plan.removed else ():
-            name = name_with_suffix(stage.group, STATE_SUFFIX)
+            name = state_topic_of(stage.group)
             if name in survey.topics and not survey.read[stage.group].issuperset(stage.source):
                 count = partitions_for(self._work, stage, survey.topics)
                 # Fetch the state topic's metadata again, because another worker may already have recreated
@@ -520,4 +526,4 @@ class _Reshaper:
 
 
 def _writes_one_of(topics: set[str], stage: str) -> bool:
-    return stage + REGROUPED_SUFFIX in topics
+    return internal_topic_of(stage) in topics

@@ -21,9 +21,9 @@ from raftlog.processing.state.aggregates import TAG_START, result_of
 from raftlog.processing.state.function import FUNCTION
 from raftlog.processing.state.named_windows import IDENTITY_START
 from raftlog.processing.state.window_blocks import open_windows
+from raftlog.record.pipeline_layout import state_topic_of
 from raftlog.record.types import Record
 from raftlog.stateful import check_serde
-from raftlog.util.names import name_with_suffix
 
 WINDOW_IDENTITIES: Final = ("tumbling(", "hopping(", "session(", IDENTITY_START)
 
@@ -61,7 +61,7 @@ class StateFormat(Format):
             raise ConfigError(f"group must be a non-empty string, got {group!r}")
         used = serdes.json if serde is None else check_serde(serde)
         decode = partial(_decode_windows, used) if windows else values.serde_for(used).deserialize
-        super().__init__(name_with_suffix(group, ".state"), decode, key_serde)
+        super().__init__(state_topic_of(group), decode, key_serde)
         self._arguments = group, windows, serde, key_serde
         self._group = group
         self._has_windows = windows

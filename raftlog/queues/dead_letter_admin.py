@@ -60,9 +60,9 @@ from raftlog.queues.dead_letter_routes import DeadLetterRoutes, Route
 from raftlog.queues.encoding import task_id_of
 from raftlog.queues.outcomes import TRANSACTION_TIMEOUT_MS, wait_for_outcome
 from raftlog.queues.task import TaskId
+from raftlog.record.pipeline_layout import pipeline_of_stage
 from raftlog.record.runs import Runs
 from raftlog.record.schedule import partition_for_retry
-from raftlog.record.state_records import pipeline_of_stage
 from raftlog.record.task_records import dead_letter_admin_group
 from raftlog.record.types import Headers, Record
 from raftlog.util.names import validate_topic_name

@@ -12,7 +12,6 @@ from typing import Final, NamedTuple
 from raftlog.client.admin.groups import GroupAdmin
 from raftlog.client.admin.methods import CALL_TIMEOUT_S
 from raftlog.client.admin.queues import WORKERS
-from raftlog.client.admin.stages import stages_in
 from raftlog.client.admin.topics import Admin
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.work.dead_letters import (
@@ -28,7 +27,7 @@ from raftlog.errors import ConfigError, InvalidTopic, PermissionDenied, UnknownT
 from raftlog.queues.browsing import QueuePartition, current_topic
 from raftlog.queues.retry_scope import RetryScope
 from raftlog.record.batch import BATCH_BYTES_LIMIT
-from raftlog.record.state_records import pipeline_of, pipeline_of_stage
+from raftlog.record.pipeline_layout import PipelineLayout, pipeline_of, pipeline_of_stage
 from raftlog.record.types import Headers, Record
 
 _ADVICE_FOR_TIMERS: Final = {
@@ -132,7 +131,7 @@ class DeadLetterRoutes:
         if group not in self._successors:
             pipeline = pipeline_of_stage(group) or group
             topics = (await self._cluster.metadata(None, timeout=CALL_TIMEOUT_S)).topics
-            stages = pipeline, *stages_in((each.name for each in topics), pipeline)
+            stages = PipelineLayout.find(pipeline, {each.name for each in topics}).groups
             readers = [
                 each for each in stages if await self._positions_of(self._topic, each) == (True, False)
             ]

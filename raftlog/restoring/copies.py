@@ -17,7 +17,7 @@ from raftlog.net.rpc import CreateTopicRequest
 from raftlog.net.rpc_restores import RESTORED_BATCHES_MAX, RestoreBatchesRequest
 from raftlog.record.batch import BatchHeader
 from raftlog.record.codec import encode_batch
-from raftlog.record.state_records import pipeline_of
+from raftlog.record.pipeline_layout import pipeline_of
 from raftlog.record.subset import renumbered
 from raftlog.restoring.results import OnProgress
 from raftlog.util.commands import shell_command

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Collection
 from contextlib import suppress
 from datetime import UTC, datetime
 from itertools import count
@@ -13,7 +12,6 @@ from raftlog.archive.point import Point, PointName
 from raftlog.archive.points import resolve_point
 from raftlog.archive.topics import ArchivedTopics
 from raftlog.client.admin.methods import CALL_TIMEOUT_S
-from raftlog.client.admin.stages import stages_in
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.metadata_cache import PartitionView
 from raftlog.client.consumer.offsets import OffsetFinder
@@ -27,12 +25,14 @@ from raftlog.errors import (
     UnknownGroup,
 )
 from raftlog.net.rpc import OFFSET_LATEST, READ_UNCOMMITTED, CreateTopicRequest
+from raftlog.record.pipeline_layout import PipelineLayout, state_topic_of
 from raftlog.record.restores import Restore
-from raftlog.record.state_records import REGROUPED_SUFFIX, REPLAY_EFFECTS, pipeline_of_stage
+from raftlog.record.state_records import REPLAY_EFFECTS
 from raftlog.record.types import TopicPartition
 from raftlog.restoring.copies import TopicCopy, copy_records, in_parallel
-from raftlog.restoring.positions import Lineage, state_topic_of
+from raftlog.restoring.positions import Lineage
 from raftlog.restoring.results import OnProgress, RewoundGroup
+from raftlog.restoring.rewind import Rewind
 from raftlog.restoring.stage import StageRewind
 from raftlog.restoring.target import Target
 from raftlog.restoring.writers import sinks_of
@@ -42,31 +42,17 @@ _GROUP_CHARS_MAX: Final = 80
 """The maximum number of characters of a group's name that are used in the name of a restore point."""
 
 
-def _topics_of(pipeline: str, topics: Collection[str]) -> list[str]:
-    """Return the names of a pipeline's state topics, followed by those of its ``regroup`` topics.
-
-    The ``regroup`` topics come last because they must be deleted last: their names are how the pipeline's
-    stages are discovered.
-    """
-    stages = stages_in(topics, pipeline)
-    names = [*map(state_topic_of, (pipeline, *stages)), *(each + REGROUPED_SUFFIX for each in stages)]
-    return [name for name in names if name in topics]
-
-
-class PipelineRewind:
+class PipelineRewind(Rewind):
     """The plan for rewinding a group to a restore point. Nothing changes until :meth:`run` is called."""
 
     def __init__(self, target: Target, point: Point, archived: ArchivedTopics, group: str) -> None:
-        self._target = target
+        super().__init__(target, group)
         self._point = point
         self._archived = archived
-        self._group = group
-        self._copies = {
-            name: TopicCopy(target.bucket, archived, name, name)
-            for name in _topics_of(group, archived.topics)
-        }
-        self._deleted = [name for name in _topics_of(group, target.topics) if name not in self._copies]
-        names = (group, *stages_in({*archived.topics, *target.topics}, group))
+        then, now = PipelineLayout.find(group, archived.topics), self._layout
+        self._copies = {name: TopicCopy(target.bucket, archived, name, name) for name in then.topics}
+        self._deleted = [name for name in now.topics if name not in self._copies]
+        names = (group, *sorted({*then.stages, *now.stages}))
         self._stages = [StageRewind(target, archived, self._copies, name) for name in names]
         begun = [target.unfinished(name) for name in (*self._copies, *self._deleted)]
         self._undo = next((each.undo for each in begun if each and each.undo), None)
@@ -78,16 +64,8 @@ class PipelineRewind:
     @classmethod
     async def plan(cls, cluster: ClusterClient, group: str, at: PointName) -> PipelineRewind:
         """Plan the rewind of a group. See :meth:`raftlog.Log.rewind_group` for the arguments and errors."""
-        if not isinstance(group, str) or not group:
-            raise ConfigError(f"group must be a non-empty string, got {group!r}")
         target = await Target.open(cluster)
         point, cut = await resolve_point(target.bucket, at, cluster.runtime.wall_ms())
-        if pipeline := pipeline_of_stage(group):
-            raise ConfigError(
-                f"group {group!r} is a stage of the pipeline {pipeline!r}, which is only rewound as a whole",
-                hint=f"use {target.command('raftlog groups rewind', pipeline, to_point=point.cut)}; "
-                + REPLAY_EFFECTS,
-            )
         self = cls(target, point, await ArchivedTopics.read(target.bucket, cut), group)
         await self._check_stages()
         await self._load()
@@ -97,9 +75,9 @@ class PipelineRewind:
         return self
 
     async def _check_stages(self) -> None:
+        await self._check_stopped([stage.group for stage in self._stages])
         queues = await self._target.admin.describe_queues()
         for stage in self._stages:
-            await self._target.check_stopped(stage.group)
             for queue in queues:
                 if queue.group == stage.group and not queue.topic.startswith(RETRY_TOPIC_PREFIX):
                     raise _queue_error(queue.group, queue.topic)
@@ -196,7 +174,7 @@ class PipelineRewind:
 
         async def compare(view: PartitionView) -> None:
             first, end = 0, await OffsetFinder(cluster, READ_UNCOMMITTED).find(view, OFFSET_LATEST)
-            if topic is not None:
+            if topic is not None and view.index < len(topic.partitions):
                 then = await self._archived.partition(topic, view.index, "read_committed")
                 # Find the offset in the present topic that corresponds to the restore point. There is none if
                 # the topic has been recreated since. ``first`` then stays 0, so all records count as new.

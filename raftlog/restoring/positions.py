@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Awaitable, Callable, Iterable, Mapping
+from functools import partial
 
 import msgspec
 
@@ -13,31 +14,29 @@ from raftlog.archive.bucket import Bucket
 from raftlog.archive.points import resolve_point
 from raftlog.archive.records import count_below, last_record_with
 from raftlog.archive.topics import ArchivedPartition, ArchivedTopics
+from raftlog.client.admin.methods import CALL_TIMEOUT_S
 from raftlog.client.consumer.missed_tombstones import TombstoneWatch
 from raftlog.errors import DataNotFound, OffsetOutOfRange, StateMismatch, UnknownTopic
-from raftlog.net.rpc import GroupOffset
-from raftlog.processing.state.layout import PROGRESS_KEY, STATE_SUFFIX, InputProgress, Progress
+from raftlog.net.rpc import READ_UNCOMMITTED, GroupOffset
+from raftlog.processing.state.layout import PROGRESS_KEY, InputProgress, Progress
+from raftlog.processing.state.topic import last_progress_record
+from raftlog.record.pipeline_layout import state_topic_of
 from raftlog.record.state_records import REPLAY_EFFECTS
 from raftlog.record.table_findings import TABLE_RANGE, TABLES_PREFIX, parse_former_ids, with_former_ids
 from raftlog.record.types import Record, TopicPartition
 from raftlog.restoring.copies import in_parallel
 from raftlog.restoring.target import Target
-from raftlog.util.names import name_with_suffix
 
 
-def state_topic_of(group: str) -> str:
-    """Return the name of the topic that holds a group's state."""
-    return name_with_suffix(group, STATE_SUFFIX)
-
-
-def _decoded(records: Iterable[Record | None]) -> dict[int, Progress]:
+def _decoded(records: Iterable[Record | None], *, skips_invalid: bool = False) -> dict[int, Progress]:
     found = {}
     for record in records:
         try:
             if record is not None:
                 found[record.partition] = msgspec.json.decode(record.value or b"", type=Progress)
         except msgspec.DecodeError as error:
-            raise StateMismatch(f"the state has an invalid progress record: {error}") from error
+            if not skips_invalid:
+                raise StateMismatch(f"the state has an invalid progress record: {error}") from error
     return found
 
 
@@ -55,15 +54,20 @@ async def progress_at(bucket: Bucket, archived: ArchivedTopics, group: str) -> d
     return _decoded(await in_parallel(find, range(len(topic.partitions))))
 
 
-async def progress_now(target: Target, group: str) -> dict[int, Progress]:
+async def progress_now(target: Target, group: str, *, skips_invalid: bool = False) -> dict[int, Progress]:
     """Return the input positions that each partition of a group's state topic stores now. The result is empty
     if that topic is missing or still being restored.
+
+    Args:
+        skips_invalid: Leave out a partition whose progress record is damaged, instead of raising
+            StateMismatch. Damaged state is a reason to rewind, so it must not prevent the rewind.
     """
-    topic = target.topics.get(state_topic_of(group))
-    if topic is None or target.unfinished(topic.name):
+    topic, cluster = target.topics.get(state_topic_of(group)), target.cluster
+    if topic is None or topic.is_restoring:
         return {}
-    places = (TopicPartition(topic.name, index) for index in range(len(topic.partitions)))
-    return _decoded(await in_parallel(lambda place: target.last_record_with(place, PROGRESS_KEY), places))
+    views = (await cluster.topic(topic.name, timeout=CALL_TIMEOUT_S)).partitions
+    records = await in_parallel(partial(last_progress_record, cluster, READ_UNCOMMITTED), views)
+    return _decoded(records, skips_invalid=skips_invalid)
 
 
 async def moved_input(

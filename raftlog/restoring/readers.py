@@ -33,7 +33,8 @@ from raftlog.errors import (
 )
 from raftlog.net.rpc import GroupOffset, MemberRow
 from raftlog.processing.state.layout import PROGRESS_KEY, Progress
-from raftlog.record.state_records import REPLAY_EFFECTS, pipeline_of_stage
+from raftlog.record.pipeline_layout import pipeline_of_stage, state_topic_of
+from raftlog.record.state_records import REPLAY_EFFECTS
 from raftlog.record.table_findings import TABLES_PREFIX
 from raftlog.record.types import TopicPartition
 from raftlog.restoring.copies import PartitionCopy, TopicCopy, in_parallel
@@ -45,7 +46,6 @@ from raftlog.restoring.positions import (
     offsets_in,
     progress_at,
     progress_now,
-    state_topic_of,
 )
 from raftlog.restoring.target import Target
 

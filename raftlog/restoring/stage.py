@@ -18,6 +18,7 @@ from raftlog.errors import OffsetOutOfRange, UnknownTopic
 from raftlog.net.rpc import OFFSET_EARLIEST, OFFSET_LATEST, READ_UNCOMMITTED, GroupOffset
 from raftlog.processing.state.layout import PROGRESS_KEY, Progress
 from raftlog.record.codec import encode_batch
+from raftlog.record.pipeline_layout import state_topic_of
 from raftlog.record.table_findings import TABLES_PREFIX
 from raftlog.record.types import TopicPartition
 from raftlog.restoring.copies import TopicCopy, in_parallel
@@ -27,7 +28,6 @@ from raftlog.restoring.positions import (
     moved_offset,
     offsets_in,
     progress_at,
-    state_topic_of,
 )
 from raftlog.restoring.target import Target
 

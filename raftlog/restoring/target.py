@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import aclosing
 from hashlib import sha256
 from typing import Final, Self, TypeVar
 
@@ -15,7 +14,6 @@ from raftlog.client.admin.points import open_archive
 from raftlog.client.admin.sync_methods import AllMethods
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.coordinators import GROUPS_TOPIC, coordinator
-from raftlog.client.consumer.offsets import OffsetFinder
 from raftlog.errors import GroupNotEmpty, NeedsUpgrade
 from raftlog.net import rpc
 from raftlog.net.rpc_restores import (
@@ -25,9 +23,7 @@ from raftlog.net.rpc_restores import (
     RestoreOffsetsRequest,
     RestoresResponse,
 )
-from raftlog.processing.state.topic import read_batches
 from raftlog.record.restores import RESTORES_LEVEL, Restore
-from raftlog.record.types import Record, TopicPartition
 from raftlog.util.commands import shell_command
 
 R = TypeVar("R", bound=msgspec.Struct)
@@ -36,7 +32,6 @@ _HOLD: Final = "7d"
 """How long a restore point is protected from expiry if the restore that uses it is interrupted."""
 _TRANSACTION_WAIT_S: Final = 120.0
 """How long to wait for the transaction of a worker that was killed."""
-_SEARCHED_OFFSETS: Final = 16
 
 
 class Target:
@@ -76,6 +71,13 @@ class Target:
         target.bucket = await open_archive(cluster)
         return target
 
+    @classmethod
+    async def without_archive(cls, cluster: ClusterClient) -> Self:
+        """Fetch the cluster's topics, for a change that reads no restore point."""
+        target = cls(cluster)
+        await target._fetch_topics()
+        return target
+
     def command(self, words: str, *arguments: object, **options: object) -> str:
         """Format a ``raftlog`` command line that addresses this cluster, for use in a hint to the user."""
         return shell_command(words, *arguments, **options, cluster=self.cluster.name)
@@ -88,9 +90,13 @@ class Target:
         # Raise the metadata version that the client requires. The lookup below then ignores metadata from a
         # broker that has not yet applied the change that was just made.
         cluster.cache.version = max(cluster.cache.version, response.version)
-        metadata = await cluster.metadata(None, timeout=CALL_TIMEOUT_S)
+        await self._fetch_topics()
+        self.restores = response.restores
+
+    async def _fetch_topics(self) -> None:
+        metadata = await self.cluster.metadata(None, timeout=CALL_TIMEOUT_S)
         self.topics = {row.name: row for row in metadata.topics}
-        self.restores, self.brokers = response.restores, len(metadata.brokers)
+        self.brokers = len(metadata.brokers)
         self.serves_kafka = any(each.kafka for each in metadata.brokers)
 
     def unfinished(self, name: str) -> Restore | None:
@@ -113,19 +119,6 @@ class Target:
     async def finish(self, names: Iterable[str]) -> None:
         """Mark the restores of these topics as complete, so that clients can use them."""
         await self._call_metadata(FinishRestoreRequest([self.topics[name].topic_id for name in names]))
-
-    async def last_record_with(self, place: TopicPartition, key: bytes) -> Record | None:
-        """Return the last committed record with this key, or None. The partition is searched from its end."""
-        view = await self.cluster.partition(*place, timeout=CALL_TIMEOUT_S)
-        finder = OffsetFinder(self.cluster, rpc.READ_UNCOMMITTED)
-        first, end = await finder.find(view, rpc.OFFSET_EARLIEST), await finder.find(view, rpc.OFFSET_LATEST)
-        found, count = None, _SEARCHED_OFFSETS
-        while found is None and end > first:
-            async with aclosing(read_batches(self.cluster, place, max(first, end - count), end)) as batches:
-                async for records in batches:
-                    found = next((each for each in reversed(records) if each.key == key), found)
-            end, count = end - count, count * _SEARCHED_OFFSETS
-        return found
 
     # -- points ----------------------------------------------------------------------------------------------
 

@@ -11,12 +11,12 @@ from raftlog.archive.points import last_cuts_with, last_point_with, resolve_poin
 from raftlog.archive.topics import ArchivedTopics
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.errors import ConfigError, DamagedData, DataNotFound, InvalidTopic, TopicExists
+from raftlog.record.pipeline_layout import pipeline_of, pipeline_of_stage, state_topic_of
 from raftlog.record.restores import Restore
-from raftlog.record.state_records import REPLAY_EFFECTS, pipeline_of, pipeline_of_stage
+from raftlog.record.state_records import REPLAY_EFFECTS
 from raftlog.record.task_records import RESULTS_SUFFIX
 from raftlog.restoring import omissions
 from raftlog.restoring.copies import TopicCopy, copy_records
-from raftlog.restoring.positions import state_topic_of
 from raftlog.restoring.readers import Readers
 from raftlog.restoring.results import OnProgress, RestoredTopic
 from raftlog.restoring.target import Target

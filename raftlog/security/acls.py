@@ -13,7 +13,7 @@ from typing import Final
 import msgspec
 
 from raftlog.record.mirror_notes import mirror_group, mirrored_topic
-from raftlog.record.state_records import STAGE_TOPIC_SUFFIXES, pipeline_of, pipeline_of_stage
+from raftlog.record.pipeline_layout import pipeline_of_stage, pipeline_of_stage_topic
 from raftlog.security.users import ANYONE, Client
 
 
@@ -252,7 +252,7 @@ class Authorizer:
             return found[0] or implied
         if resource is Resource.GROUP and (pipeline := pipeline_of_stage(name)):
             found.append(self._find(client, operation, resource, pipeline))
-        elif resource is Resource.TOPIC and (pipeline := pipeline_of(name, STAGE_TOPIC_SUFFIXES)):
+        elif resource is Resource.TOPIC and (pipeline := pipeline_of_stage_topic(name)):
             # A user who may describe or delete a pipeline's consumer group may also describe or delete the
             # pipeline's internal topics. The commands `raftlog groups describe` and `raftlog groups delete`
             # need this, because they cover those topics too.

@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 
 import raftlog
-from raftlog.cli.rewinding import Rewind
 from raftlog.errors import ConfigError, PermissionDenied, ProcessingFailed, StateMismatch
 from raftlog.net.rpc import NO_POINT
+from raftlog.restoring.empty_rewind import EmptyRewind
 from raftlog.testing import LocalCluster
 
 pytestmark = pytest.mark.slow
@@ -43,6 +43,10 @@ def drain(log: raftlog.Log, source: Any, function: Any) -> None:
     log.process(source, "out", "g", function, until="drain", event_time=TIME).wait(600)
 
 
+def rewind(log: raftlog.Log, to: Any, group: str = "g") -> None:
+    log._call(log._call(EmptyRewind.plan(log._connected().cluster, group)).run(to))
+
+
 def outputs(log: raftlog.Log) -> list[bytes]:
     with log.consumer("out") as consumer:
         return [each.value for each in consumer.records(until="end")]
@@ -57,10 +61,10 @@ def test_one_rewind_covers_all_stages_and_reloads_the_table(cluster: LocalCluste
     send(log, "sales", b"ada", b"tea", 2)
     with pytest.raises(StateMismatch, match="groups rewind g --to current"):
         drain(log, [BY_ITEM, table], join)
-    with pytest.raises(ConfigError, match="only rewound as a whole"):
-        Rewind(log, "raftlog.stage.g.sales")
+    with pytest.raises(ConfigError, match="only changed as a whole"):
+        rewind(log, "earliest", "raftlog.stage.g.sales")
     for to in ("current", "earliest"):
-        Rewind(log, "g").run(to)
+        rewind(log, to)
         drain(log, [BY_ITEM, table], join)
     assert outputs(log) == [b"1$", b"2$", b"1$", b"2$"]
 
@@ -70,7 +74,7 @@ def test_after_a_rewind_a_stage_can_be_added_and_removed(cluster: LocalCluster) 
     for source in ("sales", BY_ITEM, "sales"):
         send(log, "sales", b"ada", b"tea", 1)
         drain(log, source, COUNT)
-        Rewind(log, "g").run("current")
+        rewind(log, "current")
     assert [json.loads(each)["value"] for each in outputs(log)] == [1, 1, 1]
     assert log.groups() == ["g"]
 
@@ -82,7 +86,7 @@ def test_a_rewind_to_the_current_offsets_keeps_the_records_between_stages(cluste
         log.process(
             BY_ITEM, "out", "g", lambda _: 1 / 0, until="end", on_error="raise", event_time=TIME
         ).wait(600)
-    Rewind(log, "g").run("current")
+    rewind(log, "current")
     drain(log, BY_ITEM, COUNT)
     assert [json.loads(each)["value"] for each in outputs(log)] == [1]
 

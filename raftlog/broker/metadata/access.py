@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping
 from typing import Final
 
 from raftlog.errors import Busy, PermissionDenied
-from raftlog.record.state_records import STAGE_TOPIC_SUFFIXES, pipeline_of
+from raftlog.record.pipeline_layout import pipeline_of_stage_topic
 from raftlog.security.acls import CLUSTER_NAME, Authorizer, Operation, Resource
 from raftlog.security.audit import Audit
 from raftlog.security.settings import SecurityConfig
@@ -142,7 +142,7 @@ def _permission_denied(
     client: Client, operation: Operation, resource: Resource, name: str
 ) -> PermissionDenied:
     what = "the cluster" if resource is Resource.CLUSTER else f"{_RESOURCE_LABELS[resource]} {name!r}"
-    if resource is Resource.TOPIC and (pipeline := pipeline_of(name, STAGE_TOPIC_SUFFIXES)):
+    if resource is Resource.TOPIC and (pipeline := pipeline_of_stage_topic(name)):
         what += (
             f", which is for users who have READ on group {pipeline!r} (an ACL for all groups does not "
             f"count) and WRITE on the transactional ids with the prefix {pipeline + '-'!r}"

@@ -33,7 +33,7 @@ from raftlog.client.admin.group_status import queue_topic_of, status_of, with_al
 from raftlog.client.admin.kept_offsets import keep_offsets
 from raftlog.client.admin.methods import CALL_TIMEOUT_S, ClusterMethods, OfCluster
 from raftlog.client.admin.queues import QueueAdmin
-from raftlog.client.admin.stages import reject_stage, stages_in
+from raftlog.client.admin.stages import reject_stage
 from raftlog.client.admin.topic_changes import remove_topic
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.coordinators import GROUPS_TOPIC, CommitRequest, coordinator
@@ -80,10 +80,10 @@ from raftlog.net.rpc import (
 from raftlog.record.batch import BatchHeader
 from raftlog.record.frame import FRAME_HEADER_BYTES, FrameKind, iter_frames
 from raftlog.record.gap import offsets_between
-from raftlog.record.state_records import REGROUPED_SUFFIX, STATE_SUFFIX
+from raftlog.record.pipeline_layout import PipelineLayout, internal_topic_of, state_topic_of
 from raftlog.record.types import TopicPartition
 from raftlog.util.commands import shell_command
-from raftlog.util.names import name_with_suffix, validate_topic_name
+from raftlog.util.names import validate_topic_name
 
 log = logging.getLogger("raftlog.client")
 
@@ -283,9 +283,9 @@ class GroupMethods(ClusterMethods):
     async def _delete_pipeline(self, group: str, timeout: float, point: PointWanted) -> None:
         topics = (await self._cluster.metadata(None, timeout=timeout)).topics
         names = {row.name for row in topics}
-        if f"{group}{REGROUPED_SUFFIX}" in names:
+        if internal_topic_of(group) in names:
             reject_stage(group, "raftlog groups delete", self._cluster.name)
-        stages, has_used_stages = stages_in(names, group), False
+        stages, has_used_stages = PipelineLayout.find(group, names).stages, False
         for stage in stages:
             described = await self._describe_consumer_group(stage)
             # Note whether the pipeline really uses ``regroup``, which is the case if a stage has a consumer
@@ -305,7 +305,7 @@ class GroupMethods(ClusterMethods):
             # started.
             if not stages:
                 raise
-        if has_used_stages and (state := name_with_suffix(group, STATE_SUFFIX)) in names:
+        if has_used_stages and (state := state_topic_of(group)) in names:
             # Delete the pipeline's state topic too. It stores offsets in the pipeline's internal topics,
             # which become invalid when those topics are deleted below.
             try:
@@ -325,9 +325,9 @@ class GroupMethods(ClusterMethods):
         """
         with suppress(UnknownGroup):
             await self._delete_group(stage, timeout, point)
-        for suffix in (STATE_SUFFIX,) if keeps_records else (STATE_SUFFIX, REGROUPED_SUFFIX):
+        for name in (state_topic_of(stage), *([] if keeps_records else [internal_topic_of(stage)])):
             with suppress(UnknownTopic):
-                await remove_topic(self._cluster, stage + suffix, timeout, point)
+                await remove_topic(self._cluster, name, timeout, point)
 
     async def _delete_group(self, group: str, timeout: float, point: PointWanted) -> None:
         attempts = UncertainAttempts()
@@ -402,7 +402,7 @@ class GroupMethods(ClusterMethods):
         reject_stage(group, "raftlog groups rewind", self._cluster.name)
         admin = GroupAdmin(self._cluster)
         topics = (await self._cluster.metadata(None, timeout=timeout)).topics
-        for stage in stages_in((row.name for row in topics), group):
+        for stage in PipelineLayout.find(group, {row.name for row in topics}).stages:
             if await admin.committed(stage, places, timeout):
                 raise ConfigError(
                     f"group {group!r} reads {places[0].topic!r} through a regroup, which ignores a reset",

@@ -21,7 +21,8 @@ from raftlog.errors import ConfigError, PermissionDenied, UnknownGroup, UnknownT
 from raftlog.net.rpc import OFFSET_EARLIEST, OFFSET_LATEST, READ_UNCOMMITTED, TopicRow
 from raftlog.record.batch import BatchHeader
 from raftlog.record.frame import FRAME_HEADER_BYTES, FrameKind, iter_frames
-from raftlog.record.state_records import NO_STATE, PROGRESS_KEY, STATE_SUFFIX
+from raftlog.record.pipeline_layout import group_of_state
+from raftlog.record.state_records import NO_STATE, PROGRESS_KEY
 from raftlog.record.task_records import RESULTS_SUFFIX
 from raftlog.util.commands import shell_command
 from raftlog.util.names import name_with_suffix
@@ -80,7 +81,7 @@ async def find_hazard(cluster: ClusterClient, name: str, timeout: float) -> Haza
                 "stop the queue's workers, and add the partitions once the results have expired or were "
                 f"deleted with {shell_command('raftlog topics delete-records', cluster=cluster.name)}",
             )
-    states = [row.name for row in topics.values() if row.name.endswith(STATE_SUFFIX) and _is_compacted(row)]
+    states = [row.name for row in topics.values() if group_of_state(row.name) and _is_compacted(row)]
     reads = await asyncio.gather(*(holds_state_of(cluster, each, topic, timeout) for each in states))
     if found := sorted(each for each, is_reader in zip(states, reads, strict=True) if is_reader):
         return Hazard(
@@ -111,7 +112,7 @@ async def holds_state_of(cluster: ClusterClient, name: str, source: TopicRow, ti
                 return topic_id == source.topic_id.hex() and progress.identity != NO_STATE
     except PermissionDenied:  # the user may still be allowed to see what the group reads
         with suppress(PermissionDenied, UnknownGroup):
-            group = await GroupAdmin(cluster).describe_group(name.removesuffix(STATE_SUFFIX))
+            group = await GroupAdmin(cluster).describe_group(group_of_state(name) or name)
             return any(each.topic == source.name for each in group.offsets)
     except UnknownTopic:
         pass

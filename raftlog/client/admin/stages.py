@@ -2,29 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from typing import Final
 
 from raftlog.client.admin.descriptions import GroupDescription
 from raftlog.errors import ConfigError
-from raftlog.record.state_records import (
-    REGROUPED_SUFFIX,
-    pipeline_of,
-    pipeline_of_stage,
-    stage_of,
-)
+from raftlog.record.pipeline_layout import internal_topic_of, pipeline_of, pipeline_of_stage, stage_of
 from raftlog.record.worker_status import FAILED, LOST, STUCK, WAITING
 from raftlog.util.commands import shell_command
 
 _TROUBLE: Final = (FAILED, LOST, STUCK, WAITING)
-
-
-def stages_in(topics: Iterable[str], pipeline: str) -> list[str]:
-    """Return the consumer groups of a pipeline's ``regroup`` stages.
-
-    Each stage has an internal topic, so the stages are found by their topics' names in ``topics``.
-    """
-    return sorted(stage_of(name) for name in topics if pipeline_of(name) == pipeline)
 
 
 def reject_stage(group: object, command: str, cluster: str) -> None:
@@ -33,7 +20,7 @@ def reject_stage(group: object, command: str, cluster: str) -> None:
     """
     if isinstance(group, str) and (pipeline := pipeline_of_stage(group)):
         raise ConfigError(
-            f"group {group!r} is a stage of the pipeline {pipeline!r}, and cannot be changed by itself",
+            f"group {group!r} is a stage of the pipeline {pipeline!r}, which is only changed as a whole",
             hint=f"use {shell_command(command, pipeline, cluster=cluster)}",
         )
 
@@ -45,7 +32,7 @@ def by_pipeline(groups: Sequence[GroupDescription]) -> list[list[GroupDescriptio
     read = {each.topic for group in groups for each in group.offsets}
     found = {group.name: [group] for group in groups}
     for group in groups:
-        topic = group.name + REGROUPED_SUFFIX
+        topic = internal_topic_of(group.name)
         if topic in read and (pipeline := pipeline_of(topic)) in found:
             found[str(pipeline)] += found.pop(group.name)
     return list(found.values())

@@ -12,7 +12,7 @@ from typing import Any, ClassVar, Final
 from raftlog import aio
 from raftlog.client.admin.health import Problem
 from raftlog.config import Semantics
-from raftlog.record.state_records import pipeline_of, pipeline_of_stage
+from raftlog.record.pipeline_layout import pipeline_of, pipeline_of_stage
 from raftlog.regrouping import Source
 from simulator.year.incidents import Incident
 from simulator.year.results import Results

@@ -23,7 +23,7 @@ from raftlog.client.admin.queues import QueueDescription
 from raftlog.deployment.status import DeploymentStatus
 from raftlog.net.rpc import AMNESIAC
 from raftlog.net.rpc_repair import WAITS_FOR_BROKERS
-from raftlog.record.state_records import REGROUPED_SUFFIX
+from raftlog.record.pipeline_layout import internal_topic_of
 from raftlog.telemetry.problem_kinds import PROBLEM_KINDS
 from raftlog.util.commands import shell_command
 
@@ -81,7 +81,7 @@ def reports_on_programs(cluster: d.ClusterDescription) -> Iterator[Health]:
     event_time = EventTimeDescription([WatermarkDescription(0, 0, False, "a[0]", True)], 9999, 9999, 9999)
     table = replace(OFFSET, metadata=f"tables:;long-history:{'0' * 12}@{int(time.time())}")
     stage = replace(GROUP, name="raftlog.stage.g.in")
-    between_stages = replace(GROUP, offsets=[replace(OFFSET, topic=stage.name + REGROUPED_SUFFIX)])
+    between_stages = replace(GROUP, offsets=[replace(OFFSET, topic=internal_topic_of(stage.name))])
     for groups in (
         [replace(GROUP, processor=replace(PROCESSOR, state="waiting", has_tried_all=True))],
         [replace(GROUP, processor=replace(PROCESSOR, state="stuck", event_time=event_time))],

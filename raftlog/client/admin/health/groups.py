@@ -13,7 +13,8 @@ from raftlog.client.admin.health.report import Problem
 from raftlog.client.admin.health.survey import Survey
 from raftlog.client.admin.stages import by_pipeline, describe_kept
 from raftlog.record.mirror_notes import mirrored_topic
-from raftlog.record.state_records import REPLAY_EFFECTS, pipeline_of, stage_of
+from raftlog.record.pipeline_layout import pipeline_of, stage_of
+from raftlog.record.state_records import REPLAY_EFFECTS
 from raftlog.record.worker_status import FAILED, LOST, PASS_BAD_RECORDS, RUNNING, STOPPED, STUCK, WAITING
 from raftlog.util.units import format_rounded_duration
 from raftlog.util.visible import visible

@@ -1,0 +1,31 @@
+"""The steps that both kinds of rewind share: to a restore point, and to other offsets with empty state."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from raftlog.client.admin.stages import reject_stage
+from raftlog.errors import ConfigError
+from raftlog.record.pipeline_layout import PipelineLayout
+from raftlog.restoring.target import Target
+
+
+class Rewind:
+    """Finds the groups and topics of the pipeline to rewind, and checks that it has stopped.
+
+    Raises:
+        ConfigError: The group's name is invalid, or the group is only one stage of a pipeline.
+    """
+
+    def __init__(self, target: Target, group: str) -> None:
+        if not isinstance(group, str) or not group:
+            raise ConfigError(f"group must be a non-empty string, got {group!r}")
+        reject_stage(group, "raftlog groups rewind", target.cluster.name)
+        self._target: Final = target
+        self._group: Final = group
+        self._layout: Final = PipelineLayout.find(group, target.topics)
+
+    async def _check_stopped(self, groups: list[str]) -> None:
+        """Raise GroupNotEmpty if any stage has workers, so that the pipeline is not left half rewound."""
+        for group in groups:
+            await self._target.check_stopped(group)
