@@ -78,6 +78,8 @@ MOVED: Final = {
     "raftlog.client.admin.overdue_transactions": "raftlog.client.admin.health.topics",
     "raftlog.client.admin.volume_lists": "raftlog.client.admin.health.archive",
     "raftlog.client.admin.wrong_results": "raftlog.client.admin.health.wrong_results",
+    # The following modules have moved since release 1.4.
+    "raftlog.client.admin.mirrors": "raftlog.client.consumer.mirrors",
 }
 """Maps each former path of a released module to its current path. If a module has moved twice, its original
 path comes first.

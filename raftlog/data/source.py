@@ -16,7 +16,7 @@ import ray.util.client
 from ray.data.block import BlockMetadata
 from ray.data.datasource import Datasource, ReadTask
 
-from raftlog.api.extension import client_of, connect, io_thread
+from raftlog.api.extension import client_of, connect, io_thread, warn_if_half_copied
 from raftlog.archive.point import PointName
 from raftlog.data.archive_spans import attach_archived_volumes, find_archived
 from raftlog.data.missed_tombstones import GroupTombstoneCheck
@@ -267,6 +267,7 @@ def read_topic(
         return dataset_of(TopicDatasource(None, archived, wanted, checked, typed), options)
     log = log or connect.connect(cluster)
     runtime = client_of(log)
+    runtime.io.call(warn_if_half_copied(runtime.cluster, names))
     spans = find_spans(log, names, start, end, group, checked)
     if group is not None:
         offsets = offsets_of_spans(spans)

@@ -11,9 +11,9 @@ from typing import Final, NamedTuple
 
 from raftlog.client.admin.groups import GroupAdmin
 from raftlog.client.admin.kept_offsets import keep_offsets
-from raftlog.client.admin.mirrors import fetch_notes
 from raftlog.client.admin.queues import QueueAdmin
 from raftlog.client.cluster.cluster_client import ClusterClient
+from raftlog.client.consumer.mirrors import fetch_notes
 from raftlog.client.consumer.offsets import LOOKUP_TIMEOUT_S, Offset, OffsetFinder, PartitionName
 from raftlog.client.work.retries import find_retry_topic
 from raftlog.client.work.work import ProcessStats, Work

@@ -15,6 +15,7 @@ from raftlog.client.consumer.assignment import StopOffsets
 from raftlog.client.consumer.compaction_check import compacted_beyond
 from raftlog.client.consumer.core import ConsumerCore
 from raftlog.client.consumer.exclusive_use import ExclusiveUse
+from raftlog.client.consumer.mirrors import warn_if_half_copied
 from raftlog.client.consumer.offsets import check_timeout, stops_at_end
 from raftlog.errors import OffsetOutOfRange
 
@@ -91,6 +92,9 @@ class Iteration:
             yield from core.commit_processed()
         if self._stops_at_end and self._stop_offsets is None:
             yield from core.follow_topic_changes()
+            yield warn_if_half_copied(
+                core._cluster, sorted({each.topic for each in assignment_state.names()})
+            )
             self._stop_offsets = yield assignment_state.end_offsets()
         self._has_begun = True
         deadline = core.deadline(self._idle_timeout)

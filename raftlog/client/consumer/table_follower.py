@@ -2,7 +2,8 @@
 ``log.table``.
 
 The topic is read from its beginning. The rows become visible once they include every record that existed when
-reading began. After that, each new record is applied as it arrives. If records that may have changed a row
+reading began, and, if a mirror writes the topic, everything up to that mirror's first catch-up with Kafka.
+After that, each new record is applied as it arrives. If records that may have changed a row
 were lost, or tombstones were removed before they were read, the topic is reloaded. The old rows stay visible
 until the new ones are complete.
 """
@@ -21,6 +22,7 @@ from raftlog.client.cluster.retry import BACKOFF, is_retriable
 from raftlog.client.cluster.waiting import Deadline, Waiters, wait_until
 from raftlog.client.consumer.compaction_check import compacted_beyond
 from raftlog.client.consumer.core import ConsumerCore
+from raftlog.client.consumer.mirrors import find_copied_ends
 from raftlog.client.consumer.missed_tombstones import MissedTombstones, raise_missed
 from raftlog.client.consumer.offsets import LOOKUP_TIMEOUT_S, check_timeout
 from raftlog.client.consumer.table_view import Format, Rows
@@ -34,7 +36,9 @@ from raftlog.errors import (
     RequestTimeout,
     UnknownTopic,
 )
+from raftlog.record.mirror_notes import mirror_group
 from raftlog.record.types import BatchRange, RecordMetadata, TopicPartition
+from raftlog.util.commands import shell_command
 
 log = logging.getLogger("raftlog.client")
 
@@ -50,6 +54,7 @@ would have neither. The number is limited because the end of a busy topic never 
 is shorter than the previous one. After that, the ends move only if the brokers report that compaction has
 passed them.
 """
+_MIRROR_POLL_S: Final = 0.5
 _CONFIG: Final = ConsumerConfig(auto_offset_reset="none")
 
 
@@ -87,6 +92,8 @@ class TableFollower:
         """The total number of records read so far."""
         self._topic_id: bytes | None = None
         """The id of the topic that the visible rows come from."""
+        self._awaits_mirror = False
+        """Whether the first load is waiting for a mirror that has not yet caught up with Kafka."""
         self._task = cluster.spawn(self._run())
 
     # -- reading ---------------------------------------------------------------------------------------------
@@ -129,6 +136,7 @@ class TableFollower:
                     f"topic {self._topic!r} was deleted and recreated since this table was loaded",
                     hint="open the table again",
                 )
+            is_copied = self.is_loaded
             while not core.lacks_topic:
                 seen = core.arrivals
                 core.read_added()
@@ -136,18 +144,25 @@ class TableFollower:
                 core.assignment.undo = None
                 builder.apply(taken)
                 self._taken += len(taken)
+                if not is_copied and has_reached(core, ends):
+                    # A mirror's commit may become visible before its records do, so the end offsets of the
+                    # topic could still be lower than those of the mirror.
+                    copied = await find_copied_ends(self._cluster, self._topic)
+                    is_copied, self._awaits_mirror = copied is not None, copied is None
+                    least = await core.assignment.end_offsets() if copied is None else copied
+                    ends |= {name: max(end, ends.get(name, 0)) for name, end in least.items()}
                 if self._core is None and refreshes_left and has_reached(core, ends):
                     ends, refreshes_left = await core.assignment.end_offsets(), refreshes_left - 1
                 if self._core is None and has_reached(core, ends):
                     ends |= await compacted_beyond(self._cluster, core.stops_in_compacted_topics(ends))
-                if self._core is None and has_reached(core, ends) and builder.is_consistent:
+                if self._core is None and has_reached(core, ends) and builder.is_consistent and is_copied:
                     self.rows, self.is_loaded, self._core = builder.rows, True, core
                     self._topic_id = topic_id
                 self._waiting.wake()
                 if taken:
                     await asyncio.sleep(0)
                 else:
-                    await wait_until(partial(core.when_arrived, seen), None)
+                    await wait_until(partial(core.when_arrived, seen), None if is_copied else _MIRROR_POLL_S)
         except UnknownTopic:
             if is_current(core):  # otherwise the topic may have been recreated
                 raise
@@ -179,12 +194,21 @@ class TableFollower:
         while not self.is_loaded:
             seen = self._taken
             if not await self._wait_for(has_progressed, LOOKUP_TIMEOUT_S):
-                raise RequestTimeout(
-                    f"table {self._topic!r} is not loaded, and no record has arrived for "
-                    f"{LOOKUP_TIMEOUT_S:g} s{'' if self._last_error is None else f': {self._last_error}'}",
-                    indeterminate=False,
-                )
+                raise self._load_timeout_error()
         self._check()
+
+    def _load_timeout_error(self) -> RequestTimeout:
+        problem = f"table {self._topic!r} is not loaded, and no record has arrived for {LOOKUP_TIMEOUT_S:g} s"
+        if not self._awaits_mirror:
+            cause = "" if self._last_error is None else f": {self._last_error}"
+            return RequestTimeout(problem + cause, indeterminate=False)
+        group = mirror_group(self._topic)
+        delete = shell_command("raftlog groups delete", group, cluster=self._cluster.name)
+        return RequestTimeout(
+            f"{problem}: group {group} has not yet copied the whole topic from Kafka",
+            indeterminate=False,
+            hint=f"check that the mirror is running; if you have stopped it for good, run {delete}",
+        )
 
     async def catch_up(self, record: RecordMetadata | BatchRange | None, timeout: float | None) -> None:
         """Wait until the table contains a given record, or all current records. See

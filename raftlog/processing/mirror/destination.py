@@ -10,12 +10,12 @@ from contextlib import closing
 from typing import Final, NamedTuple
 
 from raftlog.client.admin.kept_offsets import keep_offsets
-from raftlog.client.admin.mirrors import fetch_notes
 from raftlog.client.admin.topics import Admin
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.metadata_cache import PartitionView
 from raftlog.client.consumer.assigned_partition import is_hidden
 from raftlog.client.consumer.group_membership import Membership
+from raftlog.client.consumer.mirrors import fetch_notes
 from raftlog.client.consumer.offsets import LOOKUP_TIMEOUT_S, OffsetFinder
 from raftlog.client.producer.accumulator import RECORD_OVERHEAD
 from raftlog.client.producer.headers import size_of

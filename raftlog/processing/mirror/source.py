@@ -16,11 +16,11 @@ from typing import Final
 from msgspec.structs import replace
 
 from raftlog.client.admin.losses import store_loss
-from raftlog.client.admin.mirrors import fetch_notes
 from raftlog.client.admin.topics import Admin
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.metadata_cache import PartitionView
 from raftlog.client.consumer.group_membership import MemberIdentity, Membership
+from raftlog.client.consumer.mirrors import fetch_notes
 from raftlog.client.consumer.missed_tombstones import TombstoneWatch
 from raftlog.client.consumer.offsets import LOOKUP_TIMEOUT_S, UNKNOWN_TERM, row_of
 from raftlog.client.producer.aio_producer import Producer

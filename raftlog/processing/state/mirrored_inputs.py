@@ -13,9 +13,9 @@ from collections import defaultdict
 from collections.abc import Iterable
 from typing import Final, TypeAlias
 
-from raftlog.client.admin.mirrors import fetch_notes
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.metadata_cache import TopicView
+from raftlog.client.consumer.mirrors import fetch_notes
 from raftlog.errors import PermissionDenied
 from raftlog.processing.state.idleness import Lookup, Observation
 from raftlog.processing.state.inputs import Input
@@ -53,7 +53,7 @@ class Mirrors:
         self._with_copies: set[str] = set()
         self._denied_until: dict[str, float] = {}
         self._awaited: set[str] = set()
-        """The join tables for which the worker has already logged that it is waiting for their mirror."""
+        """The topics for which the worker has already logged that it is waiting for their mirror."""
 
     def note_record(self, record: Record) -> None:
         """Treat the record's topic as mirrored from now on if the record has a mirror's header."""
@@ -105,9 +105,7 @@ class Mirrors:
         return self._watches[source.place].apply(source, notes[source.place], lookup)
 
     async def wait_until_copied(self, table: TopicView, index: int) -> None:
-        """If a join's table is mirrored from Kafka, wait until the mirror has caught up in partition
-        ``index``.
-        """
+        """If a topic is mirrored from Kafka, wait until the mirror has caught up in partition ``index``."""
         clock = asyncio.get_running_loop().time
         warn_at = clock() + _WARNING_S
         while (notes := await self._fetch(table)) is not None:
@@ -116,7 +114,7 @@ class Mirrors:
             if clock() >= warn_at and table.name not in self._awaited:
                 self._awaited.add(table.name)
                 log.warning(
-                    "group %s: the join is waiting until group %s has copied the whole table from Kafka",
+                    "group %s: the worker is waiting until group %s has copied the whole topic from Kafka",
                     *(self._group, mirror_group(table.name)),
                 )
             await asyncio.sleep(_TABLE_POLL_S)

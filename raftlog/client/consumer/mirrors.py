@@ -1,0 +1,94 @@
+"""Fetches a mirror's *notes*, which record how far each partition has been copied from Kafka.
+
+``raftlog.record.mirror_notes`` defines their format.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Iterable
+from contextlib import suppress
+from typing import Final
+
+from raftlog.client.cluster.cluster_client import ClusterClient
+from raftlog.client.cluster.coordinators import GROUPS_TOPIC, coordinator
+from raftlog.client.cluster.metadata_cache import TopicView
+from raftlog.client.consumer.offsets import LOOKUP_TIMEOUT_S
+from raftlog.errors import PermissionDenied, RaftlogError
+from raftlog.net.rpc import DescribeGroupsRequest
+from raftlog.record.mirror_notes import Note, decode_note, mirror_group
+from raftlog.record.types import TopicPartition
+
+log = logging.getLogger("raftlog.client")
+
+_WARNING_TIMEOUT_S: Final = 1.0
+"""A bounded read must work while the group coordinator is down, so it waits only this long to warn."""
+
+
+async def fetch_notes(
+    cluster: ClusterClient, topic: TopicView, *, includes_inherited: bool = False
+) -> dict[int, Note] | None:
+    """Return how far ``log.mirror`` has copied each partition of a topic from Kafka, or None if the topic is
+    not mirrored.
+
+    Args:
+        includes_inherited: Whether to include progress that was committed before the topic was restored.
+    """
+    commits = await _fetch_commits(cluster, topic, None if includes_inherited else topic.topic_id)
+    return None if commits is None else {index: note for index, (_, note) in commits.items()}
+
+
+async def _fetch_commits(
+    cluster: ClusterClient, topic: TopicView, wanted_id: bytes | None
+) -> dict[int, tuple[int, Note]] | None:
+    """Return the offset and the note that the mirror has committed for each partition."""
+    group = mirror_group(topic.name)
+    view = await coordinator(cluster, GROUPS_TOPIC, group, timeout=LOOKUP_TIMEOUT_S)
+    # Read the mirror's offsets with DescribeGroups instead of an offset fetch. An offset fetch waits for open
+    # transactions to end, and a busy mirror almost always has an open transaction.
+    request = DescribeGroupsRequest(view.topic_id, view.index, [group])
+    response, _ = await cluster.call_leader(view, request, timeout=LOOKUP_TIMEOUT_S)
+    if not response.groups:
+        return None
+    rows = [row for row in response.groups[0].offsets if row.topic_id == topic.topic_id]
+    return {
+        row.partition: (row.offset, note) for row in rows if (note := decode_note(row.metadata, wanted_id))
+    }
+
+
+async def find_copied_ends(cluster: ClusterClient, name: str) -> dict[TopicPartition, int] | None:
+    """Return the offsets up to which a mirror has written a topic, or None if the mirror has yet to catch up
+    with Kafka for the first time. The result is empty if the topic has no mirror.
+    """
+    # Looking up a coordinator would create the groups' topic, which a mere reader should not do.
+    if not (
+        GROUPS_TOPIC in cluster.cache.topics
+        or await cluster.list_topics([GROUPS_TOPIC], timeout=LOOKUP_TIMEOUT_S)
+    ):
+        return {}
+    topic = await cluster.topic(name, timeout=LOOKUP_TIMEOUT_S)
+    try:
+        commits = await _fetch_commits(cluster, topic, topic.topic_id)
+    except PermissionDenied:  # only brokers before release 1.4 deny this request to a reader of the topic
+        return {}
+    if commits is None:
+        return {}
+    # Count Kafka's partitions, because the mirror may still have to add some of them to this topic.
+    count = max((note.start_partitions for _, note in commits.values()), default=1)
+    if not all(index in commits and commits[index][1].complete_ms for index in range(count)):
+        return None
+    return {TopicPartition(name, index): offset for index, (offset, _) in commits.items()}
+
+
+async def warn_if_half_copied(cluster: ClusterClient, topics: Iterable[str]) -> None:
+    """Log a warning for each topic of a bounded read whose mirror has not yet caught up with Kafka."""
+    with suppress(RaftlogError, TimeoutError):
+        async with asyncio.timeout(_WARNING_TIMEOUT_S):
+            for name in topics:
+                if await find_copied_ends(cluster, name) is None:
+                    log.warning(
+                        "this read may miss records of %r, because group %s has not yet copied the whole "
+                        "topic from Kafka. Call log.mirror(..., until='end').wait() first",
+                        *(name, mirror_group(name)),
+                    )

@@ -1,0 +1,81 @@
+"""Readers of a topic whose mirror has not yet caught up with Kafka either wait or log a warning."""
+
+import asyncio
+
+import pytest
+
+from raftlog import agg, regroup, windows
+from raftlog.errors import RequestTimeout
+from tests.processing.mirror.mirror_kit import GROUP
+from tests.processing.test_punctual import IDLE
+
+WARNING = "has not yet copied the whole topic"
+
+
+@pytest.fixture
+def half_copied(world):
+    """Return the partition of Kafka in which an open transaction holds the mirror back after one record."""
+    partition = world.kafka.partitions[0]
+    for number in range(20):
+        partition.append(b"", world.loop.wall_ms(), b"%d" % number)
+    partition.open_from = 1
+    world.start_mirror()
+    return partition
+
+
+async def size_of_table(log):
+    async with log.table("in") as table:
+        return len(table)
+
+
+def test_a_table_waits_for_as_long_as_the_mirror_makes_progress(world, half_copied):
+    async def load(log):
+        loading = asyncio.create_task(size_of_table(log))
+        for half_copied.open_from in (2, 3, None):
+            await asyncio.sleep(15)
+        return await loading
+
+    assert world.ask(load) == 20
+
+
+@pytest.mark.slow
+def test_a_table_names_a_mirror_that_has_stopped_halfway(world, half_copied):
+    world.loop.kill("mirror")
+    with pytest.raises(RequestTimeout, match=f"{GROUP} {WARNING}") as raised:
+        world.ask(size_of_table)
+    world.loop.run_for(30)
+    world.follow(str(raised.value))
+    assert world.ask(size_of_table) == 1
+
+
+@pytest.mark.slow
+def test_a_table_does_not_wait_for_a_mirror_that_has_caught_up_once(world):
+    world.produce(1, [0])
+    world.copy()
+    world.kafka.is_down = True
+    assert world.ask(size_of_table) == 1
+
+
+@pytest.mark.quick_cases("plain")
+@pytest.mark.parametrize("source", ["in", regroup("in")], ids=["plain", "regrouped"])
+def test_a_drain_waits_for_the_mirror(world, half_copied, source):
+    world.start(
+        windows.tumbling("1h", agg.count()), names=(source, "out", "g"), event_time=IDLE, until="drain"
+    )
+    world.loop.run_for(12)
+    assert world.records() == []
+    half_copied.open_from = None
+    world.loop.run_for(10)
+    assert len(world.records()) == 20
+
+
+@pytest.mark.quick_cases("records")
+@pytest.mark.parametrize("reader", ["records", "process"])
+def test_other_bounded_reads_warn_until_the_mirror_has_caught_up(world, half_copied, reader, caplog):
+    read = {"records": lambda: world.records("in"), "process": lambda: world.process(lambda it: it.value)}
+    read[reader]()
+    assert caplog.text.count(WARNING) == 1
+    half_copied.open_from = None
+    world.loop.run_for(3)
+    read[reader]()
+    assert caplog.text.count(WARNING) == 1
