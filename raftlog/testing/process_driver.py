@@ -168,7 +168,7 @@ class ProcessDriver:
         """
         self._require_event_time("advance_watermark")
         for source in self._part.inputs:
-            source.watermark = max(source.watermark, to_ms)
+            source.clock.advance_to(to_ms)
         self._part.follow_inputs()
         return self._run()
 

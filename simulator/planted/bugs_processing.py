@@ -169,13 +169,13 @@ PROCESSING: Final = (
     _in_state(
         "the watermark of the state advances once per batch",
         "state.partition",
-        "if (lateness_ms := source.lateness_ms) is not None and (mark",
-        "if len(source.waiting) == 1 and (lateness_ms := source.lateness_ms) is not None and (mark",
+        "if (clock := source.clock).note_record(",
+        "if len(source.waiting) == 1 and (clock := source.clock).note_record(",
         batch_records=20,
     ),
     _in_state(
         "the watermark of the state is not stored",
-        "state.inputs",
+        "state.clock",
         "self.watermark = saved.watermark",
         "self.watermark = saved.watermark if saved.watermark == FOREVER else NEVER",
         batch_records=20,
@@ -190,7 +190,7 @@ PROCESSING: Final = (
     ),
     _in_state(
         "a stage with state takes the maximum of its inputs' watermarks",
-        "state.inputs",
+        "state.clock",
         "return min(*limits, max(",
         "return max(*limits, max(",
     ),

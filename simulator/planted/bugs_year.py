@@ -32,8 +32,8 @@ YEAR: Final = (
     ),
     Mutation(
         "year: an outage counts as idleness",
-        "raftlog.processing.state.inputs",
-        "max(self.quiet_since_ms, self.watched_since_ms)",
+        "raftlog.processing.state.clock",
+        "max(self.quiet_since_ms, self._watched_since_ms)",
         "self.quiet_since_ms",
         profile=_year("readings", "outage outlasts idle", months=1),
     ),

@@ -80,7 +80,7 @@ class StateFailures:
         # fields. After a change of version (``saved.former`` is set), require a success of the current
         # version too.
         return any(
-            part.input_of(topic).newest > NEVER
+            part.input_of(topic).clock.newest > NEVER
             and not part.is_converted
             and (part.has_succeeded or part.saved.former is UNSET)
             for part in self._parts.values()

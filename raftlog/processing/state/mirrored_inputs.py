@@ -150,15 +150,15 @@ class _Watch:
         else:
             break_ms = self._overdue_ms = lookup.steady_ms - self._due_ms
         if break_ms > self._observation.patience_ms:
-            source.watched_since_ms = lookup.steady_ms
             # The mirror has had an outage. Freeze the watermark for a while, so that the delayed records do
             # not count as late when they arrive.
             #
             # ``has_checked`` means that the mirror has reported that it is back. Its records can arrive
             # before that report, so freeze without the report too, unless this worker has a backlog. A mirror
             # that stays down must not keep the backlog's windows open for ever.
-            if self._has_grace and (has_checked or not (source.has_lag or source.waiting)):
-                source.begin_grace(lookup.steady_ms + self._observation.grace_ms(break_ms), lookup.wall_ms)
+            has_grace = self._has_grace and (has_checked or not (source.has_lag or source.waiting))
+            grace_ms = self._observation.grace_ms(break_ms) if has_grace else 0
+            source.clock.note_break(lookup.steady_ms, lookup.steady_ms + grace_ms, lookup)
         return _dated_back(lookup, note.complete_ms) if note.complete_ms else None
 
 

@@ -11,11 +11,11 @@ from collections.abc import Callable
 from itertools import islice
 from typing import Final
 
+from raftlog.processing.state.clock import JUMP_MS
 from raftlog.processing.state.inputs import Input
 from raftlog.record.types import Record
 from raftlog.stateful import FOREVER
 
-JUMP_MS: Final = 3_600_000
 SUCCESSORS: Final = 3
 """A timestamp is an outlier only if it is far ahead of this many following records.
 
@@ -27,11 +27,8 @@ _SEARCHED_MAX: Final = 100
 
 def ordinary_time_max(source: Input) -> int:
     """Return the highest time that the input's next record can have without being a possible outlier."""
-    # Do not look for outlying timestamps where records are not in time order: in a join's table during its
-    # initial load, and among retried dead letters.
-    if source.lateness_ms is None or source.load_until or source.retried:
-        return FOREVER
-    return source.watermark + source.lateness_ms + JUMP_MS
+    # Retried dead letters are not in time order, so none of them is an outlier.
+    return FOREVER if source.retried else source.clock.ordinary_time_max
 
 
 def is_outlier(source: Input, at: int, time_of: Callable[[Input, Record], int | None]) -> bool | None:

@@ -17,7 +17,7 @@ from typing import Final
 
 from raftlog.client.work.work import Work
 from raftlog.errors import RaftlogError
-from raftlog.processing.state.inputs import combined
+from raftlog.processing.state.clock import combined
 from raftlog.processing.state.partition import PartitionState
 from raftlog.processing.state.topic import StateTopic
 from raftlog.stateful import FOREVER, NEVER

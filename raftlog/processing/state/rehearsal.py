@@ -102,6 +102,8 @@ def _copy_of(part: PartitionState, store: _StoreView) -> PartitionState:
     the original.
     """
     other, inputs = copy(part), list(map(copy, part.inputs))
+    for each in inputs:
+        vars(each).update(clock=copy(each.clock))
     input_of = {each.place.topic: each for each in inputs}.__getitem__
     vars(other).update(store=store, inputs=inputs, input_of=input_of)
     return other
@@ -207,7 +209,7 @@ class _Scratch:
 
     def _accept_watermarks(self, record: Record) -> None:
         source = self._part.input_of(record.topic)
-        if self._has_timers and self._event_time is not None and source.lateness_ms is None:
+        if self._has_timers and self._event_time is not None and source.clock.lateness_ms is None:
             try:
                 forwarded = forwarded_in(record)
             except msgspec.DecodeError:

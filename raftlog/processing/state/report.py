@@ -183,8 +183,8 @@ class TimeReport:
     def _newest_held_back(self, part: PartitionState) -> int:
         """Return the highest event time in the inputs that another partition can hold back."""
         slowest = _slowest_input(part)
-        held = (each for each in part.inputs if each is not slowest or each.lateness_ms is None)
-        return max((each.newest for each in held), default=NEVER)
+        held = (each for each in part.inputs if each is not slowest or each.clock.lateness_ms is None)
+        return max((each.clock.newest for each in held), default=NEVER)
 
     def warn_of_timers_left(self, parts: Collection[PartitionState]) -> None:
         """Warn if timers are still pending at the end of a run with ``until="drain"``."""
@@ -224,7 +224,7 @@ class TimeReport:
         slowest = _slowest_input(part)
         if slowest.has_lag or (time.idle_ms is not None and not slowest.is_regrouped):
             return False
-        if part.newest == NEVER < slowest.limit and part.watermark == NEVER:
+        if part.newest == NEVER < slowest.clock.limit and part.watermark == NEVER:
             # All sources are idle and have never had a record, so no results are waiting for the watermark.
             return False
         return time.forward or self._work.drains or part.store.first_timer(FOREVER) is not None
@@ -250,14 +250,14 @@ class TimeReport:
 
 
 def _slowest_input(part: PartitionState) -> Input:
-    return min(part.inputs, key=lambda each: each.limit)
+    return min(part.inputs, key=lambda each: each.clock.limit)
 
 
 def _holder_of(part: PartitionState) -> str:
     source = _slowest_input(part)
-    if source.upstream is None:
+    if (known := source.clock.upstream) is None:
         return f"{source.place.topic}[{part.index}]"
-    limits = source.upstream_limits()
-    if source.upstream.source is None:
+    limits = source.clock.upstream_limits()
+    if known.source is None:
         return f"partition {limits.index(min(limits))} of the stage before {source.place.topic}"
-    return f"{source.upstream.source}[{limits.index(min(limits))}]"
+    return f"{known.source}[{limits.index(min(limits))}]"

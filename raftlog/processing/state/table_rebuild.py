@@ -128,7 +128,7 @@ class TableRebuilds:
             # The key's real tombstone was removed by compaction, so the time of the deletion is unknown.
             # Assume the earliest possible time, just after the newest record read so far. That way, no record
             # is joined with a row that had already been deleted.
-            tombstone: Record = Record(*source.place, source.offset, source.newest + 1, key, None, ())
+            tombstone: Record = Record(*source.place, source.offset, source.clock.newest + 1, key, None, ())
             scope = Scope(part, key, sys.maxsize, lambda record: record, lambda made, record: Effect())
             count += self._operator.delete_row(scope, tombstone)
             for address, entry in scope.changes.items():
