@@ -133,7 +133,7 @@ class InputClock:
         """The highest watermark of this input or its upstream partitions, ignoring the infinite one that
         ``until="drain"`` sets.
         """
-        return highest([self.watermark, *(self.upstream.watermarks.values() if self.upstream else ())])
+        return highest([self.watermark, *(self.upstream.marks if self.upstream else ())])
 
     # -- records ---------------------------------------------------------------------------------------------
 
@@ -277,19 +277,8 @@ class InputClock:
 
     def accept_forwarded(self, new: Forwarded) -> None:
         """Store the watermarks that the previous stage has sent. :meth:`follow_upstream` applies them."""
-        old = self.upstream or Forwarded(0, {})
-        self.upstream = Forwarded(
-            max(old.partitions, new.partitions),
-            old.watermarks | new.watermarks,
-            {index: at for index, at in old.idle.items() if index not in new.watermarks} | new.idle,
-            [*(index for index in old.ended if index not in new.watermarks), *new.ended],
-            new.source,
-            new.group,
-            new.former_group or (old.former_group if old.group == new.group else old.group),
-            {index: at for index, at in old.checked.items() if index not in new.watermarks} | new.checked,
-            new.idle_after_ms,
-        )
-        self._idle_limit = min(self.upstream_limits())
+        self.upstream = (self.upstream or Forwarded(0, {})).updated(new)
+        self._idle_limit, _ = self.upstream.slowest
         self.checked_ms = min(self.upstream.checked.values(), default=FOREVER)
 
     def follow_upstream(self, confirmed: int) -> None:
@@ -297,21 +286,15 @@ class InputClock:
         have reported one.
         """
         if self.upstream is not None and self.upstream.watermarks:
-            marks = [NEVER if each is None else each for each in self.upstream.watermarks.values()]
+            marks = [NEVER if each is None else each for each in self.upstream.marks]
             self.advance_to(combined(marks, [self._idle_limit], confirmed))
-
-    def upstream_limits(self) -> list[int]:
-        """Return the limit of each upstream partition, which is NEVER if it has not reported yet."""
-        known = self.upstream or Forwarded(1, {})
-        marks = (known.watermarks.get(index, NEVER) for index in range(max(known.partitions, 1)))
-        return [known.idle.get(index, FOREVER if at is None else at) for index, at in enumerate(marks)]
 
     @property
     def has_upstream_ended(self) -> bool:
         """Whether the upstream stage has finished its last run, or is of a kind that would not say so."""
         if (known := self.upstream) is None:
             return self.newest > NEVER  # a forwarding stage writes watermarks with its first outputs
-        return known.source is None or all(
-            index in known.ended or known.watermarks.get(index) == FOREVER
-            for index in range(known.partitions)
+        return known.source is None or (
+            known.first_missing is None
+            and all(index in known.ended or at == FOREVER for index, at in known.watermarks.items())
         )

@@ -257,7 +257,7 @@ def _holder_of(part: PartitionState) -> str:
     source = _slowest_input(part)
     if (known := source.clock.upstream) is None:
         return f"{source.place.topic}[{part.index}]"
-    limits = source.clock.upstream_limits()
+    _, index = known.slowest
     if known.source is None:
-        return f"partition {limits.index(min(limits))} of the stage before {source.place.topic}"
-    return f"{known.source}[{limits.index(min(limits))}]"
+        return f"partition {index} of the stage before {source.place.topic}"
+    return f"{known.source}[{index}]"
