@@ -9,7 +9,7 @@ import pytest
 
 from raftlog.cli.consume import Start, Where, parse_start
 from raftlog.cli.format import as_json, template, unescape
-from raftlog.cli.produce import Line, MissingSeparator, split_lines
+from raftlog.cli.lines import Line, MissingSeparator, split_lines
 from raftlog.errors import ConfigError
 from raftlog.record.types import Record
 

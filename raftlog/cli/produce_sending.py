@@ -1,0 +1,170 @@
+"""Sends the records of ``raftlog produce``, and says which were written if it fails or is interrupted."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from raftlog.cli.advice import suggest
+from raftlog.cli.lines import BadLine, Line
+from raftlog.cli.produce_input import InputReader
+from raftlog.cli.progress import Progress
+from raftlog.cli.sent_lines import SentLines
+from raftlog.cli.session import say
+from raftlog.errors import DeliveryFailed, InvalidRecord, RaftlogError, RecordTooLarge, UnknownPartition
+from raftlog.record.partitioner import murmur2
+
+if TYPE_CHECKING:
+    from raftlog.api.log import Log
+    from raftlog.client.producer.sync_producer import Producer
+
+_KEYS_CHECKED: Final = 1_000
+"""How many keys of an import are compared with the partitions that they would choose."""
+
+
+class Destination(NamedTuple):
+    """Where the records go, and what the options set in all of them."""
+
+    topic: str
+    partition: int | None
+    keeps_partitions: bool
+    """Whether each record goes to the partition that its line names."""
+    key: bytes | None
+    headers: tuple[tuple[str, bytes], ...]
+    timestamp_ms: int | None
+
+
+class Upload:
+    """Sends the records of one input to a topic."""
+
+    def __init__(self, log: Log, producer: Producer, progress: Progress, to: Destination) -> None:
+        self.count = 0
+        """The number of records that have been passed to the producer."""
+        self.empty = 0
+        """How many of them have an empty value."""
+        self._log = log
+        self._producer = producer
+        self._progress = progress
+        self._to = to
+        self._sent = SentLines()
+        self._placed_keys: list[tuple[bytes, int]] = []
+        self._was_sending = False
+
+    def run(self, reader: InputReader) -> None:
+        """Send all records, and wait until they are acknowledged. An error says which ones were written."""
+        progress, lines = self._progress, reader.records()
+        try:
+            self._send_all(lines, reader)
+            if not self.count:
+                self._log.describe_topic(self._to.topic)  # Report a mistyped name even if the input is empty.
+            self._producer.flush()
+            if self._placed_keys:
+                _warn_of_other_partition_count(self._log, self._to.topic, self._placed_keys)
+        except (KeyboardInterrupt, SystemExit):
+            self._was_sending, progress.is_sending = progress.is_sending, False
+            # Wait without a timeout: the watchdog in ``interrupts`` ends the process if this takes too long.
+            self._producer._wait_for_all(None)
+            raise
+        except DeliveryFailed as error:
+            written = self.count - int(error.details.get("count", 0))
+            hint = f"{written} of {self.count} records were written; {self._sent.describe_failures()}"
+            raise DeliveryFailed(error.message, hint=hint) from error
+        except RaftlogError as error:
+            is_bad_line = isinstance(error, InvalidRecord | RecordTooLarge | UnknownPartition)
+            if not (is_bad_line or (self.count and progress.is_sending)):
+                raise
+            # ``send`` has ended, so clear ``is_sending`` now. Flushing the producer afterwards may block too.
+            progress.is_sending = False
+            raise self._line_error(BadLine if is_bad_line else type(error), error, reader.number) from error
+        finally:
+            progress.is_sending = False
+
+    def _send_all(self, lines: Iterable[Line], reader: InputReader) -> None:
+        producer, progress, to = self._producer, self._progress, self._to
+        has_failures = producer._core.sender.failed.has_unreported
+        for line in lines:
+            # If an earlier record has failed, flush now, which raises that record's error. Waiting for the
+            # final flush is not enough, because input from a pipe may never end.
+            if has_failures():
+                producer.flush()
+            named = line.partition if to.keeps_partitions else None
+            progress.is_sending = True
+            progress.latest = producer.send(
+                to.topic,
+                line.value,
+                key=line.key if to.key is None else to.key,
+                headers=line.headers or to.headers,
+                partition=to.partition if named is None else named,
+                timestamp_ms=line.timestamp_ms if to.timestamp_ms is None else to.timestamp_ms,
+            )
+            self.count += 1
+            self._sent.add(reader.number, progress.latest)
+            progress.is_sending = False
+            self.empty += line.value == b""
+            if line.key and named is not None and len(self._placed_keys) < _KEYS_CHECKED:
+                self._placed_keys.append((line.key, named))
+
+    def _line_error(self, kind: type[RaftlogError], error: RaftlogError, number: int) -> RaftlogError:
+        """Flush the producer, and return the error for a rejected input line, with a hint that says how many
+        records were written before it.
+        """
+        written, failures, hint = self.count, "", error.hint
+        if self._to.keeps_partitions and isinstance(error, UnknownPartition):
+            hint = _too_few_partitions_hint(self._to.topic, "N")
+        try:
+            self._producer.flush()
+        except DeliveryFailed as failed:
+            written -= int(failed.details.get("count", 0))
+        if written < self.count:
+            failures = f"; {self._sent.describe_failures()}"
+        message = error.message if isinstance(error, BadLine) else f"line {number}: {error.message}"
+        before = f"{written} record{' was' if written == 1 else 's were'} written before it{failures}"
+        return kind(message, hint=f"{hint}; {before}" if hint else before)
+
+    def describe_interruption(self) -> str:
+        """Return the message that tells the user which records were written before an interruption."""
+        missing = min(self._producer._count_unacknowledged(), self.count)
+        text = f"{self.count - missing} record{'' if self.count - missing == 1 else 's'} acknowledged"
+        if missing:
+            text += f", and {missing} unacknowledged, which may or may not have been written"
+        if self._was_sending:
+            text += "; the next one was being sent"
+        return f"{text}; the rest of the input was not sent"
+
+
+def check_partitions(log: Log, topic: str, needed: int) -> None:
+    """Check that the topic has at least ``needed`` partitions, before any record is sent.
+
+    Raises:
+        UnknownPartition: The topic has too few partitions.
+    """
+    if needed <= 1:
+        return
+    there = len(log.describe_topic(topic).partitions)
+    if there < needed:
+        raise UnknownPartition(
+            f"the records refer to partitions up to {needed - 1}, but topic {topic!r} has only {there}: "
+            "nothing was written",
+            hint=_too_few_partitions_hint(topic, str(needed)),
+        )
+
+
+def _warn_of_other_partition_count(log: Log, topic: str, placed_keys: list[tuple[bytes, int]]) -> None:
+    """Warn if imported records were partitioned by key for a topic with fewer partitions."""
+    hashes = [(murmur2(key) & 0x7FFFFFFF, partition) for key, partition in placed_keys]
+
+    def fits(count: int) -> bool:
+        return all(key_hash % count == partition for key_hash, partition in hashes)
+
+    there = len(log.describe_topic(topic).partitions)
+    if not fits(there) and any(map(fits, range(1, there))):
+        say(
+            f"warning: the records kept their partitions, but topic {topic!r} has more partitions than their "
+            "source, so new records with the same keys will go to other partitions: recreate the topic, and "
+            "import them with --by-key"
+        )
+
+
+def _too_few_partitions_hint(topic: str, count: str) -> str:
+    alter = suggest("raftlog topics alter", topic, partitions=count)
+    return f"pass --by-key to partition by key instead, or add partitions with {alter}"
