@@ -6,7 +6,7 @@ A column gets a type other than string only if every cell of the whole file has 
 from __future__ import annotations
 
 import re
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Mapping
 from math import isfinite
 from typing import Any, Final
@@ -24,6 +24,7 @@ _KINDS: Final = re.compile(
     re.VERBOSE | re.IGNORECASE | re.ASCII,
 )
 _NUMBERS: Final = frozenset({"integer", "float", "thousands"})
+_AMOUNTS: Final = _NUMBERS | {"formatted"}
 _PARSERS: Final[dict[str, Callable[[str], Any]]] = {
     # pandas writes integers as "7.0" if their column has an empty cell. Parse such cells as integers, because
     # a float cannot be used as a record key.
@@ -44,18 +45,30 @@ class ColumnTypes:
     Args:
         rows: Each row as (line number, cells by column name).
         warn: Is called with a message for each column whose type may not be the intended one.
+
+    Attributes:
+        spoiled: The columns that are written as strings although most of their cells look like numbers.
     """
 
     def __init__(self, rows: Iterable[tuple[int, Mapping[str, str]]], warn: Callable[[str], None]) -> None:
         examples: defaultdict[str, dict[str, str]] = defaultdict(dict)
+        counts = Counter[tuple[str, str]]()
         for number, row in rows:
             for name, cell in row.items():
                 # Create the column's entry even if this cell is empty, so that the columns keep the file's
                 # order.
                 kinds = examples[name]
-                if (text := cell.strip()) and (kind := _kind_of(text)) not in kinds:
-                    kinds[kind] = f"line {number} has {text!r:.40}"
+                if text := cell.strip():
+                    counts[name, kind := _kind_of(text)] += 1
+                    if kind not in kinds:
+                        kinds[kind] = f"line {number} has {text!r:.40}"
         self._types = {name: _type_of(name, kinds, warn) for name, kinds in examples.items()}
+        self.spoiled: Final = [
+            name
+            for name, kinds in examples.items()
+            if _is_mixed(kinds.keys() - {"missing"})
+            and sum(counts[name, each] for each in _AMOUNTS) > counts[name, "text"] + counts[name, "id"]
+        ]
 
     def __str__(self) -> str:
         return ", ".join(f"{name!r} {kind}" for name, kind in self._types.items())
@@ -74,6 +87,11 @@ class ColumnTypes:
         return str(value).lower() if isinstance(value, int) else cell
 
 
+def _is_mixed(kinds: set[str]) -> bool:
+    """Return whether a column has numbers, but also cells that keep it from being written as numbers."""
+    return bool(kinds & _AMOUNTS) and not (kinds <= _NUMBERS or kinds <= {"id", "integer"})
+
+
 def _type_of(name: str, examples: Mapping[str, str], warn: Callable[[str], None]) -> str:
     """Choose a column's type. ``examples`` has one example for each kind of value found in the column."""
     kinds = examples.keys() - {"missing"}
@@ -85,7 +103,7 @@ def _type_of(name: str, examples: Mapping[str, str], warn: Callable[[str], None]
                 f"warning: in column {name!r}, {examples['thousands']}, whose dot is read as a decimal point"
             )
         return "float"
-    if kinds & {*_NUMBERS, "formatted"} and not kinds <= {"id", "integer"}:
+    if _is_mixed(kinds):
         obstacle = next(each for kind, each in examples.items() if kind in kinds - _NUMBERS)
         warn(
             f"warning: column {name!r} is written as strings, because {obstacle}; if it holds numbers, "

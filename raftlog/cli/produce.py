@@ -23,6 +23,7 @@ from raftlog.cli.lines import (
 from raftlog.cli.produce_input import InputFormat, InputReader
 from raftlog.cli.produce_sending import Destination, Upload, check_partitions
 from raftlog.cli.progress import Progress
+from raftlog.cli.questions import ask_at_terminal
 from raftlog.cli.session import ClusterOption, connected, explain, say
 from raftlog.cli.topics import TopicArgument
 from raftlog.errors import (
@@ -85,7 +86,8 @@ def produce(
         flag_option(
             "--typed",
             help="With --csv: write numbers, booleans and nulls, with one type for each column. The whole "
-            "input is read first. A column with values such as 00501 or 1,234 is written as strings.",
+            "input is read first. A column with values such as 00501 or 1,234 is written as strings. "
+            "If most of its cells are numbers, the command first asks, provided that it runs in a terminal.",
         ),
     ] = False,
     timestamp: Annotated[
@@ -151,6 +153,9 @@ def produce(
     ] = "lz4",
     quiet: Annotated[
         bool, flag_option("--quiet", "-q", help="Do not print the number of records written.")
+    ] = False,
+    yes: Annotated[
+        bool, flag_option("--yes", "-y", help="With --typed: do not ask before writing numbers as strings.")
     ] = False,
 ) -> None:
     """Write each line of stdin as a record, and wait until a majority of replicas has acknowledged all of
@@ -219,7 +224,11 @@ def produce(
         tell = (lambda message: None) if quiet else say
         if typed:
             log.describe_topic(topic)  # Fail on an unknown topic before the whole input is copied.
-            tell(f"columns: {reader.infer_types(files)}")
+            types = reader.infer_types(files)
+            tell(f"columns: {types}")
+            if types.spoiled and not yes:
+                columns = ", ".join(map(repr, types.spoiled))
+                ask_at_terminal(f"Write {columns} as strings, which aggregates such as sum will reject?")
         elif sys.stdin.isatty():
             log.describe_topic(topic)  # Fail on an unknown topic before the user types anything.
             tell("each line that you type becomes a record; press Ctrl-D to finish")

@@ -1,10 +1,16 @@
 """Tests for ``raftlog produce --csv --typed``, and for ``--timestamp``."""
 
 import json
+import os
+import pty
+import subprocess
+import sys
+from pathlib import Path
 
 import pytest
 
 from raftlog.cli.csv_types import ColumnTypes
+from raftlog.testing import LocalCluster
 
 
 @pytest.mark.parametrize(
@@ -33,6 +39,64 @@ def test_a_column_has_one_type(cells, values, warning):
     types = ColumnTypes(enumerate(rows, 2), warnings.append)
     assert repr([types.convert(row)["x"] for row in rows]) == repr(values or cells)
     assert [warning in each for each in warnings] == [True] * bool(warning)
+
+
+@pytest.mark.parametrize(
+    ("cells", "is_spoiled"),
+    [
+        (["2.5", "#DIV/0!", "3", "NA"], True),
+        (["1,250.75", "12,50"], True),
+        (["High Street", "12", "Low Road"], False),
+        (["10001", "10002", "00501"], False),
+        (["1", "2.5"], False),
+    ],
+)
+def test_a_column_is_spoiled_if_most_of_its_strings_are_numbers(cells, is_spoiled):
+    types = ColumnTypes(enumerate([{"x": each} for each in cells], 2), lambda message: None)
+    assert types.spoiled == ["x"] * is_spoiled
+
+
+@pytest.fixture(scope="module")
+def secured():
+    """A cluster with a login, which the command needs when it connects by address."""
+    with LocalCluster(users={"ann": "a-test-password"}, super_users="ann") as cluster:
+        yield cluster
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("options", "answer", "written"),
+    [([], b"\n", 0), ([], b"y\n", 3), (["--yes"], b"", 3), (["--key", "no"], b"", 0)],
+)
+def test_a_terminal_is_asked_before_numbers_are_written_as_strings(
+    secured, tmp_path, options, answer, written
+):
+    secured.log.create_topic(topic := tmp_path.name, partitions=1)
+    (path := tmp_path / "day.csv").write_text("shop,amount\na,2.5\na,#DIV/0!\na,4\n")
+    ours, theirs = pty.openpty()
+    os.write(ours, answer)
+    # A process without a controlling terminal acquires the first one that it opens.
+    script = f'exec "$@" 2<> {os.ttyname(theirs)}'
+    command = [Path(sys.executable).with_name("raftlog"), "produce", topic, "--csv", "--typed", *options]
+    login = {"RAFTLOG_SERVERS": secured.servers, "RAFTLOG_USER": "ann", "RAFTLOG_PASSWORD": "a-test-password"}
+    with path.open() as file:
+        environment = os.environ | login
+        done = subprocess.run(
+            ["sh", "-c", script, "sh", *command],
+            stdin=file,
+            env=environment,
+            start_new_session=True,
+            check=False,
+        )
+    shown = os.read(ours, 10_000).decode()
+    os.close(ours)
+    os.close(theirs)
+    assert (done.returncode == 0) == bool(written), shown
+    assert "Traceback" not in shown
+    assert ("'no'" in shown) == ("--key" in options)
+    assert ("line 3 has '#DIV/0!'" in shown) == ("--key" not in options)
+    assert ("Write 'amount' as strings" in shown) == bool(answer)
+    assert secured.log.describe_topic(topic).partitions[0].end_offset == written
 
 
 def test_a_spreadsheet_becomes_a_lookup_table(run, cluster):
