@@ -13,7 +13,7 @@ the record is late.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import Any
+from typing import Any, Literal
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 from raftlog import serde as serdes
@@ -39,7 +39,7 @@ def tumbling(
     key: Rekey | None = None,
     offset: Span = 0,
     timezone: str | ZoneInfo | None = None,
-    early: bool = False,
+    early: bool | Literal["batch"] = False,
 ) -> Window:
     """Return windows of a fixed size that do not overlap. By default, they are aligned to the epoch in UTC.
 
@@ -50,9 +50,9 @@ def tumbling(
 
     A dict of aggregates gives a dict as the result's ``value``, and a single aggregate gives a bare one.
     Aggregates take no ``initial``, ``merge`` or ``serde``. Tumbling and hopping windows add thousands of JSON
-    records to them in one pass. Sessions, ``early``, several sources, a ``timestamp`` function and any
-    ``value_deserializer`` but ``raftlog.serde.json`` take one record at a time, at about the speed of a
-    function of your own.
+    records to them in one pass. Sessions, ``early=True``, hopping windows with early results, several
+    sources, a ``timestamp`` function and any ``value_deserializer`` but ``raftlog.serde.json`` take one
+    record at a time, at about the speed of a function of your own.
 
     In a deserialized value, dates, times and UUIDs count as strings, an enum as its value, and an unset
     optional field of Protobuf as null. A Decimal is rejected, because a float would round it, so convert it
@@ -68,8 +68,10 @@ def tumbling(
         offset: Makes all windows begin this much later. With "6h", a day runs from 06:00 to 06:00.
         timezone: Aligns the windows to the clocks of a time zone, such as "Europe/Berlin". A day then has 23
             or 25 hours when the clocks change.
-        early: Also write a window's result so far after each of its records. Every result then has the field
-            ``final``, which is true only when the window closes.
+        early: Also write a window's result so far. With True, that happens after each of its records. With
+            "batch", each transaction writes one result for each window that has received records, which is
+            much cheaper with a backlog, and suits a table that keeps each window's latest result. Either way,
+            every result has the field ``final``, which is true only when the window closes.
 
     Raises:
         ConfigError: An argument is invalid.
@@ -89,7 +91,7 @@ def hopping(
     key: Rekey | None = None,
     offset: Span = 0,
     timezone: str | ZoneInfo | None = None,
-    early: bool = False,
+    early: bool | Literal["batch"] = False,
 ) -> Window:
     """Return windows of a fixed size, one of which starts every ``step``. See :func:`tumbling`."""
     size_ms, step_ms, offset_ms = span_ms(size, "size"), span_ms(step, "step"), span_ms(offset, "offset", 0)
@@ -115,6 +117,9 @@ def session(
 
     A record that arrives out of order can connect two sessions. ``merge`` is then called with the earlier and
     the later aggregate, and returns their combination. Named aggregates need no ``merge``.
+
+    ``early`` cannot be "batch", because a session's start and end change, so its results would not replace
+    each other in a table.
     """
     if (aggregates := _named(add, initial, serde, merge)) is not None:
         return NamedSessionWindows(span_ms(gap, "gap"), aggregates, key, early)

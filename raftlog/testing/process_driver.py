@@ -20,6 +20,7 @@ from raftlog.processing.item import Item
 from raftlog.processing.output import Converter
 from raftlog.processing.output_check import FailedResult, OutputCheck
 from raftlog.processing.state.call import StateCall
+from raftlog.processing.state.early_results import early_items
 from raftlog.processing.state.partition import PartitionState
 from raftlog.processing.state.step import Step
 from raftlog.processing.state.verdicts import Verdicts
@@ -194,7 +195,7 @@ class ProcessDriver:
         while part.has_work():
             step = Step(self._call, verdicts, [part], lambda _item, error: errors.append(error))
             step.run(CallWatch(0.0), sys.maxsize)
-            for item in step.items[part]:
+            for item in step.items[part] + early_items(part):
                 kept = self.late if item.kind == "late" else self.outputs
                 kept.extend(self._record_of(each, self._written) for each in item.outputs)
             if step.failure is not None:

@@ -35,6 +35,7 @@ from raftlog.stateful import KeyState, State, check_serde
 
 Add: TypeAlias = Callable[[Any, Record], Any]
 Rekey: TypeAlias = Callable[[bytes, int, int], bytes | None]
+Early: TypeAlias = bool | Literal["batch"]
 _Bounds: TypeAlias = list[tuple[int, int]]
 
 BLOCK_WINDOWS_MAX: Final = 64
@@ -52,16 +53,16 @@ class Window(ABC):
     close it. All open windows of the key are then one value, and the rules for your function apply.
     """
 
-    _early = False  # for instances that an older release has pickled
+    _early: Early = False  # for instances that an older release has pickled
 
     def __init__(
-        self, add: Add, initial: Any, serde: serdes.Serde[Any], key: Rekey | None, early: bool = False
+        self, add: Add, initial: Any, serde: serdes.Serde[Any], key: Rekey | None, early: Early = False
     ) -> None:
         for name, function in (("add", add), ("key", key or add)):
             if not callable(function):
                 raise ConfigError(f"{name} must be callable, got {function!r}")
-        if not isinstance(early, bool):
-            raise ConfigError(f"early must be True or False, got {early!r}")
+        if not isinstance(early, bool) and early != "batch":
+            raise ConfigError(f"early must be True, False or 'batch', got {early!r}")
         self._add = add
         self._serde = check_serde(serde)
         self._key = key
@@ -303,6 +304,11 @@ class FixedWindows(WindowOperator):
 
     def __call__(self, record: Record, state: KeyState) -> list[Output] | None:
         """Add a record to its windows, and return the early results, if there are any."""
+        if self._early == "batch":
+            raise ConfigError(
+                "a window with early='batch' cannot be called by a function",
+                hint="pass the window itself to log.process, or use early=True",
+            )
         rows: Rows = state.value or []
         bounds = self._bounds_at(record.timestamp_ms)
         add = self._add if len(bounds) == 1 else self._add_copy
@@ -409,7 +415,7 @@ class FixedWindows(WindowOperator):
         self, part: PartitionState, bytes_max: int, deserialized: Callable[[Record], Record] | None
     ) -> Update | None:
         """Return a fast function for adding a record to a tumbling window, or None if it cannot be used."""
-        if not self.is_tumbling or self._early or not self._is_json or part.version < NEW_FORMAT:
+        if not self.is_tumbling or self._early is True or not self._is_json or part.version < NEW_FORMAT:
             return None
         entries, add = part.store.entries, self._add
         start = end = 0
@@ -467,6 +473,12 @@ class SessionWindows(WindowOperator):
         super().__init__(*arguments)
         if not callable(merge):
             raise ConfigError(f"merge must be callable, got {merge!r}")
+        if self._early == "batch":
+            raise ConfigError(
+                "a session cannot have early='batch', because its start and end change, so a later result "
+                "would not replace the earlier ones",
+                hint="use early=True, or a tumbling or hopping window",
+            )
         self._gap_ms = gap_ms
         self._merge = merge
 
