@@ -131,8 +131,10 @@ class EventTime:
             epoch or an ISO 8601 string with a time zone. It may also be a function that takes a record and
             returns milliseconds. By default, the time is ``record.timestamp_ms``.
         idle: After a worker has seen a partition stay without new records for this long, the partition no
-            longer holds back other inputs or the next stage, and its watermark advances with the clock. The
-            count begins again after an outage or a restart.
+            longer holds back other inputs or the next stage, and its watermark advances with the clock. For
+            a tumbling window, it stops at the end of the newest record's window, unless a stage with state
+            precedes the window or watermarks are forwarded. The count begins again after an outage or a
+            restart.
         forward: Write the watermarks to the sink, for a next stage with ``lateness="upstream"``.
             :func:`raftlog.regroup` builds such stages for you.
         hold: Keep the forwarded watermarks this far behind, because the function writes outputs with

@@ -48,7 +48,7 @@ class Stages:
         part.current = promise
 
     def forward(self, worker):
-        if promises := (forwarder := self.forwarders[worker]).unsent(self.level):
+        if promises := (forwarder := self.forwarders[worker]).unsent(self.partitions, self.level):
             self.clock.accept_forwarded(forwarder.message(promises, self.partitions, self.level))
             forwarder.note_committed(promises, 0.0)
         self.clock.follow_upstream(FOREVER)

@@ -15,7 +15,7 @@ Five kinds of evidence reach an :class:`InputClock`:
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
 from raftlog.processing.state.idleness import BUFFERED_MS_MAX, Lookup
@@ -51,9 +51,13 @@ class InputClock:
     Args:
         lateness_ms: how far the watermark stays behind the records, or None if it does not follow them.
         idle_after_ms: the ``idle`` timeout, or None if silence does not advance this watermark.
+        bound: see :attr:`Work.silence_bound`.
     """
 
-    def __init__(self, lateness_ms: int | None, idle_after_ms: int | None) -> None:
+    def __init__(
+        self, lateness_ms: int | None, idle_after_ms: int | None, bound: Callable[[int], int] | None = None
+    ) -> None:
+        self._bound: Final = bound
         self.lateness_ms: Final = lateness_ms
         self._idle_after_ms: Final = idle_after_ms
         self._watched_since_ms = NEVER
@@ -74,7 +78,9 @@ class InputClock:
     def restore(self, saved: InputProgress) -> None:
         """Return to a committed state. Call this before any other method."""
         self.watermark = saved.watermark
-        self.newest = max(saved.newest, saved.watermark if saved.watermark < FOREVER else NEVER)
+        # Release 1.1 does not store ``newest``, so the watermark stands in for it. It must not replace a
+        # stored value, or silence would close one more window after each restart.
+        self.newest = saved.watermark if saved.newest == NEVER and saved.watermark < FOREVER else saved.newest
         """The highest event time so far."""
         self._deferred_ms = NEVER
         """The highest event time that was capped by ``ceiling_ms``. The watermark catches up to it when the
@@ -204,7 +210,10 @@ class InputClock:
             # been advanced. Time in which no worker checked the input counts too, because producers have
             # since had the whole ``idle`` timeout to send any buffered records.
             owed_ms = lookup.steady_ms - self.quiet_since_ms - self._idle_ms
-            step_ms = max(0, min(owed_ms, lookup.wall_ms - (self.lateness_ms or 0) - self.watermark))
+            limit = lookup.wall_ms - (self.lateness_ms or 0)
+            if self._bound is not None:
+                limit = min(limit, self._bound(self.newest))
+            step_ms = max(0, min(owed_ms, limit - self.watermark))
             self.watermark += step_ms
             self._idle_ms += step_ms
         return is_first

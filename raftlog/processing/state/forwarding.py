@@ -7,7 +7,7 @@ all its partitions, which lets the next stage advance exactly as far as the sepa
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Final
 
 from raftlog.client.work.work import Work
@@ -20,6 +20,19 @@ FORWARD_S: Final = 1.0
 """The minimum interval at which a worker sends watermarks to the next stage. Urgent changes, such as the end
 of idleness, are sent at once.
 """
+
+
+def may_rest(work: Work, parts: Collection[PartitionState], partitions: int) -> bool:
+    """Return whether a worker may stop forwarding its checks once its watermarks have reached their bounds.
+
+    The next stage needs those checks as long as records may reach it from elsewhere. The worker must
+    therefore own all ``partitions`` of its stage, they must all be idle, and no other stage may read a topic
+    of the user's.
+    """
+    if work.silence_bound is None or len(parts) < partitions or not all(each.is_idle for each in parts):
+        return False
+    others = {name for stage in work.stages if stage.group != work.group for name in stage.source}
+    return others <= set(work.internal_topics)
 
 
 class Forwarder:
@@ -36,12 +49,16 @@ class Forwarder:
         self._summarised: set[int] = set()
         """The partitions for which the last committed summary stands."""
 
-    def unsent(self, feature_level: int) -> dict[PartitionState, Promise]:
-        """Return the promises to send, if anything has changed since the last ones were sent."""
+    def unsent(self, partitions: int, feature_level: int) -> dict[PartitionState, Promise]:
+        """Return the promises to send, if anything has changed since the last ones were sent. The stage has
+        this many partitions in total.
+        """
         if (time := self._work.config.event_time) is None or not time.forward:
             return {}
         promises = {part: part.promise() for part in self._parts.values()}
         changed = {part: each for part, each in promises.items() if each != part.forwarded}
+        if may_rest(self._work, promises, partitions) and _have_one_watermark(promises):
+            return {}
         if feature_level < SUMMARY_LEVEL:
             return changed
         # The last summary may have the low watermark of a partition that has since moved to another worker.
@@ -55,7 +72,7 @@ class Forwarder:
     def message(
         self, promises: Mapping[PartitionState, Promise], partitions: int, feature_level: int
     ) -> Forwarded:
-        """Return what to send for these promises. The stage has this many partitions in total."""
+        """Return what to send for these promises."""
         entries, summaries = {part.index: each for part, each in promises.items()}, {}
         if feature_level >= SUMMARY_LEVEL and len(entries) > 1:
             index, lowest = _lowest_of(entries)
@@ -79,6 +96,15 @@ class Forwarder:
         for part, each in promises.items():
             part.forwarded = each
         self._summarised, self._forward_at = {part.index for part in promises}, now + FORWARD_S
+
+
+def _have_one_watermark(promises: Mapping[PartitionState, Promise]) -> bool:
+    """Return whether all partitions have the same watermark, and the next stage has received it.
+
+    That stage then has no idle partition to pass, so it needs no further check, even after a restart.
+    """
+    both = [*promises.values(), *(part.forwarded for part in promises)]
+    return len({each and (each.watermark, each.has_ended) for each in both}) == 1
 
 
 def _lowest_of(promises: Mapping[int, Promise]) -> tuple[int, Promise]:

@@ -15,6 +15,9 @@ and the worker warns if that keeps happening.
 A later stage waits for an idle partition's open windows and timers. So that these do not delay a replay, the
 partition's watermark rises to the lowest one among the stage's active partitions, or to the highest if all
 are idle.
+
+Before a tumbling window, silence advances a watermark only to the end of the newest record's window
+(:class:`SilenceBound`). The later windows stay open for a feed that uploads each period's records afterwards.
 """
 
 from __future__ import annotations
@@ -25,6 +28,7 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 from raftlog.client.work.work import Work
+from raftlog.processing.state.window_bounds import bounds_at
 from raftlog.stateful import FOREVER, NEVER
 from raftlog.util.commands import shell_command
 
@@ -60,6 +64,20 @@ class Lookup(NamedTuple):
     """The time on a monotonic clock, which is used to measure how long an input has had no records."""
     wall_ms: int
     """The time by the wall clock, for comparing with event times and with the times of other workers."""
+
+
+class SilenceBound(NamedTuple):
+    """Says how far silence may advance a watermark that closes these tumbling windows."""
+
+    size_ms: int
+    offset_ms: int
+    zone: str | None
+    hold_ms: int = 0
+    """How much the stages between the input and the window hold the watermark back."""
+
+    def __call__(self, newest: int) -> int:
+        """Return the watermark that closes the window of the time ``newest``, and no later one."""
+        return bounds_at(newest, self.size_ms, self.size_ms, self.offset_ms, self.zone)[-1][1] + self.hold_ms
 
 
 def quiet_interval_ms(quiet_ms: int) -> int:

@@ -2,7 +2,8 @@
 
 This matters if the stage forwards its watermarks to another stage. An idle partition's own watermark advances
 only in real time. When old records are replayed, an open window in that partition would therefore hold back
-the whole next stage for the window's full length.
+the whole next stage for the window's full length. A worker that may rest (``forwarding``) also needs all its
+partitions to have the same watermark.
 
 The watermarks of other workers are read from the progress records that they commit to the state topic. The
 status reports that the coordinator keeps are not used, because they may be left over from before a rewind.
@@ -18,6 +19,7 @@ from typing import Final
 from raftlog.client.work.work import Work
 from raftlog.errors import RaftlogError
 from raftlog.processing.state.clock import combined
+from raftlog.processing.state.forwarding import may_rest
 from raftlog.processing.state.partition import PartitionState
 from raftlog.processing.state.topic import StateTopic
 from raftlog.stateful import FOREVER, NEVER
@@ -50,15 +52,13 @@ class Peers:
         if time is None or not time.forward or time.idle_ms is None or time.lateness_ms is None:
             return
         others, self._others = self._others, {}
-        # Select the idle partitions that are worth advancing. They must have a timer, such as an open window,
-        # that waits for the watermark. Their watermark must also be below ``present_ms``, because records
-        # with later times may still arrive.
+        # Select the idle partitions that are worth advancing. Unless the worker may rest, they must have a
+        # timer, such as an open window, that waits for the watermark. Their watermark must also be below
+        # ``present_ms``, because records with later times may still arrive.
         present_ms = now_ms - time.lateness_ms - time.idle_ms
-        behind = [
-            part
-            for part in self._parts.values()
-            if part.is_idle and part.watermark < present_ms and part.store.first_timer(FOREVER) is not None
-        ]
+        behind = [part for part in self._parts.values() if part.is_idle and part.watermark < present_ms]
+        if not may_rest(self._work, self._parts.values(), self._topic.partitions):
+            behind = [part for part in behind if part.store.first_timer(FOREVER) is not None]
         if not behind:
             return
         known = others | {index: (part.watermark, part.is_idle) for index, part in self._parts.items()}

@@ -161,7 +161,10 @@ class TimeReport:
         self._stalled.clear()
         for part in parts:
             standstill, newest = before.get(part.index), self._newest_held_back(part)
-            if standstill is None or standstill.watermark != part.watermark:
+            # Before a tumbling window, the watermark is meant to stand still while no window is open. If that
+            # time counted, the first record after it would be reported as waiting.
+            is_resting = self._work.silence_bound is not None and part.store.first_timer(FOREVER) is None
+            if standstill is None or standstill.watermark != part.watermark or is_resting:
                 standstill = _Standstill(part.watermark, now, newest)
             standstill.note_newest(newest, now)
             self._standstills[part.index] = standstill
