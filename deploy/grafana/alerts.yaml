@@ -236,6 +236,17 @@ groups:
           description: >-
             `raftlog dead-letters list TOPIC --cluster '{{ $labels.cluster }}'` says why; add `--from` for a custom
             dead-letter topic. Fix the cause, and retry them.
+      - alert: RaftlogLateRecords
+        # The metric covers the last five minutes, so one burst keeps it up for long enough.
+        expr: sum by (cluster, group) (ray_raftlog_processor_recent_records{timing="late"}) >= 10
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} records of group {{ $labels.group }} have recently missed their windows"
+          runbook: docs/process/windows.md#late-records
+          description: >-
+            `raftlog groups describe GROUP --cluster '{{ $labels.cluster }}'` says by how much they were late, and
+            which lateness would have counted them.
       - alert: RaftlogRequestsRefused
         expr: 'sum by (cluster) (rate(ray_raftlog_request_errors_total{error="Busy"}[5m])) > 10'
         for: 10m
@@ -320,7 +331,7 @@ groups:
         expr: >-
           max by (cluster, kind) (ray_raftlog_health_problems{
           kind!~"archive|behind|controller|damaged|dead|deployment|disk|filling",
-          kind!~"lag|lost|metadata|power|processor|room|stalled|unwritable"}) > 0
+          kind!~"lag|late|lost|metadata|power|processor|room|stalled|unwritable"}) > 0
           or (max by (cluster, kind) (ray_raftlog_health_problems{kind="archive"}) > 0
           unless on (cluster) ALERTS{alertname=~"RaftlogArchiveBehind|RaftlogArchiveLoses|RaftlogPartitionOffline"})
         for: 5m

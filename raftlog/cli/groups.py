@@ -19,14 +19,16 @@ from raftlog.cli.restoring import is_at_terminal, rewind_group, with_restore_poi
 from raftlog.cli.session import ClusterOption, JsonOption, connected, console, print_json, say
 from raftlog.cli.tables import Table
 from raftlog.cli.times import POINT_HELP, TIMES_HELP, check_number, say_time
-from raftlog.errors import ConfigError, UnknownGroup
-from raftlog.record.pipeline_layout import PipelineLayout
+from raftlog.errors import ConfigError, RaftlogError, UnknownGroup
+from raftlog.record.pipeline_layout import PipelineLayout, late_topic_of
 from raftlog.record.state_records import REPLAY_EFFECTS
+from raftlog.record.time_status import LateRecords, explain_lateness
 from raftlog.util.times import parse_time
 from raftlog.util.units import format_rounded_duration
 from raftlog.util.visible import visible
 
 if TYPE_CHECKING:
+    from raftlog.api.log import Log
     from raftlog.client.admin.descriptions import GroupDescription
     from raftlog.client.admin.groups import ResetTo
     from raftlog.record.types import TopicPartition
@@ -99,16 +101,17 @@ def describe(
             # started yet, because its group does not exist.
             with suppress(UnknownGroup):
                 described.append(log.describe_group(stage))
+        stored = [None if as_json else _stored_late_records(log, each) for each in described]
     if as_json:
         print_json(described[0])
         return
-    for each in described:
+    for each, late in zip(described, stored, strict=True):
         if each is not described[0]:
             console().print("\nearlier stage: ", end="")
-        _print_group(each, cluster)
+        _print_group(each, cluster, late)
 
 
-def _print_group(group: GroupDescription, cluster: str = "default") -> None:
+def _print_group(group: GroupDescription, cluster: str = "default", late: LateRecords | None = None) -> None:
     from rich.markup import escape
 
     from raftlog.record.mirror_notes import decode_note, mirrored_topic
@@ -126,7 +129,7 @@ def _print_group(group: GroupDescription, cluster: str = "default") -> None:
     elif group.protocol == "queue":
         facts = ["reads through a task queue"]
     out.print(f"group [bold]{escape(group.name)}[/bold], {', '.join(filter(None, [*facts, doubt]))}")
-    for line in _status_lines(group, cluster):
+    for line in [*(() if late is None else _late_lines(late)), *_status_lines(group, cluster)]:
         out.print(visible(line), markup=False)
     out.print()
     if group.processor is not None and group.processor.workers:
@@ -183,6 +186,7 @@ def _print_group(group: GroupDescription, cluster: str = "default") -> None:
     out.print(rows, markup=False)
 
 
+_STATE_TIMEOUT_S: Final = 10.0
 _PROCESSOR_STATES: Final = {
     "working": "working for {}",
     "waiting": "waiting out failures for {}",
@@ -207,7 +211,10 @@ def _status_lines(group: GroupDescription, cluster: str) -> Iterator[str]:
             yield f"last error, {format_rounded_duration(processor.error_age_s or 0)} ago: {processor.error}"
         if (times := processor.event_time) is not None:
             recent = f"{times.recent_late:,} of {times.recent_records:,} in the last five minutes"
-            yield f"late records: {times.late:,} ({recent})"
+            late = LateRecords(
+                times.late, times.partly_late, times.late_by_ms, times.least_lateness_ms, times.has_idle
+            )
+            yield from _late_lines(late, f" ({recent})")
         if not group.dead_letters:
             yield f"dead letters: {'unknown' if group.dead_letters is None else 'none'}"
     for each in group.dead_letters or ():
@@ -217,6 +224,31 @@ def _status_lines(group: GroupDescription, cluster: str) -> Iterator[str]:
     if oldest is not None and oldest.oldest_s is not None:
         age = format_rounded_duration(oldest.oldest_s)
         yield f"oldest unread record: written {age} ago, in {oldest.topic}[{oldest.partition}]"
+
+
+def _late_lines(late: LateRecords, recent: str = "") -> Iterator[str]:
+    partly = f", and {late.partly:,} that missed some of their hopping windows" if late.partly else ""
+    yield f"late records: {late.count:,}{partly}{recent}"
+    if late.by_ms:
+        yield f"they were {explain_lateness(late.by_ms, late.lateness_ms, late.has_idle)}"
+
+
+def _stored_late_records(log: Log, group: GroupDescription) -> LateRecords | None:
+    """Return the counts in the group's state, if it has any and no worker has reported since the brokers
+    started.
+    """
+    import asyncio
+
+    from raftlog.processing.state.topic import stored_progress
+
+    if group.processor is None:
+        # The rest of the description must appear even if the state cannot be read.
+        with suppress(RaftlogError, TimeoutError):
+            reading = stored_progress(log._connected().cluster, group.name)
+            stored = log._call(asyncio.wait_for(reading, _STATE_TIMEOUT_S))
+            if found := [each.late for each in stored if each.late]:
+                return sum(found, LateRecords())
+    return None
 
 
 def _shorten_member_id(member_id: str) -> str:
@@ -348,6 +380,7 @@ def rewind(
 
     if point is not None and to is None:
         with connected(ctx, cluster) as log:
+            _warn_of_late_replay(log, group)
             rewind_group(log, group, point, yes=yes)
         return
     if point is not None or to is None:
@@ -362,10 +395,21 @@ def rewind(
         if to != "latest":
             effects = "the open windows will be written incomplete" if to == "current" else REPLAY_EFFECTS
             typer.echo(f"note: {effects}", err=True)
+        if to not in ("latest", "current"):
+            _warn_of_late_replay(log, group)
         if not yes:
             ask(f"Delete all state of group {group}, and move its offsets?")
         found = with_restore_point(lambda **point: log._call(plan.run(target, **point)), asks=not yes)
     _print_offsets(found, as_json=False)
+
+
+def _warn_of_late_replay(log: Log, group: str) -> None:
+    if late_topic_of(group) in log.topics():  # only a pipeline with event time has this topic
+        say(
+            "note: a replay can find more late records than the live run did, such as those behind a record "
+            "whose time was ahead, and a table that upserts would then replace correct rows by ones that "
+            "lack them; to avoid that, raise EventTime(lateness=...) before you restart the pipeline"
+        )
 
 
 def _print_offsets(found: dict[TopicPartition, int], as_json: bool) -> None:

@@ -2,14 +2,50 @@
 
 from __future__ import annotations
 
+import math
 from typing import Final
 
 import msgspec
+
+from raftlog.util.units import format_duration, format_rounded_duration
 
 RECENT_S: Final = 300.0
 """The period for which records count as recent."""
 PARTITIONS_MAX: Final = 2_000
 """The maximum number of partitions that are reported for one processor."""
+
+
+class LateRecords(msgspec.Struct, frozen=True, array_like=True):
+    """How many records have missed their windows, and by how much."""
+
+    count: int = 0
+    """The number of records that have gone to the topic for late records."""
+    partly: int = 0
+    """The number of records that have missed only some of their hopping windows."""
+    by_ms: int = 0
+    """How much lower the watermark would have had to be for all these records to count in full."""
+    lateness_ms: int = 0
+    """The least ``lateness`` with which they would have counted, or 0 if another program sets it."""
+    has_idle: bool = False
+    """Whether ``idle`` may have advanced the watermark."""
+
+    def __add__(self, other: LateRecords) -> LateRecords:
+        return LateRecords(
+            self.count + other.count,
+            self.partly + other.partly,
+            max(self.by_ms, other.by_ms),
+            max(self.lateness_ms, other.lateness_ms),
+            self.has_idle or other.has_idle,
+        )
+
+
+def explain_lateness(by_ms: int, lateness_ms: int, has_idle: bool) -> str:
+    """Say by how much records were late, and what would have counted them. See :class:`LateRecords`."""
+    remedy = "raising the first stage's lateness by that much"
+    if lateness_ms:
+        remedy = f'EventTime(lateness="{format_duration(math.ceil(lateness_ms / 1000))}")'
+    text = f"late by up to {format_rounded_duration(by_ms / 1000)}, and {remedy} would have counted them"
+    return text + (", unless idle= closed their windows: in that case, remove it too" if has_idle else "")
 
 
 class PartitionTime(msgspec.Struct, frozen=True, array_like=True):
@@ -22,6 +58,8 @@ class PartitionTime(msgspec.Struct, frozen=True, array_like=True):
     """If the watermark is stalled, the partition that holds it back."""
     is_held_back: bool = False
     """Whether newer records keep arriving although the watermark is stalled."""
+    late: LateRecords = LateRecords()
+    """The late records since the partition's state began. Release 1.4 does not report them."""
 
 
 class TimeStatus(msgspec.Struct, frozen=True, array_like=True):
@@ -32,4 +70,7 @@ class TimeStatus(msgspec.Struct, frozen=True, array_like=True):
     """The number of late records so far."""
     recent_records: int = 0
     recent_late: int = 0
-    """How many of the recent records were late."""
+    """How many of the recent records were late, or partly late."""
+    recent: LateRecords = LateRecords()
+    total: LateRecords = LateRecords()
+    """The sum of the partitions' late records. Only brokers set this."""

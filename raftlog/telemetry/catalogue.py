@@ -249,7 +249,7 @@ RECENT_RECORDS = Metric(
     "raftlog_processor_recent_records",
     Kind.GAUGE,
     "Records that a processor with event time has read in about the last five minutes, by timing: on_time "
-    "or late.",
+    "or late. A record that misses some of its hopping windows is late.",
     ("timing", "group"),
 )
 STATE_ENTRIES = Metric(

@@ -65,7 +65,7 @@ PROBLEM_KINDS: Final = {
     "partitioner": ProblemKind("Producers send the same key to different partitions."),
     "keys": ProblemKind("Equal keys do not meet in a window, a join or a function with state."),
     "unmatched": ProblemKind("A join has never matched, or an optional field has never had a value."),
-    "late": ProblemKind("Many of a processor's recent records were late."),
+    "late": ProblemKind("Many of a processor's recent records were late.", ("RaftlogLateRecords",)),
     # Problems with users' programs, such as deployments and processors.
     "deployment": ProblemKind(
         "A deployment is down or stalled, has failed, is held or is not supervised.",

@@ -21,6 +21,7 @@ from raftlog.net.handshake import LocalIdentity
 from raftlog.net.rpc import ProducePartition, ProduceRequest
 from raftlog.net.rpc_losses import StoreLossRequest
 from raftlog.net.rpc_processors import ReportWorkerRequest
+from raftlog.record.time_status import TimeStatus
 from raftlog.record.worker_status import ProcessorSetup, WorkerReport
 from raftlog.security.credentials import Credentials
 from raftlog.storage.segments.segment import SEGMENT_HEADER_BYTES
@@ -203,8 +204,8 @@ def leave_a_group_behind(world):
         world.written(world.connection(0), many)
 
 
-def report(world, state, for_s=0.0):
-    request = ReportWorkerRequest(GROUP, "worker", ProcessorSetup((TOPIC,)), WorkerReport(state, for_s))
+def report(world, state, for_s=0.0, time=None):
+    request = ReportWorkerRequest(GROUP, "worker", ProcessorSetup((TOPIC,)), WorkerReport(state, for_s), time)
     world.call(world.connection(0), request)
 
 
@@ -237,6 +238,12 @@ def write_a_dead_letter(world):
     world.create(f"{TOPIC}.dead")
     letters = ProducePartition(world.topic_id_of(f"{TOPIC}.dead"), 0)
     world.call(world.connection(0), ProduceRequest([letters]), (batch(b"x"),))
+
+
+@causes("RaftlogLateRecords", minutes=2)
+def lose_a_burst_of_records_among_many(world):
+    world.commit(0)
+    report(world, "finished", time=TimeStatus([], 10, 1_000_000, 10))
 
 
 @causes("RaftlogRequestsRefused", minutes=13, uncommitted_bytes_max=1 << 20)

@@ -44,7 +44,8 @@ def test_a_deploy_and_its_rollback_name_the_aggregates(site):
     low, top = 'low=min("x")', 'top=max("x")'
     for (code, output), added, dropped in ((changed, top, low), (site.rollback(), low, top)):
         assert code == 0
-        assert output.endswith(f"will have null for {added}; group g: open windows drop {dropped}")
+        assert f"will have null for {added}; group g: open windows drop {dropped}" in output
+        assert output.endswith("unless you pass optional=True to the new aggregate")
 
 
 @pytest.mark.slow

@@ -45,6 +45,8 @@ def test_a_change_is_logged_and_reaches_windows_without_new_records(world, caplo
     assert caplog.messages == [
         'group g: windows that are already open will have null for top=max("x")',
         'group g: open windows drop low=min("x")',
+        "group g: a record that lacks 'x' now becomes a dead letter, and so lowers the other aggregates too, "
+        "unless you pass optional=True to the new aggregate",
     ]
     assert progress_of(world)["version"] == 3
     table = StateFormat("g", True, None, None)
@@ -53,6 +55,17 @@ def test_a_change_is_logged_and_reaches_windows_without_new_records(world, caplo
         b"k": {"records": 3, "top": None},
         b"quiet": {"records": 1, "top": None},
     }
+
+
+@pytest.mark.parametrize(
+    ("added", "required"),
+    [(agg.sum("tip"), True), (agg.sum("tip", optional=True), False), (agg.max("x"), False)],
+)
+def test_the_notice_says_if_an_added_aggregate_requires_another_field(added, required):
+    before, after = (windows.tumbling("1s", {"total": agg.sum("x")} | more) for more in ({}, {"new": added}))
+    notice = "; ".join(AggregateChange.of(before.identity, after).describe())
+    assert ("a record that lacks 'tip' now becomes a dead letter" in notice) == required
+    assert ("optional=True" in notice) == required
 
 
 def test_a_version_with_a_misspelt_field_drops_nothing(world):

@@ -71,7 +71,7 @@ def test_a_dead_letter_that_is_retried_after_a_drain_is_explained(world, caplog)
     world.ask(lambda log: log.retry_dead_letters("in", "all", group="g"))
     assert world.process(COUNT, "drain", event_time=ON_TIME).late == 1
     (message,) = [each for each in caplog.messages if "late record" in each]
-    assert "after a drain" in message
+    assert "A drain had closed all windows" in message
     assert "lateness" not in message
 
 
@@ -83,7 +83,7 @@ def test_late_records_after_an_idle_upstream_partition_mention_idle(stages, capl
     stages.write(at(0), partition=1)
     stages.loop.run_for(2.0)
     (message,) = [each for each in caplog.messages if "second.late" in each]
-    assert "EventTime(idle=...)" in message
+    assert "unless idle= closed their windows" in message
 
 
 @pytest.mark.quick_cases("1s-8")

@@ -6,7 +6,7 @@ from raftlog import EventTime, Output, joins
 from raftlog.broker.coordinators.time_reports import TimeReports, check_time_status
 from raftlog.cli.groups import _print_group
 from raftlog.errors import ConfigError
-from raftlog.record.time_status import RECENT_S, PartitionTime, TimeStatus
+from raftlog.record.time_status import RECENT_S, LateRecords, PartitionTime, TimeStatus
 from raftlog.telemetry import catalogue
 from tests.client.group_kit import GROUP, TOPIC
 from tests.processing.test_state import COUNT, ON_TIME, write
@@ -38,6 +38,8 @@ def test_watermarks_and_late_records_are_shown(world, capsys, on_time, late, kin
     printed = capsys.readouterr().out
     assert "1970-01-01T00:00:05.000+00:00" in printed
     assert f"late records: {late} ({late} of {on_time + late} in the last five minutes)" in printed
+    extent = 'they were late by up to 4s, and EventTime(lateness="5s") would have counted them'
+    assert extent in " ".join(printed.split())
 
 
 @pytest.mark.slow
@@ -119,8 +121,22 @@ def test_the_reports_of_workers_are_combined():
     assert reports.describe(6.0 + RECENT_S) == TimeStatus([PartitionTime(0, 1), PartitionTime(1, 7)], 4, 0, 0)
 
 
+def test_a_partition_that_moves_keeps_its_late_records_and_they_count_once():
+    reports, old, new = TimeReports(), LateRecords(5, 1, 900, 1000), LateRecords(1, 0, 10, 110)
+    reports.add("a", TimeStatus([PartitionTime(0, 1, late=old), PartitionTime(1, 1, late=old)], 10), 0.0)
+    reports.add("b", TimeStatus([PartitionTime(1, 1, late=old + new)], 1, 1, 1, new), RECENT_S)
+    status = reports.describe(RECENT_S)
+    assert (status.late, status.total, status.recent) == (11, LateRecords(11, 2, 900, 1000), new)
+
+
 @pytest.mark.parametrize(
-    "status", [TimeStatus([PartitionTime(10**6, 0)]), TimeStatus([], -1), TimeStatus([], 0, 1, 2)]
+    "status",
+    [
+        TimeStatus([PartitionTime(10**6, 0)]),
+        TimeStatus([], -1),
+        TimeStatus([], 0, 1, 2),
+        TimeStatus([], recent=LateRecords(-1)),
+    ],
 )
 def test_invalid_reports_are_rejected(status):
     with pytest.raises(ConfigError):

@@ -35,11 +35,19 @@ class EventTimeDescription(Description, frozen=True):
     watermarks: list[WatermarkDescription]
     """The list is empty for a user who may not read the source topics."""
     late: int
-    """The number of late records that workers have reported since the brokers were started."""
+    """The number of late records since the pipeline's state began."""
     recent_records: int
     """The number of records that were processed in about the last five minutes."""
     recent_late: int
-    """How many of those records were late."""
+    """How many of those records were late, or partly late."""
+    partly_late: int = 0
+    """The number of further records that have missed only some of their hopping windows."""
+    late_by_ms: int = 0
+    """The most by which a recent record was late or, if none was, any earlier record."""
+    least_lateness_ms: int = 0
+    """The least ``lateness`` that would have counted the same records, or 0 if it is not known."""
+    has_idle: bool = False
+    """Whether ``idle`` may have closed their windows, in which case that lateness alone may not be enough."""
 
 
 def describe_event_time(status: TimeStatus) -> EventTimeDescription:
@@ -54,7 +62,11 @@ def describe_event_time(status: TimeStatus) -> EventTimeDescription:
         )
         for each in status.partitions
     ]
-    return EventTimeDescription(watermarks, status.late, status.recent_records, status.recent_late)
+    worst = status.recent if status.recent_late else status.total
+    return EventTimeDescription(
+        *(watermarks, status.late, status.recent_records, status.recent_late, status.total.partly),
+        *(worst.by_ms, worst.lateness_ms, worst.has_idle),
+    )
 
 
 def has_many_late_records(time: EventTimeDescription) -> bool:

@@ -18,6 +18,7 @@ import msgspec
 from raftlog.processing.state.aggregates import UNKNOWN
 from raftlog.processing.state.named_windows import IDENTITY_START, NamedWindows
 from raftlog.processing.state.operator import Operator
+from raftlog.record.fields import name_of
 
 _STRING: Final = r'"(?:[^"\\]|\\.)*"'
 _MEMBER: Final = re.compile(rf"(?:({_STRING}): )?(\w+\((?:{_STRING})?[^)]*\))")
@@ -37,6 +38,8 @@ class AggregateChange:
 
     old: Mapping[str | None, str]
     new: Mapping[str | None, str]
+    required: tuple[str, ...]
+    """The fields that records must have only because of an added aggregate."""
 
     @classmethod
     def of(cls, stored: str | None, operator: Operator) -> AggregateChange | None:
@@ -50,19 +53,31 @@ class AggregateChange:
             return None
         members = _MEMBER.findall(stored.rpartition(" of ")[0])
         old = {json.loads(name) if name else None: definition for name, definition in members}
-        return cls(old, operator.aggregates.definitions)
+        needs = [
+            (name_of(each._field.path), repr(each) in old.values())
+            for _, each, _ in operator.aggregates._members
+            if each._field is not None and not each._field.is_optional
+        ]
+        required = {name for name, _ in needs} - {name for name, is_old in needs if is_old}
+        return cls(old, operator.aggregates.definitions, tuple(sorted(required)))
 
     def describe(self) -> list[str]:
         """Describe the change for a warning, as a list of phrases.
 
-        The phrases name the added aggregates, which will be null in windows that are already open, and the
-        removed aggregates.
+        The phrases name the added aggregates, which will be null in windows that are already open, the
+        removed aggregates, and the fields that have become required.
         """
         effects = {
             "windows that are already open will have null for": _only_in(self.new, self.old),
             "open windows drop": _only_in(self.old, self.new),
         }
-        return [f"{effect} {names}" for effect, names in effects.items() if names]
+        phrases = [f"{effect} {names}" for effect, names in effects.items() if names]
+        if self.required:
+            phrases.append(
+                f"a record that lacks {' or '.join(map(repr, self.required))} now becomes a dead letter, "
+                "and so lowers the other aggregates too, unless you pass optional=True to the new aggregate"
+            )
+        return phrases
 
     def converted(self, entry: bytes) -> bytes:
         """Convert one state entry, which holds some windows of a key, to the new aggregates."""

@@ -66,7 +66,8 @@ class Lookup(NamedTuple):
     """The time by the wall clock, for comparing with event times and with the times of other workers."""
 
 
-class SilenceBound(NamedTuple):
+@dataclass(frozen=True, slots=True)
+class SilenceBound:
     """Says how far silence may advance a watermark that closes these tumbling windows."""
 
     size_ms: int

@@ -14,7 +14,14 @@ from raftlog.processing.item import Item, place_of
 from raftlog.processing.state.inputs import Input
 from raftlog.processing.state.layout import timer_of
 from raftlog.processing.state.partition import PartitionState
-from raftlog.record.time_status import PARTITIONS_MAX, RECENT_S, PartitionTime, TimeStatus
+from raftlog.record.time_status import (
+    PARTITIONS_MAX,
+    RECENT_S,
+    LateRecords,
+    PartitionTime,
+    TimeStatus,
+    explain_lateness,
+)
 from raftlog.record.types import Record
 from raftlog.stateful import FOREVER, NEVER
 
@@ -32,6 +39,15 @@ def some_of(names: Sequence[str]) -> str:
     """Join the first few names for a message."""
     more = f" and {len(names) - _NAMED_MAX} more" if len(names) > _NAMED_MAX else ""
     return ", ".join(names[:_NAMED_MAX]) + more
+
+
+@dataclass(slots=True)
+class _Bucket:
+    """The records of one period of ``_BUCKET_S`` seconds."""
+
+    number: int
+    records: int
+    late: LateRecords
 
 
 @dataclass(slots=True)
@@ -65,8 +81,8 @@ class TimeReport:
         """The watermark of each partition, as it was between two steps."""
         self._work = work
         self._late_total = 0
-        self._recent: deque[list[int]] = deque(maxlen=int(RECENT_S / _BUCKET_S) + 1)
-        """The number of each recent period of ``_BUCKET_S`` seconds, its records and its late records."""
+        self._late_by_partition: dict[int, LateRecords] = {}
+        self._recent: deque[_Bucket] = deque(maxlen=int(RECENT_S / _BUCKET_S) + 1)
         self._standstills: dict[int, _Standstill] = {}
         self._stalled: set[int] = set()
         """The partitions whose watermark is still stalled, although the ``idle`` timeout has passed."""
@@ -77,13 +93,14 @@ class TimeReport:
         """
         self._named: set[str] = set()
         self._stall_warned_at = -math.inf
-        self._late_count = 0
-        """The number of late records that no warning has mentioned yet."""
+        self._unmentioned = LateRecords()
+        """The late records that no warning has mentioned yet."""
         self._last_late: Item[Record] | None = None
         self._late_warned_at = -math.inf
 
     def note_watermarks(self, parts: Collection[PartitionState]) -> None:
         """Note the watermarks of the worker's partitions. No step may be running."""
+        self._late_by_partition = {part.index: part.saved.late for part in parts if part.saved.late}
         self.watermarks.clear()
         self.watermarks.update(
             {part.index: None if part.watermark == NEVER else part.watermark for part in parts}
@@ -97,60 +114,58 @@ class TimeReport:
                 watermark,
                 self.waiting_for.get(index),
                 index in self._stalled and self._standstills[index].has_steady_input(now),
+                self._late_by_partition.get(index) or LateRecords(),
             )
             for index, watermark in self.watermarks.items()
             if index < PARTITIONS_MAX
         ]
-        recent = [each for each in self._recent if now - each[0] * _BUCKET_S < RECENT_S]
-        return TimeStatus(
-            partitions, self._late_total, sum(each[1] for each in recent), sum(each[2] for each in recent)
+        recent = [each for each in self._recent if now - each.number * _BUCKET_S < RECENT_S]
+        records, late = (
+            sum(each.records for each in recent),
+            sum((each.late for each in recent), LateRecords()),
         )
+        return TimeStatus(partitions, self._late_total, records, late.count + late.partly, late)
 
     # -- late records ----------------------------------------------------------------------------------------
 
-    def note_committed(self, items: Sequence[Item[Record]], now: float) -> None:
-        """Count the late records among these items."""
-        if late := [item for item in items if item.kind == "late" and not item.is_dead]:
-            self._late_count += len(late)
-            self._last_late = late[-1]
-        if not self._recent or self._recent[-1][0] != now // _BUCKET_S:
-            self._recent.append([int(now // _BUCKET_S), 0, 0])
-        self._recent[-1][1] += len(late) + sum([item.size for item in items if item.kind == "record"])
-        self._recent[-1][2] += len(late)
-        self._late_total += len(late)
+    def note_committed(self, items: Sequence[Item[Record]], late: LateRecords, now: float) -> None:
+        """Count the records among a transaction's items, of which ``late`` describes the late ones."""
+        if late.count:
+            self._last_late = next(each for each in reversed(items) if each.kind == "late")
+        if not self._recent or self._recent[-1].number != now // _BUCKET_S:
+            self._recent.append(_Bucket(int(now // _BUCKET_S), 0, LateRecords()))
+        self._recent[-1].records += late.count + sum([item.size for item in items if item.kind == "record"])
+        self._recent[-1].late += late
+        self._unmentioned += late
+        self._late_total += late.count
         if now >= self._late_warned_at + LATE_WARNING_S:
             self.warn_of_late_records(now)
 
     def warn_of_late_records(self, now: float) -> None:
         """Log the late records that no warning has mentioned yet, if there are any."""
-        if (item := self._last_late) is None:
-            return
-        copy = item.outputs[0]
-        log.warning(
-            "group %s: %d late %s gone to the topic %s. The last was %s, %s",
-            *(self._work.group, self._late_count, "record has" if self._late_count == 1 else "records have"),
-            *(copy.topic, place_of(item.record), self._explain_late(int(copy.headers[-1][1] or b""))),
-        )
-        self._late_count, self._last_late, self._late_warned_at = 0, None, now
-
-    def _explain_late(self, watermark: int) -> str:
-        """Return why a record was late at this watermark, and what to do about it."""
-        time = self._work.config.event_time
-        if watermark == FOREVER:
-            return "after a drain had closed all windows: retry dead letters before you drain a pipeline"
-        if self._follows_upstream and not self._work.stages:
-            advice = (
-                "if a partition of the first stage was idle and then received old records, raise its "
-                "EventTime(idle=...); if the previous stage writes outputs with earlier timestamps, set its "
-                "EventTime(hold=...)"
+        late, losses = self._unmentioned, []
+        if (item := self._last_late) is not None:
+            copy = item.outputs[0]
+            losses.append(
+                f"{late.count} late {_records_have(late.count)} gone to the topic {copy.topic}. The last was "
+                f"{place_of(item.record)}, when the watermark was {int(copy.headers[-1][1] or b'')}"
             )
-        else:
-            advice = "raise EventTime(lateness=...) to wait longer for such records"
-            if self._work.regrouped or (time is not None and time.idle_ms is not None):
-                advice += ", or idle=... if the partition was idle before them"
-            if self._work.regrouped:
-                advice += "; if a regrouping function writes earlier timestamps, pass it regroup(hold=...)"
-        return f"when the watermark was {watermark}: {advice}"
+        if late.partly:
+            losses.append(f"{late.partly} {_records_have(late.partly)} missed some of their hopping windows")
+        if losses:
+            log.warning("group %s: %s. %s", self._work.group, ". ".join(losses), self._explain_late(late))
+            self._unmentioned, self._last_late, self._late_warned_at = LateRecords(), None, now
+
+    def _explain_late(self, late: LateRecords) -> str:
+        """Return why records were late, and what to do about it."""
+        if not late.by_ms:
+            return "A drain had closed all windows: retry dead letters before you drain a pipeline"
+        advice = f"They were {explain_lateness(late.by_ms, late.lateness_ms, late.has_idle)}"
+        if self._work.regrouped:
+            return f"{advice}; if a regrouping function writes earlier timestamps, pass it regroup(hold=...)"
+        if self._follows_upstream:
+            return f"{advice}; if the previous stage writes earlier timestamps, set its EventTime(hold=...)"
+        return advice
 
     # -- stalls ----------------------------------------------------------------------------------------------
 
@@ -250,6 +265,10 @@ class TimeReport:
             "%.0f s: %s",
             *(self._work.group, some_of(holders), STALLED_S, self._stall_advice()),
         )
+
+
+def _records_have(count: int) -> str:
+    return "record has" if count == 1 else "records have"
 
 
 def _slowest_input(part: PartitionState) -> Input:

@@ -15,6 +15,7 @@ from raftlog.client.admin.stages import by_pipeline, describe_kept
 from raftlog.record.mirror_notes import mirrored_topic
 from raftlog.record.pipeline_layout import pipeline_of, stage_of
 from raftlog.record.state_records import REPLAY_EFFECTS
+from raftlog.record.time_status import explain_lateness
 from raftlog.record.worker_status import FAILED, LOST, PASS_BAD_RECORDS, RUNNING, STOPPED, STUCK, WAITING
 from raftlog.util.units import format_rounded_duration
 from raftlog.util.visible import visible
@@ -118,13 +119,16 @@ def late_records(survey: Survey) -> Iterator[Problem]:
         time = None if group.processor is None else group.processor.event_time
         if time is not None and has_many_late_records(time):
             inspect = survey.command("raftlog groups describe", group.name)
+            remedy = "raise the pipeline's lateness, or"
+            if time.late_by_ms:
+                extent = explain_lateness(time.late_by_ms, time.least_lateness_ms, time.has_idle)
+                remedy = f"they were {extent}; also"
             yield Problem(
                 "late",
                 "attention",
                 f"{time.recent_late:,} of the last {time.recent_records:,} records of group "
                 f"{visible(group.name)} were late",
-                "raise the pipeline's lateness, or look for a producer whose clock is wrong; "
-                f"{inspect} shows the watermarks",
+                f"{remedy} look for a producer whose clock is wrong; {inspect} shows the watermarks",
             )
 
 
