@@ -2,17 +2,21 @@
 
 Each run replays a backlog with outliers, loads sorted history into the idle pipeline, and then receives live
 records. Nothing is drained, so only ``idle`` closes the last windows.
+
+A second kind of run receives periodic uploads, and keeps a table of the latest result of each window.
 """
 
 import asyncio
 import itertools
+import json
 import random
 from collections import Counter
 
 import pytest
 
-from raftlog import EventTime
+from raftlog import EventTime, Output, agg, regroup, windows
 from raftlog.errors import RaftlogError, StateMismatch
+from raftlog.restoring.empty_rewind import EmptyRewind
 from simulator.environment.sim_cluster import broker_name
 from tests.processing.test_regroup_properties import (
     KEYS,
@@ -152,3 +156,120 @@ def test_no_punctual_record_is_late_and_every_window_closes(seed):
         assert world.records("g.late") == []
         results = Counter((int(each.key), number(each), each.timestamp_ms) for each in world.records())
         assert results == rows_of_duckdb(run.rows, run.pipeline.sql)
+
+
+# -- periodic uploads ----------------------------------------------------------------------------------------
+
+PERIOD_MS = 12_000
+UPLOADS = 4
+
+
+def score(records):
+    """Stand in for a model. The key changes, so each partition of its topic has several writers."""
+    return [Output(b'{"v":%d}' % number(each), b"%d" % (number(each) % KEYS)) for each in records]
+
+
+class Uploads:
+    """Each period's records arrive after it has ended.
+
+    With final results, the uploads are sorted, and a short lateness and ``idle`` must be enough. With
+    ``early="batch"``, they include stragglers and wrong clocks, and pass through a model.
+    """
+
+    def __init__(self, world, rng, is_early):
+        self.world, self.loop, self.rng, self.is_early = world, world.loop, rng, is_early
+        self.size_ms = rng.choice([2000, 6000]) if is_early else 2000
+        self.rows, self.nodes, self.numbers = [], {}, itertools.count()
+        self.begin_ms = self.loop.wall_ms() // PERIOD_MS * PERIOD_MS - PERIOD_MS
+        self.source = rng.choice(["scored", regroup("scored")])
+        for name, count in (("a", 3), ("scored", 2)):
+            world.ask(lambda log, name=name, count=count: log.create_topic(name, count))
+
+    def start(self, role):
+        self.nodes[role] = node = f"{role}-{next(self.numbers)}"
+        settings = SETTINGS | {"batch_records": self.rng.choice([3, 500])}
+        if role == "model":
+            settings |= {"event_time": None, "inherit_metadata": True, "batch_size": 3}
+            function, names = score, ("a", "scored", "model")
+        else:
+            settings["event_time"] = EventTime("1h") if self.is_early else EventTime("1s", idle="3s")
+            function = windows.hopping(
+                f"{self.size_ms}ms", "2s", agg.sum("v"), early=self.is_early and "batch"
+            )
+            names = self.source, "out", "g"
+
+        async def work():
+            log = self.world.log(node)
+            while True:
+                try:
+                    await log.process(*names, function, **settings).wait()
+                except RaftlogError as error:
+                    if isinstance(error, StateMismatch) or not (error.fatal or error.retriable):
+                        raise
+
+        self.loop.run_as(node, work())
+
+    def upload(self, period):
+        rng, begin_ms = self.rng, self.begin_ms + period * PERIOD_MS
+        times = sorted(begin_ms + rng.randrange(PERIOD_MS) for _ in range(20))
+        if self.is_early:
+            times[rng.randrange(20)] += PERIOD_MS
+            times += [rng.randrange(self.begin_ms - 600_000, begin_ms) for _ in range(3)]
+        values = [rng.randrange(100) for _ in times]
+        self.rows += [(value % KEYS, value, at) for value, at in zip(values, times, strict=True)]
+        if self.is_early:
+            rows = [(b"%d" % rng.randrange(9), b"%d" % v, at) for _, v, at in self.rows[-len(times) :]]
+        else:
+            rows = [(b"%d" % k, b'{"v":%d}' % v, at) for k, v, at in self.rows[-len(times) :]]
+        self.world.write(rows, "a" if self.is_early else "scored")
+
+    def disturb(self, period):
+        """Upload a period's records while the model or a window's worker is down or falls behind."""
+        role = self.rng.choice(list(self.nodes))
+        if is_killed := self.rng.random() < 0.5:
+            self.loop.kill(self.nodes[role])
+        else:
+            self.loop.pause(self.nodes[role])
+        self.upload(period)
+        self.loop.run_for(self.rng.choice([0.5, 6]))
+        self.start(role) if is_killed else self.loop.resume(self.nodes[role])
+
+    def rewind(self):
+        async def run(log):
+            await (await EmptyRewind.plan(log._connected(), "g")).run("earliest")
+
+        roles = [each for each in self.nodes if each != "model"]
+        for role in roles:
+            self.loop.kill(self.nodes[role])
+        self.loop.run_for(5)
+        self.world.ask(run)
+        for role in roles:
+            self.start(role)
+
+    def check(self, skipped=0):
+        """Wait for a quiet moment, and compare a table of the results after the first ones with DuckDB's."""
+        self.loop.run_for(PERIOD_MS / 1000 + 4)
+        results = [(int(each.key), json.loads(each.value)) for each in self.world.records()]
+        table = {(key, each["start"]): each["value"] for key, each in results[skipped:]}
+        sql = f"""SELECT k, t // 2000 * 2000 - back, sum(v)::BIGINT
+            FROM a, range(0, {self.size_ms}, 2000) AS steps(back) GROUP BY ALL"""
+        assert Counter((*key, value) for key, value in table.items()) == rows_of_duckdb({"a": self.rows}, sql)
+        assert self.world.records("g.late") == []
+        return len(results)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_early", [False, True], ids=["final", "updated"])
+@pytest.mark.parametrize("seed", range(4))
+def test_a_table_of_uploads_equals_duckdb_after_each_quiet_moment_and_after_a_rewind(seed, is_early):
+    with StateWorld(seed=seed) as world:
+        world.loop.lift_limits()
+        run = Uploads(world, rng := random.Random(seed), is_early)
+        for role in ["model"] * is_early + ["window", "second-window"][: rng.randint(1, 2)]:
+            run.start(role)
+        world.loop.run_for(1)
+        for period in range(UPLOADS):
+            rng.choice([run.upload, run.disturb, run.disturb])(period)
+            written = run.check()
+        run.rewind()
+        run.check(skipped=written)

@@ -122,3 +122,13 @@ def test_the_last_watermarks_before_a_rest_need_no_further_check(world):
     known = forwarded_in(world.records(first.work.sink)[-1])
     assert set(known.marks) == {6000}
     assert counted(world) == 2
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("source", ["in", regroup("in")])
+def test_updated_results_are_not_reported_as_waiting_between_uploads(world, caplog, source):
+    world.write(at(0), partition=0)
+    window = windows.tumbling("1s", agg.count(), early="batch")
+    world.start(window, names=(source, "out", "g"), event_time=EventTime("2d"))
+    world.loop.run_for(70)
+    assert (counted(world), caplog.messages) == (1, [])

@@ -78,16 +78,18 @@ class Tutorial:
         return sorted((tuple(map(row.get, columns)) for row in rows), key=lambda row: row[:2])
 
     def table_and_reference(self, size=HOUR_MS, distance=0):
-        """Wait until the table has reached the present, and return its rows and DuckDB's."""
+        """Wait until the table has all flights up to the present, and return its rows and DuckDB's."""
         before = self.now_ms
-        until(
-            "the table is up to date",
-            lambda: len({row[0] for row in self.rows() if row[1] >= before}) == 3,
-            every_s=2,
-        )
+        until("the feed has passed the present window", lambda: self.now_ms > before + size + HOUR_MS)
         with duckdb.connect() as sql:
             sql.register("flights", pa.Table.from_pylist(self.flights[:]))
             expected = sql.execute(SQL, {"size": size, "distance": distance, "before": before}).fetchall()
+        counts = [row[:3] for row in expected]
+        until(
+            "the table is up to date",
+            lambda: [row[:3] for row in self.rows() if row[1] < before] == counts,
+            every_s=2,
+        )
         return [row for row in self.rows() if row[1] < before], expected
 
 

@@ -79,6 +79,8 @@ class TimeReport:
         """For each partition whose watermark is stalled, the partition that holds it back."""
         self.watermarks: Final[dict[int, int | None]] = {}
         """The watermark of each partition, as it was between two steps."""
+        self.updates_results = False
+        """Whether the windows have ``early="batch"``, so that no result waits for the watermark."""
         self._work = work
         self._late_total = 0
         self._late_by_partition: dict[int, LateRecords] = {}
@@ -183,6 +185,8 @@ class TimeReport:
                 standstill = _Standstill(part.watermark, now, newest)
             standstill.note_newest(newest, now)
             self._standstills[part.index] = standstill
+            if self.updates_results and not standstill.has_steady_input(now):
+                continue  # a stall costs only memory, and only while records keep arriving
             if now - standstill.since >= STALLED_S and self._is_awaited(part):
                 self.waiting_for[part.index] = _holder_of(part)
                 if now - standstill.since >= STALLED_S + part.idle_after_ms / 1000:

@@ -20,6 +20,7 @@ from simulator.year.workloads.regrouping import Regrouping
 from simulator.year.workloads.restores import Restores
 from simulator.year.workloads.tables import Tables
 from simulator.year.workloads.transactions import Transactions
+from simulator.year.workloads.uploads import Uploads
 from simulator.year.workloads.windows import Windows
 from simulator.year.workloads.workload import Workload
 
@@ -33,6 +34,7 @@ _ALL: Final = (
     Aggregates,
     Regrouping,
     Readings,
+    Uploads,
     Tables,
     Queues,
     Jobs,
