@@ -31,8 +31,10 @@ from raftlog.record.table_findings import (
     KINDS,
     TABLE_RANGE,
     TABLES_PREFIX,
+    UPSERTS,
     LongHistory,
     format_findings,
+    has_upserts,
     parse_findings,
     parse_former_ids,
     parse_long_history,
@@ -88,6 +90,8 @@ class GroupProgress:
     long_history: LongHistory | None = None
     former_ids: tuple[str, ...] = ()
     """The ids that the topic had before it was restored, newest first."""
+    has_upserts: bool = False
+    """Whether any write of the group has upserted."""
 
     def with_history(self, table: str, is_long: bool, now_s: int) -> GroupProgress:
         """Return a copy that sets or clears the warning that ``table`` has too many versions.
@@ -116,7 +120,7 @@ class GroupProgress:
         """Return the offset and the metadata string to commit."""
         tables = ",".join(f"{name}={each}" for name, each in self.tables.items())
         history = "" if self.long_history is None else self.long_history.format()
-        findings = format_findings(self.findings, self.unstored) + history
+        findings = format_findings(self.findings, self.unstored) + history + UPSERTS * self.has_upserts
         return self.offset, tables and with_former_ids(TABLES_PREFIX + tables + findings, self.former_ids)
 
 
@@ -148,6 +152,7 @@ def read_group_tables(log: Log, group: str, places: Sequence[Any]) -> dict[Any, 
             unstored,
             parse_long_history(row.metadata),
             parse_former_ids(row.metadata),
+            has_upserts(row.metadata),
         )
     return found
 

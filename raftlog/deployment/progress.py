@@ -71,6 +71,8 @@ class Group(NamedTuple):
             why = "its loop has ended or has stopped reporting"
         elif "running" not in states:
             why = "its loop has not started"
+        elif moving := max(each.moving for each in self.loops):
+            why = f"its workers are stuck while {storable(moving)}"
         elif self.lacks_success and any(each.late for each in self.loops):
             why = "its records were late"
         else:
@@ -90,6 +92,8 @@ class Watch(NamedTuple):
     deployed program does not reset this.
     """
     groups: tuple[Group, ...] = ()
+    moving: str = ""
+    """While a stage of a pipeline is growing, a description of the progress."""
 
     def without_progress(self, for_s: float) -> list[Group]:
         """Return the groups that have shown no progress in this many seconds."""
@@ -138,14 +142,21 @@ class Watcher:
             return
         if rollout is not None and is_confirming and rollout.first_attempt != self._first_attempt:
             self._first_attempt, self.watch = rollout.first_attempt, Watch()
-        if number != self.watch.version or now - self._began_at - self.watch.watched_s > _OUTAGE_S:
+        live = [job for job_id in runs if (job := jobs.get(job_id)) is not None and job.is_live]
+        moving = max((loop.moving for job in live for loop in job.loops), default="")
+        # No record is processed during a move, so all time limits start again for as long as it advances.
+        has_moved = storable(moving) != self.watch.moving
+        if (
+            number != self.watch.version
+            or now - self._began_at - self.watch.watched_s > _OUTAGE_S
+            or has_moved
+        ):
             self._began_at, self._counts, self.watch = now, {}, Watch()
         # Normally, expect a report from each processing loop that is stored for this version. While a deploy
         # is still checking that the version works (the "confirming" phase), the stored loops may be outdated,
         # so watch only the loops that actually report.
         expected = () if is_confirming else declaration.version(number).loops
         reports: dict[LoopId, dict[str, list[LoopReport]]] = {each: {} for each in expected}
-        live = [job for job_id in runs if (job := jobs.get(job_id)) is not None and job.is_live]
         for job in live:
             for loop in job.loops:
                 if loop.id.group:
@@ -164,14 +175,15 @@ class Watcher:
                 a > b for k, new in counts.items() for a, b in zip(new, before.get(k, new), strict=True)
             )
             if loops:
-                shows_progress = has_grown or _has_nothing_waiting(loops, lags.get(key))
+                is_waiting = any(each.moving for each in loops)
+                shows_progress = not is_waiting and (has_grown or _has_nothing_waiting(loops, lags.get(key)))
             else:
                 # The program has not started the processing loop for this group, and may no longer need it.
                 # Do not count the group as stalled if it has no lag and the program is running other loops.
                 shows_progress = any(job.loops for job in live) and not lags.get(key)
             last_s = progress_at_s.get(key, 0.0 if is_confirming else watched_s)
             groups.append(Group(key, loops, watched_s if shows_progress else last_s))
-        self.watch = Watch(number, watched_s, tuple(groups))
+        self.watch = Watch(number, watched_s, tuple(groups), storable(moving))
 
 
 def _counts_of(loops: Sequence[LoopReport]) -> tuple[int, int]:

@@ -99,6 +99,8 @@ def after_gate(version: Version, jobs: Sequence[Job], watch: Watch, timeout_s: f
     if (held := before_gate(version, jobs, timeout_s)) is not None:
         return held
     unproven = [each for each in watch.groups if each.progress_at_s < CONFIRM_S or each.lacks_success]
+    if watch.moving and watch.watched_s < CONFIRM_S + timeout_s:
+        return Verdict(waits_for=f"is {watch.moving}")
     if watch.watched_s < CONFIRM_S:
         return Verdict(waits_for=f"has to keep working for {CONFIRM_S:g} s")
     if unproven and watch.watched_s >= CONFIRM_S + timeout_s:

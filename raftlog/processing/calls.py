@@ -14,6 +14,7 @@ from itertools import repeat, starmap
 from random import Random
 from typing import Any, Final
 
+from raftlog.client.consumer.group_membership import AfterJoining
 from raftlog.client.work.runner import Convert, Raised
 from raftlog.client.work.work import ProcessStats, Work
 from raftlog.processing.batch_call import BatchCall
@@ -66,6 +67,8 @@ class Calls:
         self.is_winding_down = False
         self.may_begin: Callable[[], bool] = lambda: True
         """Called on the function's thread for an item with ``needs_permit``. False discards the item."""
+        self.after_joining: AfterJoining | None = None
+        """The check that the source's consumer makes whenever it has joined the group."""
         self.replacement: tuple[Callable[[Record], Any], Convert] | None = None
         """What to call for each record in place of the user's function, and how to convert its result."""
         self._stats = stats

@@ -65,7 +65,13 @@ def join_gate(
         counts = stats.succeeded, failed_calls, stats.dead_letters
         only_regroups = work.group != work.pipeline and work.config.state is None and not stats.routed
         return Progress(
-            *counts, error or obstacle(), stats.late, stats.timers_fired, idle_checks, only_regroups
+            *counts,
+            error or obstacle(),
+            stats.late,
+            stats.timers_fired,
+            idle_checks,
+            only_regroups,
+            stats.moving,
         )
 
     return gate.join(loop_id_of(work), stop, progress)

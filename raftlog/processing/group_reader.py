@@ -11,6 +11,7 @@ from typing import Final
 from raftlog.client.admin.losses import store_loss
 from raftlog.client.consumer.aio_consumer import Consumer
 from raftlog.client.consumer.missed_tombstones import MissedTombstones
+from raftlog.client.work.work import Work
 from raftlog.errors import RaftlogError
 from raftlog.processing.calls import Calls
 from raftlog.record.gap import offsets_between
@@ -22,10 +23,29 @@ log = logging.getLogger("raftlog.client")
 SESSION_TIMEOUT_MAX_MS: Final = 1_800_000
 
 
-class GroupReader:
-    """Polls a worker's consumer without waiting, and wakes the loop when there is more to poll."""
+def advice_for_more_partitions(work: Work, count: int | str) -> str:
+    """Return how to get this many partitions, as the end of a sentence that offers fewer workers first."""
+    if work.regrouped:
+        return f"or pass partitions={count} to the regroup that the group reads"
+    if work.config.state is not None:
+        return (
+            f"or read raftlog.regroup({work.source[0]!r}, partitions={count}) in place of the topic, which "
+            "needs one rewind. See *Give a pipeline more partitions* in docs/operate/scale.md"
+        )
+    if work.stages or work.config.is_stateful:
+        return "or add partitions to the source"
+    return "add partitions, or pass order='key' or order='none', with which workers share partitions"
 
-    def __init__(self, consumer: Consumer, calls: Calls) -> None:
+
+class GroupReader:
+    """Polls a worker's consumer without waiting, and wakes the loop when there is more to poll.
+
+    Create it before the consumer is started, so that no check after joining is missed.
+    """
+
+    def __init__(self, consumer: Consumer, work: Work, calls: Calls) -> None:
+        self._work = work
+        self._may_warn = work.config.state is not None
         self._consumer = consumer
         self._calls = calls
         self._wake = calls.changed.set
@@ -33,6 +53,7 @@ class GroupReader:
         self._skipped_to: dict[TopicPartition, int] = {}
         """Where the last skip in each partition ended. A batch that is tried again skips the same offsets."""
         self._skipped_to_store = 0
+        consumer._core.in_group.member.after_joining = calls.after_joining
         consumer._core.on_skipped = self._count_skipped
         consumer._core.on_missed_tombstones = self.skip_tombstones
 
@@ -70,6 +91,8 @@ class GroupReader:
         records = await (consumer.poll(0.0, room) if room > 0 else consumer._poll(0.0, list[Record]))
         self._stop_watching = consumer._core.when_arrived(seen, self._wake)
         self._share_rate_limit()
+        if self._may_warn:
+            self._warn_if_unused()
         # If the consumer has skipped records that were deleted before it read them, report the loss to the
         # cluster now. If the worker committed past the gap first and then crashed, the loss would go
         # unnoticed.
@@ -85,6 +108,18 @@ class GroupReader:
                 records = core.take(room)
             core.assignment.undo = None  # the records are handed over, so they must not be put back
         return records
+
+    def _warn_if_unused(self) -> None:
+        """Warn once if the group has no partition for this worker. Separate programs have no pool to do it.
+        """
+        core = self._consumer._core
+        if core.in_group.member.has_full_assignment and not core.in_group.member.target:
+            self._may_warn = False
+            log.warning(
+                "group %s: this worker is idle, because the group has more workers than partitions. Run "
+                "fewer workers, %s",
+                *(self._work.group, advice_for_more_partitions(self._work, "N")),
+            )
 
     def _share_rate_limit(self) -> None:
         """Give the worker the same share of the rate limit as it has of the partitions."""

@@ -55,7 +55,7 @@ def _plain_sources(work: Work, stage: Stage) -> list[str]:
 
 
 def partitions_for(work: Work, reader: Stage, topics: Mapping[str, TopicRow]) -> int:
-    """Return the number of partitions that each source topic of the stage ``reader`` must have.
+    """Return the number of partitions that each source topic of the stage ``reader`` begins with.
 
     The result is the same in every worker.
 
@@ -65,6 +65,8 @@ def partitions_for(work: Work, reader: Stage, topics: Mapping[str, TopicRow]) ->
     state = state_topic_of(reader.group)
     origins = [name for each in work.stages for name in _plain_sources(work, each)]
     existing = [name for name in (*reader.source, state) if name in topics]
+    if reader.partitions and not existing:
+        return reader.partitions
     return max(len(topics[name].partitions) for name in _plain_sources(work, reader) or existing or origins)
 
 

@@ -16,7 +16,7 @@ from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.consumer.mirrors import fetch_notes
 from raftlog.client.consumer.offsets import LOOKUP_TIMEOUT_S, Offset, OffsetFinder, PartitionName
 from raftlog.client.work.retries import find_retry_topic
-from raftlog.client.work.work import ProcessStats, Work
+from raftlog.client.work.work import ProcessStats, Stage, Work
 from raftlog.errors import RaftlogError, UnknownQueue, UnknownTopic
 from raftlog.net.rpc import OFFSET_EARLIEST, OFFSET_LATEST
 from raftlog.record.gap import offsets_between
@@ -76,9 +76,11 @@ async def _measure_sources(cluster: ClusterClient, work: Work) -> Backlog:
     finder = OffsetFinder(cluster)
     starts = await finder.find_each(unread, OFFSET_EARLIEST)
     ends = await finder.find_each(unread, OFFSET_LATEST)
+    stage = next((each for each in work.stages if each.group == work.group), Stage("", (), None))
+    counts = [stage.grown(len(topic.partitions)) for topic in topics]  # the stage may not have grown yet
     return Backlog(
         sum(row.lag for row in rows) + sum(map(offsets_between, starts, ends)),
-        len(topics[0].partitions) if work.config.is_stateful else len(views),  # a join keeps them together
+        counts[0] if work.config.is_stateful else sum(counts),  # a join keeps its sources together
         {
             (row.topic, row.partition): (row.committed, row.metadata)
             for row in rows

@@ -42,10 +42,10 @@ from raftlog.net.rpc import (
     OFFSET_EARLIEST,
     OFFSET_LATEST,
     DeleteOffsetsRequest,
-    DescribeGroupsRequest,
-    GroupRow,
     TopicRow,
 )
+from raftlog.processing.growth.growing import Grower, needed_move
+from raftlog.processing.growth.marker import describe, move_in
 from raftlog.processing.internal_topics import (
     Offsets,
     committed_in,
@@ -91,6 +91,10 @@ class _Survey:
     """For each current or removed stage, the topics in which its group has committed offsets."""
     running: set[str] = field(default_factory=set, compare=False)
     """The stages whose consumer groups have running workers."""
+    moving: set[str] = field(default_factory=set)
+    """The stages that have begun to grow, and have not finished."""
+    sizes: list[int] = field(default_factory=list)
+    """The number of partitions of each internal topic."""
 
 
 @dataclass(slots=True)
@@ -123,9 +127,11 @@ class _Plan:
         }
 
 
-async def prepare_pipeline(cluster: ClusterClient, work: Work, is_stopped: Callable[[], bool]) -> bool:
-    """Adapt the pipeline's groups and internal topics to the stages that the program has now. Return False if
-    the worker is stopped before that is done.
+async def prepare_pipeline(
+    cluster: ClusterClient, work: Work, grower: Grower, is_stopped: Callable[[], bool]
+) -> bool:
+    """Adapt the pipeline's groups and internal topics to the stages and the partitions that the program has
+    now. Return False if the worker is stopped before that is done.
 
     Raises:
         StateMismatch: the change would lose a stage's state, or would apply that state to a different input.
@@ -138,18 +144,23 @@ async def prepare_pipeline(cluster: ClusterClient, work: Work, is_stopped: Calla
     while not is_stopped():
         survey = await reshaper.survey()
         try:
+            if survey.moving:
+                # Finish the move first, even if this program lacks its stage. Half-moved state is of no use.
+                await grower.finish(min(survey.moving))
+                continue
             plan = await reshaper.plan(survey)
             # Another worker may have deleted offsets or topics while the plan was being made. Apply changes
             # only if a second look at the cluster shows the same pipeline.
             if not (plan.positions or plan.removed) or await reshaper.survey() == survey:
                 await reshaper.apply(survey, plan)
-                return True
+                await grower.grow()
+                return not is_stopped()
         except GroupNotEmpty as error:
             if warn_at is not None and clock() >= warn_at:
                 warn_at = None
                 log.warning("group %s: waiting to add or remove a stage: %s", work.pipeline, error)
             await asyncio.sleep(_RETRY_S)
-        except (StateMismatch, UnknownGroup, UnknownTopic):
+        except (ConfigError, StateMismatch, UnknownGroup, UnknownTopic):
             # The error may only mean that another worker has changed the pipeline in the meantime. Raise it
             # if the pipeline is unchanged, and otherwise plan again.
             if await reshaper.survey() == survey:
@@ -170,23 +181,26 @@ async def preview_pipeline(cluster: ClusterClient, stages: Sequence[PlannedStage
     has_stages = len(stages) > 1 or await reshaper.has_other_offsets()
     while True:
         survey = await reshaper.survey() if has_stages else None
+        warnings: list[str] = []
         try:
             if survey is not None:
                 # This is only a preview, so ignore the old version's workers. They will have stopped before
                 # the plan is applied.
                 survey.running.clear()
                 await reshaper.plan(survey)
-            return [
-                warning
-                for work, function in stages
-                if work.config.is_stateful
-                for warning in await StateTopic(cluster, work, operator_for(work, function)).preview()
-            ]
-        except (StateMismatch, UnknownGroup, UnknownTopic):
+                warnings = await reshaper.preview_growth(survey)
+            for work, function in stages:
+                if work.config.is_stateful:
+                    is_moving = survey is not None and work.group in survey.moving
+                    topic = StateTopic(cluster, work, operator_for(work, function))
+                    warnings += await topic.preview(is_moving=is_moving)
+        except (ConfigError, StateMismatch, UnknownGroup, UnknownTopic):
             # Other workers of the new version may already be adding or removing stages, which can cause this
             # error. Raise it only if the pipeline is unchanged, and otherwise check again.
             if survey is None or await reshaper.survey() == survey:
                 raise
+        else:
+            return warnings
 
 
 class _Reshaper:
@@ -203,10 +217,6 @@ class _Reshaper:
 
     # -- the stored pipeline ---------------------------------------------------------------------------------
 
-    async def _describe(self, group: str) -> GroupRow | None:
-        response = await self._groups._call(group, partial(DescribeGroupsRequest, groups=[group]))
-        return next(iter(response.groups), None)
-
     async def has_other_offsets(self) -> bool:
         """Return whether the group has offsets in a topic that it no longer reads. If it has none, the
         pipeline cannot have had ``regroup`` stages before.
@@ -215,7 +225,7 @@ class _Reshaper:
         # groups does not exist yet, skip the lookup, which would create that topic.
         if self._work.config.order != "partition" and not await is_listed(self._cluster, GROUPS_TOPIC):
             return False
-        row = await self._describe(self._work.group)
+        row = await describe(self._cluster, self._work.group)
         if row is None or not row.offsets:
             return False
         views = [await self._cluster.topic(name, timeout=CALL_TIMEOUT_S) for name in self._work.source]
@@ -231,11 +241,14 @@ class _Reshaper:
         removed = [each for each in stored if internal_topic_of(each) not in self._wanted]
         survey = _Survey({row.name: row for row in rows}, removed)
         for group in (*self._sources, *removed):
-            row = await self._describe(group)
+            row = await describe(self._cluster, group)
             offsets = [] if row is None else row.offsets
             survey.read[group] = {names[each.topic_id] for each in offsets if each.topic_id in names}
             if row is not None and row.members:
                 survey.running.add(group)
+            if move_in(row) is not None:
+                survey.moving.add(group)
+        survey.sizes = [len(survey.topics[internal_topic_of(each)].partitions) for each in stored]
         return survey
 
     # -- the plan --------------------------------------------------------------------------------------------
@@ -274,7 +287,19 @@ class _Reshaper:
                 await self._check_origins(survey, each)
             else:
                 await self._plan_addition(survey, plan, each)
+        await self.preview_growth(survey)
         return plan
+
+    async def preview_growth(self, survey: _Survey) -> list[str]:
+        """Return a notice for each stage that will grow. Raise ConfigError or NeedsUpgrade if one cannot."""
+        stages = [each for each in self._stages if each.group not in survey.moving]
+        moves = [await needed_move(self._cluster, each, survey.topics) for each in stages]
+        return [
+            f"group {each.group} grows from {each.former} to {each.target} partitions, and keeps them after "
+            "a rollback"
+            for each in moves
+            if each is not None
+        ]
 
     async def _check_order(self, survey: _Survey) -> None:
         """Reject a program that changes ``order`` and adds or removes a ``regroup`` at the same time. A task

@@ -18,12 +18,12 @@ from raftlog.compat.former_paths import pickled_under_original_path, register_or
 from raftlog.errors import ConfigError, StateMismatch
 from raftlog.processing.state import layout, values
 from raftlog.processing.state.aggregates import TAG_START, result_of
-from raftlog.processing.state.function import FUNCTION
+from raftlog.processing.state.function import FUNCTION, NO_STATE
 from raftlog.processing.state.named_windows import IDENTITY_START
 from raftlog.processing.state.window_blocks import open_windows
 from raftlog.record.pipeline_layout import state_topic_of
 from raftlog.record.types import Record
-from raftlog.stateful import check_serde
+from raftlog.stateful import NEVER, check_serde
 
 WINDOW_IDENTITIES: Final = ("tumbling(", "hopping(", "session(", IDENTITY_START)
 
@@ -33,6 +33,9 @@ class _Owner(msgspec.Struct):
 
     version: int
     identity: str | None = None
+    partitions: int = 0
+    watermark: int = NEVER
+    growth: layout.Growth | None = None
 
 
 class _NamedBlocks(dict[bytes, Any]):
@@ -149,17 +152,27 @@ class _StateBuilder(RowBuilder):
     def __init__(self, state_format: StateFormat) -> None:
         super().__init__()
         self._format = state_format
-        self._pending: dict[int, dict[bytes, bytes | None]] = {}
-        """For each partition, the entries that have changed since its latest progress record."""
-        self._started: set[int] = set()
-        """The partitions that have had a progress record."""
+        self._pending: dict[int, dict[bytes, bytes | int | None]] = {}
+        """For each partition, the entries that have changed since its latest progress record. An entry that
+        has moved away has its new partition as its value.
+        """
+        self._latest: dict[int, _Owner] = {}
+        """The latest progress record of each partition that has had one."""
+        self._unfinished: set[int] = set()
+        """The partitions that have not been read up to the end of the latest move."""
+        self._partitions = 0
+        self._homes: dict[bytes, int] = {}
+        """The partition that has last written each entry. It is kept only while a move is unfinished."""
+        self._leaving: dict[int, list[bytes]] = {}
+        """For each new partition that has not been read up to the end of its move, the entries moved to it.
+        """
 
     @property
     def is_consistent(self) -> bool:
         """Whether each partition with entries has had a progress record. Compaction may remove that record
         while the table loads, in favour of one beyond the end that the table has looked up.
         """
-        return self._pending.keys() <= self._started
+        return self._pending.keys() <= self._latest.keys()
 
     def apply(self, records: list[Record]) -> None:
         """Apply the next records.
@@ -169,26 +182,64 @@ class _StateBuilder(RowBuilder):
         """
         for record in records:
             if (address := record.key or b"") == layout.PROGRESS_KEY:
-                self._check_progress(record)
-                self._started.add(record.partition)
-                self._format.apply(self.rows, self._pending.pop(record.partition, {}).items())
+                self._latest[record.partition] = owner = self._checked_progress(record)
+                changes = self._pending.pop(record.partition, {})
+                self._format.apply(self.rows, self._in_order(record.partition, owner, changes))
             elif address.startswith(layout.KEY_PREFIX):
-                self._pending.setdefault(record.partition, {})[address] = record.value or None
+                has_moved = record.headers and record.headers[0][0] == layout.MOVED_HEADER
+                entry = int(record.headers[0][1] or 0) if has_moved else record.value or None
+                self._pending.setdefault(record.partition, {})[address] = entry
             else:
                 raise _foreign(record)
 
-    def _check_progress(self, record: Record) -> None:
+    def _in_order(
+        self, index: int, owner: _Owner, changes: dict[bytes, bytes | int | None]
+    ) -> list[tuple[bytes, bytes | None]]:
+        """Return the changes to apply for one transaction of a partition.
+
+        When a stage has grown, a moved entry is in two partitions, which are read in any order. The new
+        partition always has the higher index, so the old one must neither overwrite nor delete its entry.
+        """
+        homes, applied = self._homes, []
+        for address, entry in changes.items():
+            if isinstance(entry, int):
+                self._leaving.setdefault(entry, []).append(address)
+            elif not homes or homes.get(address, index) <= index:
+                applied.append((address, entry))
+        if owner.growth is None:
+            return applied
+        if owner.partitions > self._partitions:
+            self._partitions, self._unfinished = owner.partitions, set(range(owner.partitions))
+        if owner.partitions == self._partitions and owner.growth.is_finished:
+            self._unfinished.discard(index)
+        homes.update((address, index) for address, _ in applied)
+        # An entry that has left stays visible until its new partition has all its copies. If it is not among
+        # them, it was deleted there, and compaction has removed both the copy and the tombstone.
+        for child in [each for each in self._leaving if self._has_all_copies(each)]:
+            applied += [(each, None) for each in self._leaving.pop(child) if homes.get(each, 0) < child]
+        if not self._unfinished:
+            homes.clear()
+        return applied
+
+    def _has_all_copies(self, index: int) -> bool:
+        growth = self._latest[index].growth if index in self._latest else None
+        return growth is not None and (growth.is_finished or index < growth.former)
+
+    def _checked_progress(self, record: Record) -> _Owner:
         try:
             owner = msgspec.json.decode(record.value or b"", type=_Owner)
         except msgspec.DecodeError:
             raise _foreign(record) from None
-        if owner.version > layout.CONVERTED_FORMAT:
+        if owner.version > layout.LEVEL_11_FORMAT:
             raise StateMismatch(
                 f"{record.topic!r} has format version {owner.version}, but this release reads "
-                f"{layout.CONVERTED_FORMAT}",
+                f"{layout.LEVEL_11_FORMAT}",
                 hint="install the newer release of raftlog",
             )
-        self._format.check_identity(owner.identity)
+        # A move also writes progress records to partitions that have never run, and so have no operator.
+        if not (owner.growth and owner.identity == NO_STATE and owner.watermark == NEVER):
+            self._format.check_identity(owner.identity)
+        return owner
 
 
 def _foreign(record: Record) -> StateMismatch:

@@ -21,6 +21,7 @@ from raftlog.compat.former_paths import pickled_under_original_path, register_or
 from raftlog.errors import ProcessingFailed, RaftlogError
 from raftlog.processing.autoscaler import Autoscaler, Sample
 from raftlog.processing.gating import join_gate
+from raftlog.processing.group_reader import advice_for_more_partitions
 from raftlog.processing.meter import SAMPLE_S, Backlog, Meter
 from raftlog.processing.replacements import Replacements, is_replaceable, load_backoff_s, reason_of
 from raftlog.processing.replacements import WorkerLost as WorkerLost
@@ -404,6 +405,7 @@ class Supervisor:
             for name in COUNTERS:
                 added = getattr(slot.report.stats, name) - getattr(before.stats, name)
                 setattr(self.stats, name, getattr(self.stats, name) + added)
+            self.stats.moving = max(each.report.stats.moving for each in self._slots.values())
             if self.gated is not None:
                 await self._update_last_error(slot)
             # A worker also reports partitions that it has given up, but watermarks never move back.
@@ -436,17 +438,21 @@ class Supervisor:
         partitions = (await self.meter.first_backlog()).workers_max
         if partitions is None or self._minimum <= partitions:
             return
-        way_out = (
-            "or use a topic with more partitions"
-            if self._work.config.is_stateful
-            else "add partitions, or pass order='key' or order='none', with which workers share partitions"
+        # All stages get the same number of workers. One that only regroups may well need fewer than the rest.
+        if self._work.config.state is None and any(
+            each.partitions >= self._minimum for each in self._work.stages
+        ):
+            return
+        warning = (
+            f"group {self._work.group}: {self._minimum - partitions} of the {self._minimum} workers will be "
+            "idle, and so will any GPUs that they reserve, because order='partition' gives each partition to "
+            f"one worker, and the number of partitions is {partitions}. Run fewer workers, "
+            + advice_for_more_partitions(self._work, self._minimum)
         )
-        log.warning(
-            "group %s: %d of the %d workers will be idle, and so will any GPUs that they reserve, because "
-            "order='partition' gives each partition to one worker, and the number of partitions is %d. "
-            "Run fewer workers, %s",
-            *(self._work.group, self._minimum - partitions, self._minimum, partitions, way_out),
-        )
+        log.warning("%s", warning)
+        if self.gated is not None and self._work.config.state is not None:
+            await self._gate_passed.wait()  # the checks before the gate replace the warnings
+            self.gated.warnings += (warning,)
 
     async def _scale(self) -> None:
         if self._minimum == self._maximum:

@@ -13,6 +13,8 @@ A warning that a table has too many versions may come next, such as ``;long-hist
 It has the digest of the table's name, and the time when a write last saw the problem. This warning is not a
 loss, because it ends when the table is maintained.
 
+``;upserts`` says that one of the tables upserts, so that the topic must not get more partitions.
+
 If the topic was restored, ``;former:ID,ID`` at the end has the topic's earlier ids, newest first. A table
 that is rolled back may store offsets for any of those ids.
 
@@ -34,6 +36,7 @@ KINDS: Final = (
     "missed_tombstones",
 )
 """The fields of ``WriteResult`` that are recorded."""
+UPSERTS: Final = ";upserts"
 _SEPARATOR: Final = ";found:"
 _FINDING: Final = re.compile(rf"({'|'.join(KINDS)})@(\d{{1,12}})(!?)")
 _LONG_HISTORY: Final = re.compile(r";long-history:([0-9a-f]{12})@(\d{1,12})")
@@ -63,6 +66,11 @@ def parse_long_history(metadata: str) -> LongHistory | None:
     """Return the warning about a table with too many versions from a committed offset's metadata, or None."""
     found = _LONG_HISTORY.search(metadata) if metadata.startswith(TABLES_PREFIX) else None
     return None if found is None else LongHistory(found[1], int(found[2]))
+
+
+def has_upserts(metadata: str) -> bool:
+    """Return whether a committed offset's metadata says that the group upserts into a table."""
+    return metadata.startswith(TABLES_PREFIX) and UPSERTS in metadata
 
 
 def parse_former_ids(metadata: str) -> tuple[str, ...]:

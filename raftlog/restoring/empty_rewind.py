@@ -14,6 +14,7 @@ from raftlog.client.consumer.offsets import PartitionName
 from raftlog.client.work.dead_letters import replication_factor_like
 from raftlog.errors import ConfigError
 from raftlog.net.rpc import OFFSET_EARLIEST
+from raftlog.processing.growth.marker import describe, move_in
 from raftlog.processing.internal_topics import Offsets, has_records, offsets_at
 from raftlog.record.pipeline_layout import internal_topic_of, pipeline_of, state_topic_of
 from raftlog.record.types import TopicPartition
@@ -54,7 +55,7 @@ class EmptyRewind(Rewind):
         positions = {group: await self._position_of(group) for group in layout.groups}
         kept = await self._topics_to_keep(positions) if to == "current" else []
         sources = {group: sorted({place.topic for place in each}) for group, each in positions.items()}
-        counts = {group: self._partitions_of(topics) for group, topics in sources.items()}
+        counts = {group: self._partitions_of(group, topics, kept) for group, topics in sources.items()}
         for group, topics in sources.items():
             for topic in (each for each in topics if pipeline_of(each) != self._group):
                 start = await self._current(positions[group], topic) if to == "current" else to
@@ -104,6 +105,13 @@ class EmptyRewind(Rewind):
                 f"group {self._group!r} has no current position, because its rewind to a point is unfinished",
                 hint="rewind it to any point, to a time, or to earliest",
             )
+        for group in positions:
+            if (move := move_in(await describe(target.cluster, group))) is not None:
+                raise ConfigError(
+                    f"group {self._group!r} has no current position: its workers stopped while {move}",
+                    hint="run the pipeline until the move is finished, or rewind it to a point, to a time, "
+                    "or to earliest",
+                )
         read_to = {place: offset for each in positions.values() for place, offset in each.items()}
         for stage in self._layout.stages:
             if not await has_records(target.cluster, topic := internal_topic_of(stage), read_to):
@@ -119,10 +127,16 @@ class EmptyRewind(Rewind):
             kept.append(topic)
         return kept
 
-    def _partitions_of(self, sources: list[str]) -> int:
-        """Return how many partitions a stage with these sources needs, or 0 if its topics keep their size."""
+    def _partitions_of(self, group: str, sources: list[str], kept: list[str]) -> int:
+        """Return the number of partitions for a stage's own topics, or 0 if each keeps its size.
+
+        The stage's plain sources decide. Without any, the largest of its own topics does, because an
+        interrupted move may have grown only some of them. That is not possible if any topic is ``kept``.
+        """
+        topics = self._target.topics
         plain = [name for name in sources if pipeline_of(name) != self._group]
-        return max((len(self._target.topics[name].partitions) for name in plain), default=0)
+        own = [name for name in (*sources, state_topic_of(group)) if name in topics and not kept]
+        return max((len(topics[name].partitions) for name in plain or own), default=0)
 
     async def _empty(self, name: str, partitions: int) -> None:
         """Empty a topic by deleting and recreating it.

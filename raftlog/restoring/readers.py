@@ -32,6 +32,7 @@ from raftlog.errors import (
     UnknownTopic,
 )
 from raftlog.net.rpc import GroupOffset, MemberRow
+from raftlog.processing.growth.marker import describe
 from raftlog.processing.state.layout import PROGRESS_KEY, Progress
 from raftlog.record.pipeline_layout import pipeline_of_stage, state_topic_of
 from raftlog.record.state_records import REPLAY_EFFECTS
@@ -124,7 +125,7 @@ class Readers:
         """
         topic, found = self._copy.name, list[tuple[str, MemberRow]]()
         existing = {each.topic_id for each in self._target.topics.values()}
-        for row in filter(None, await in_parallel(self._target.describe, names)):
+        for row in filter(None, await in_parallel(lambda name: describe(self._target.cluster, name), names)):
             offsets = groups[row.group_id].offsets.values() if row.group_id in groups else ()
             may_be_kafka = self._target.serves_kafka and not (offsets and all(it.order for it in offsets))
             for member in (each for each in row.members if topic in each.topics):

@@ -5,7 +5,8 @@ from __future__ import annotations
 from typing import Final
 
 from raftlog.client.admin.stages import reject_stage
-from raftlog.errors import ConfigError
+from raftlog.errors import ConfigError, GroupNotEmpty
+from raftlog.processing.growth.marker import describe, is_advancing, move_in
 from raftlog.record.pipeline_layout import PipelineLayout
 from raftlog.restoring.target import Target
 
@@ -29,3 +30,11 @@ class Rewind:
         """Raise GroupNotEmpty if any stage has workers, so that the pipeline is not left half rewound."""
         for group in groups:
             await self._target.check_stopped(group)
+            # Workers that move a stage's state are not members of any group.
+            move = move_in(await describe(self._target.cluster, group))
+            if move is not None and await is_advancing(self._target.cluster, move):
+                raise GroupNotEmpty(
+                    f"a worker is {move}",
+                    members=[],
+                    hint="stop the pipeline's workers or its deployment, and repeat the command",
+                )

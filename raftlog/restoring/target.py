@@ -23,6 +23,7 @@ from raftlog.net.rpc_restores import (
     RestoreOffsetsRequest,
     RestoresResponse,
 )
+from raftlog.processing.growth.marker import describe
 from raftlog.record.restores import RESTORES_LEVEL, Restore
 from raftlog.util.commands import shell_command
 
@@ -147,13 +148,9 @@ class Target:
         request = make(view.topic_id, view.index, *fields)
         return (await self.cluster.call_leader(view, request, timeout=_TRANSACTION_WAIT_S))[0]
 
-    async def describe(self, group: str) -> rpc.GroupRow | None:
-        """Return a group's members and offsets, or None if it does not exist."""
-        return next(iter((await self._call_group(group, rpc.DescribeGroupsRequest, [group])).groups), None)
-
     async def check_stopped(self, group: str) -> None:
         """Raise GroupNotEmpty if the group has members."""
-        if (row := await self.describe(group)) is not None and row.members:
+        if (row := await describe(self.cluster, group)) is not None and row.members:
             raise GroupNotEmpty(
                 f"group {group!r} has members",
                 members=[each.member_id for each in row.members],
@@ -172,7 +169,7 @@ class Target:
 
     async def recent_offsets(self, group: str) -> dict[tuple[bytes, int], int]:
         """Return the offsets of a group that may be running, without waiting for its transactions."""
-        row = await self.describe(group)
+        row = await describe(self.cluster, group)
         return {} if row is None else {(each.topic_id, each.partition): each.offset for each in row.offsets}
 
     async def restore_offsets(self, group: str, offsets: list[rpc.GroupOffset], *, is_native: bool) -> None:

@@ -66,7 +66,14 @@ _IMPLIED_BY: Final = {
 }
 """Maps an operation to the other operations whose ALLOW rules imply it. DENY rules imply nothing."""
 _OF_WORKERS: Final = frozenset(
-    {Operation.READ, Operation.WRITE, Operation.CREATE, Operation.DELETE, Operation.DESCRIBE_CONFIGS}
+    {
+        Operation.READ,
+        Operation.WRITE,
+        Operation.CREATE,
+        Operation.DELETE,
+        Operation.ALTER,
+        Operation.DESCRIBE_CONFIGS,
+    }
 )
 """The operations that a pipeline's workers may perform on the internal groups and topics of the pipeline's
 ``regroup`` stages.

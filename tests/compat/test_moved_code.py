@@ -23,8 +23,8 @@ from raftlog.actors.deployment_supervisor import SupervisorActor
 from raftlog.actors.metadata import MetadataActor
 from tools.release.earlier import LAST_RELEASE, RELEASES
 
-DELETED = {"raftlog.kafka.produce_pipeline"}
-"""Modules whose code was deleted rather than moved. No program could use them outside a broker."""
+DELETED = {"raftlog.kafka.produce_pipeline", "raftlog.cli.rewinding"}
+"""Modules whose code was deleted rather than moved. Only brokers and commands used them."""
 BEFORE_1_2 = ("0.1.0", "1.0.0", "1.1.0")
 """Some internal modules of these releases were renamed without an alias before release 1.2."""
 

@@ -401,7 +401,7 @@ def test_more_workers_than_partitions_are_reported_once(pool, workers, partition
 def test_the_warning_about_idle_workers_suggests_no_order_that_state_forbids(pool, caplog):
     pool.start((3, 3), partitions=2, state=raftlog.State())
     pool.sizes(1)
-    assert "use a topic with more partitions" in caplog.text
+    assert "or read raftlog.regroup(" in caplog.text
     assert "order='none'" not in caplog.text
 
 

@@ -7,14 +7,17 @@ because workers of release 1.1 extend their own state topics, and Kafka's client
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Container
 from contextlib import suppress
 from typing import Final, NamedTuple
 
 import msgspec
 
 from raftlog.client.admin.groups import GroupAdmin
+from raftlog.client.admin.methods import CALL_TIMEOUT_S
 from raftlog.client.admin.queues import QueueAdmin
 from raftlog.client.cluster.cluster_client import ClusterClient
+from raftlog.client.cluster.coordinators import GROUPS_TOPIC
 from raftlog.client.cluster.metadata_cache import PartitionView
 from raftlog.client.consumer.offsets import OffsetFinder
 from raftlog.errors import ConfigError, PermissionDenied, UnknownGroup, UnknownTopic
@@ -23,6 +26,7 @@ from raftlog.record.batch import BatchHeader
 from raftlog.record.frame import FRAME_HEADER_BYTES, FrameKind, iter_frames
 from raftlog.record.pipeline_layout import group_of_state
 from raftlog.record.state_records import NO_STATE, PROGRESS_KEY
+from raftlog.record.table_findings import has_upserts
 from raftlog.record.task_records import RESULTS_SUFFIX
 from raftlog.util.commands import shell_command
 from raftlog.util.names import name_with_suffix
@@ -87,9 +91,28 @@ async def find_hazard(cluster: ClusterClient, name: str, timeout: float) -> Haza
         return Hazard(
             f"a pipeline with state reads it, and would stop, because most keys would move away from their "
             f"state in {', '.join(map(repr, found))}",
-            "let the pipeline read raftlog.regroup(topic) in place of the topic, which needs a rewind; or "
-            "delete the state topic if its pipeline is no longer used",
+            "let the pipeline read raftlog.regroup(topic, partitions=N) in place of the topic, which needs a "
+            "rewind; or delete the state topic if its pipeline is no longer used",
         )
+    if group := await _upserting_reader(cluster, topic, topics):
+        return Hazard(
+            f"group {group!r} upserts its records into a table, where a key's older record could then "
+            "replace a newer one",
+            "create a new topic with more partitions, and copy the records to it by key; or delete the group "
+            "if its table is no longer written",
+        )
+    return None
+
+
+async def _upserting_reader(cluster: ClusterClient, topic: TopicRow, topics: Container[str]) -> str | None:
+    """Return a group that upserts this topic's records into a table, or None if none is known."""
+    if GROUPS_TOPIC not in topics:  # no group exists, and a lookup would create that topic
+        return None
+    views = (await cluster.topic(GROUPS_TOPIC, timeout=CALL_TIMEOUT_S)).partitions
+    for groups in await asyncio.gather(*map(GroupAdmin(cluster)._groups_with_offsets, views)):
+        for group in groups:
+            if any(each.topic_id == topic.topic_id and has_upserts(each.metadata) for each in group.offsets):
+                return group.group_id
     return None
 
 

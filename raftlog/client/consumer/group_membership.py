@@ -25,7 +25,7 @@ import asyncio
 import contextlib
 import logging
 from collections import deque
-from collections.abc import Callable, Coroutine, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, Literal, NamedTuple
 
@@ -83,6 +83,8 @@ not been used. At the full timeout, the coordinator would remove the member.
 """
 
 _PartitionKey = tuple[bytes, int]
+AfterJoining = Callable[[Callable[[], Awaitable[None]]], Awaitable[None]]
+"""A check that receives a function with which it can make the member leave until the check has returned."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -170,6 +172,8 @@ class Membership:
         """True once the target assignment is complete (it may be empty). Until then, other members may still
         have to give up some of its partitions.
         """
+        self.after_joining: AfterJoining | None = None
+        """Called whenever the member has joined, before the consumer gets any partition."""
         self._cluster = cluster
         self._config = config
         self._topics = tuple(sorted(set(topics)))
@@ -253,6 +257,8 @@ class Membership:
             member_id = self._member_id
             try:
                 answer = await self._heartbeat()
+                if self._epoch == JOIN_EPOCH and self.after_joining is not None:
+                    await self.after_joining(self._step_out)
             except StaleMember as error:
                 self._fenced(member_id, error)
             except PermissionDenied as error:
@@ -275,6 +281,12 @@ class Membership:
                         min(answer.heartbeat_ms / 1000, REVOKING_INTERVAL_S, self._seconds_to_give_up())
                     )
                     self._give_up_overdue()
+
+    async def _step_out(self) -> None:
+        """Leave a group in which this member owns nothing yet. The next heartbeat joins it again."""
+        member_id = self._member_id
+        self._become_new_member()
+        await self._send_leave(member_id)
 
     async def _denied(self, error: PermissionDenied) -> None:
         """Handle a heartbeat that was denied for lack of permission.

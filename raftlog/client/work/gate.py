@@ -67,6 +67,7 @@ class Progress(NamedTuple):
     timers_fired: int = 0
     idle_checks: int | None = None
     only_regroups: bool = False
+    moving: str = ""
 
     def plus(self, later: Progress) -> Progress:
         """Return the sum of this loop's counters and those of a later loop."""
@@ -79,6 +80,7 @@ class Progress(NamedTuple):
             self.timers_fired + later.timers_fired,
             later.idle_checks,
             later.only_regroups and (self.only_regroups or not (self.succeeded or self.timers_fired)),
+            later.moving,
         )
 
 

@@ -107,6 +107,7 @@ class ParquetTarget:
         self._pipeline = pipeline
         self._options = options
         self.result = WriteResult()
+        self.upserts = False
 
     def __str__(self) -> str:
         return str(self._folder)

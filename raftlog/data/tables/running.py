@@ -253,6 +253,7 @@ class TasksTarget(Generic[W]):
         self._files_of = files_of
         self._creation = creation or Creation()
         self._keyed = keyed
+        self.upserts = keyed is not None
         self._options = options
         self.result = WriteResult()
 

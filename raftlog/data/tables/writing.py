@@ -87,6 +87,7 @@ class Target(Protocol[W]):
 
     result: WriteResult
     """What :meth:`write` has found in the rows."""
+    upserts: bool
 
     def positions(self, step: Step) -> Positions:
         """Return the offsets up to which the table already contains a consumer group's input. ``step``
@@ -492,6 +493,7 @@ class _Write:
                 origin = followed.tables.get(self._table, TableRange(0, 0)).origin
             followed = followed.with_findings(self._findings, int(time.time()))
             followed = followed.with_history(self._table, self._target.result.long_history, int(time.time()))
+            followed = replace(followed, has_upserts=followed.has_upserts or self._target.upserts)
             extent = TableRange(origin, positions[name], self._tombstones.watch.needed_from(*self._key(name)))
             if name in self._translated_offsets and followed.tables[self._table].position == extent.position:
                 # A restore of the topic has renumbered its records, but the table still stores an offset from

@@ -101,8 +101,9 @@ class PartitionSource:
         config = work.consumer_config(
             on_revoked=partial(self._give_up, is_lost=False), on_lost=partial(self._give_up, is_lost=True)
         )
-        self._consumer = await stack.enter_async_context(Consumer(self._cluster, work.source, config))
-        self._reader = GroupReader(self._consumer, self._calls)
+        self._consumer = Consumer(self._cluster, work.source, config)
+        self._reader = GroupReader(self._consumer, work, self._calls)
+        await stack.enter_async_context(self._consumer)
         stack.push_async_exit(self._close)
         finds_crashes = work.finds_crashes or self._config.failures_max is not None
         if finds_crashes and self._config.semantics != "at-most-once":

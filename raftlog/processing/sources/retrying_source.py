@@ -22,7 +22,7 @@ from raftlog.client.work.dead_letters import dead_letter, dead_letter_topic_for
 from raftlog.client.work.retries import retried_record
 from raftlog.client.work.work import Work
 from raftlog.config import QueueConfig
-from raftlog.errors import RaftlogError, UnknownTopic
+from raftlog.errors import RaftlogError, TransactionAborted, UnknownTopic
 from raftlog.processing.calls import Calls
 from raftlog.processing.item import Item
 from raftlog.processing.source import POLL_S, RejectedOutput, Source
@@ -104,6 +104,8 @@ class RetryingSource:
         """Whether all of the source's records that were submitted are finished."""
         self._is_writing_retries = False
         """Whether the items that were collected last are retries."""
+        self._sink_partitions = 0
+        """The result of :meth:`_count_sink_partitions` before those retries' outputs were sent."""
         self._room = self._room_min = min((work.config.batch_size or 1) * work.config.threads, CHUNK_MAX)
 
     async def open(self, stack: AsyncExitStack) -> None:
@@ -235,6 +237,7 @@ class RetryingSource:
                 self._held = {item: task for item, task in self._held.items() if not item.is_discarded}
             done = list(takewhile(lambda item: item.is_done, self._held)) or None
             self._is_writing_retries = done is not None
+            self._sink_partitions = self._count_sink_partitions()
         return done
 
     async def send_results(self, producer: Producer, done: Sequence[Item[Any]]) -> RejectedOutput | None:
@@ -242,11 +245,23 @@ class RetryingSource:
         await self._order.check()
         if not self._is_writing_retries:
             return await self._source.send_results(producer, done)
+        if self._sink_partitions:
+            # Retries commit no offsets, so the group does not fence a worker that has missed the growth of
+            # the next stage. If the sink has grown, the outputs may have gone to their keys' old partitions.
+            await producer.flush()
+            await self._cluster.current_topic(str(self._work.sink), timeout=LOOKUP_TIMEOUT_S)
+            if self._count_sink_partitions() != self._sink_partitions:
+                raise TransactionAborted(f"topic {self._work.sink!r} has got more partitions")
         if self._config.order == "partition":
             return None
         return await send_task_results(
             self._queue.core, producer, [(item, self._held[item]) for item in done]
         )
+
+    def _count_sink_partitions(self) -> int:
+        """Return the cached number of partitions of the sink if it is an internal topic, and otherwise 0."""
+        sink = self._cluster.cache.topics.get(self._work.sink or "")
+        return len(sink.partitions) if sink and sink.name in self._work.internal_topics else 0
 
     def note_rejected(self, item: Item[Any], error: RaftlogError) -> None:
         """Tell the source that an output was rejected."""

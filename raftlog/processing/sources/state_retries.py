@@ -3,15 +3,22 @@
 Only the owner of a partition has its state, so retries are not delivered as tasks. The owner browses the
 partition of the retry topic, and finishes the retries in the transaction that commits their effects. The
 brokers let only one transaction finish a task, which keeps a former owner from applying it again.
+
+A retry is stored in the partition in which its record failed. If the stage has grown since, the key may have
+another owner. Each partition therefore also browses those from which it may have got keys.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextlib import AsyncExitStack, aclosing
+from contextlib import AsyncExitStack, aclosing, suppress
+from functools import lru_cache
+
+from msgspec.structs import replace
 
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.metadata_cache import PartitionView
+from raftlog.client.consumer.offsets import LOOKUP_TIMEOUT_S
 from raftlog.client.producer.aio_producer import Producer
 from raftlog.client.producer.transaction_manager import FinishedTasks, TaskOwner
 from raftlog.client.work.dead_letters import TIMER_HEADER, TIMER_OFFSET
@@ -27,6 +34,7 @@ from raftlog.processing.sources.retry_topics import RetryTopics, still_in_source
 from raftlog.processing.state.partition import RETRIED_SLOT, TimerRecord
 from raftlog.processing.state.source import StateSource
 from raftlog.queues.browsing import QueuePartition
+from raftlog.record.partitioner import DefaultPartitioner
 from raftlog.record.runs import Runs
 from raftlog.record.types import Record, TopicPartition
 
@@ -43,6 +51,17 @@ def retried_window(stored: Record, source: str) -> TimerRecord | None:
     )
 
 
+@lru_cache(maxsize=4096)
+def _ancestors(index: int, count: int, count_max: int) -> list[int]:
+    """Return the partitions that may have had keys of partition ``index`` of ``count``, the oldest first.
+
+    The stage may have had any divisor of ``count`` as its size. Before a rewind, it may also have had more
+    partitions, of which those below ``count_max`` are returned.
+    """
+    former = {index % each for each in range(1, count + 1) if count % each == 0}
+    return sorted(former.union(range(index, count_max, count)))
+
+
 class StateRetries:
     """Reads and finishes the retries of one worker with state."""
 
@@ -50,7 +69,12 @@ class StateRetries:
         self.topics = RetryTopics(cluster, work)
         self._cluster = cluster
         self._group = work.group
-        self._finished_below: dict[PartitionView, int] = {}
+        self._regrouped = work.regrouped
+        self._partitioner = DefaultPartitioner(cluster.runtime.random, work.producer_config().partitioner)
+        self._finished_below: dict[tuple[PartitionView, int, int], int] = {}
+        """For a retry partition, a source partition and the number of those, the offset below which the
+        former has no unfinished retry of the latter.
+        """
         self._supplied: dict[tuple[str, int], dict[int, tuple[Record, PartitionView, int]]] = {}
         """The records that were last supplied for each source partition, by ``id``, each with its place in
         the retry topic. An offset would not do, because a record may have several dead letters.
@@ -63,36 +87,56 @@ class StateRetries:
         """
         self._supplied.pop(place, None)
         topic = self.topics.by_source.get(place.topic)
-        if topic is None or place.partition >= len(topic.ends):
+        if topic is None:
             return []
-        view, end = topic.view.partitions[place.partition], topic.ends[place.partition]
-        if self._finished_below.get(view, 0) >= end:
-            return []
-        try:
-            records = await self._read_page(view, place, position)
-        except UnknownTopic:  # the retry topic was deleted
-            records = []
-        if not records:
-            self._finished_below[view] = end
-        return records
+        count = len((await self._cluster.topic(place.topic, timeout=LOOKUP_TIMEOUT_S)).partitions)
+        may_grow = place.topic in self._regrouped
+        for index in _ancestors(place.partition, count, len(topic.ends)) if may_grow else [place.partition]:
+            if index >= len(topic.ends):
+                continue
+            view, end = topic.view.partitions[index], topic.ends[index]
+            if self._finished_below.get(cursor := (view, place.partition, count), 0) < end:
+                with suppress(UnknownTopic):  # the retry topic was deleted
+                    if records := await self._read_page(cursor, place, position):
+                        return records
+                self._finished_below[cursor] = end
+        return []
 
-    async def _read_page(self, view: PartitionView, place: TopicPartition, position: int) -> list[Record]:
+    async def _read_page(
+        self, cursor: tuple[PartitionView, int, int], place: TopicPartition, position: int
+    ) -> list[Record]:
+        view, _, count = cursor
         partition = QueuePartition(self._cluster, view, self._group)
-        async with aclosing(partition.pages()) as pages:
+        async with aclosing(partition.pages(self._finished_below.get(cursor, 0))) as pages:
             async for page in pages:
-                records = [
-                    (retried_window(each, place.topic) or retried_record(each, place.topic), each.offset)
-                    for each, _ in page.unfinished
-                ]
-                supplied = {id(record): (record, view, offset) for record, offset in records}
-                ahead = [record for record, _ in records if record.offset >= position]
+                supplied = {}
+                for each, _ in page.unfinished:
+                    record = retried_window(each, place.topic) or retried_record(each, place.topic)
+                    if self._owner_of(record, count) == place.partition:
+                        record = replace(record, partition=place.partition)
+                        supplied[id(record)] = record, view, each.offset
+                # The offsets of a record that failed in another partition do not compare with ``position``.
+                is_own = view.index == place.partition
+                ahead = [each for each, _, _ in supplied.values() if is_own and each.offset >= position]
                 dropped = [supplied.pop(id(each))[2] for each in await still_in_source(self._cluster, ahead)]
                 await partition.finish(page.empty_offsets)
                 await partition.finish(Runs.of(dropped))
                 if supplied:
                     self._supplied[place] = supplied
                     return [record for record, _, _ in supplied.values()]
+                if page.unfinished:  # do not read the retries of other partitions again and again
+                    self._finished_below[cursor] = page.unfinished[-1][0].offset + 1
         return []
+
+    def _owner_of(self, record: Record, count: int) -> int:
+        """Return the source partition that now has the key of a retried record."""
+        if record.topic not in self._regrouped:
+            return record.partition
+        if self._partitioner.is_key(record.key):
+            home = self._partitioner.partition(record.key, count)
+            if record.partition in _ancestors(home, count, record.partition + 1):
+                return home
+        return record.partition % count
 
     def is_retried(self, record: Record) -> bool:
         """Return whether :meth:`read` has supplied this very record."""

@@ -120,3 +120,13 @@ def test_a_results_topic_grows_only_if_no_result_moves(world):
         grow(world, "in.results")
     world.ask(lambda log: log.delete_records("in.results", "latest"))
     assert grow(world, "in.results") == 4
+
+
+def test_the_source_of_a_table_with_upserts_grows_only_by_force(world):
+    tables = "tables:5f1c09aa77b2=0-0"
+    world.ask(lambda log: log.commit_offsets("appends", {("out", 0): (0, tables)}))
+    world.ask(lambda log: log.commit_offsets("loader", {("in", 0): (0, tables + ";upserts")}))
+    assert grow(world, "out") == 3
+    with pytest.raises(ConfigError, match=r"group 'loader' upserts its records into a table.*--force"):
+        grow(world, "in")
+    assert grow(world, "in", force=True) == 3

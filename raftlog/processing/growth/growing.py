@@ -1,0 +1,208 @@
+"""Decides which stages must grow, and lets a worker either carry out a move or wait for it."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Mapping
+from math import inf
+from typing import Final
+
+from raftlog.client.admin.groups import GroupAdmin
+from raftlog.client.admin.methods import CALL_TIMEOUT_S
+from raftlog.client.admin.topics import Admin
+from raftlog.client.cluster.cluster_client import ClusterClient
+from raftlog.client.cluster.metadata_cache import TopicView
+from raftlog.client.consumer.missed_tombstones import MissedTombstones
+from raftlog.client.producer.aio_producer import Producer
+from raftlog.client.work.dead_letters import replication_factor_like
+from raftlog.client.work.retries import is_listed
+from raftlog.client.work.work import ProcessStats, Stage, Work
+from raftlog.config import ProducerConfig
+from raftlog.errors import (
+    ConfigError,
+    DeliveryFailed,
+    GroupNotEmpty,
+    NeedsUpgrade,
+    ProducerFenced,
+    TransactionAborted,
+)
+from raftlog.net.rpc import GroupRow, TopicRow
+from raftlog.processing.growth.marker import CHECK_S, PATIENCE_S, Move, describe, move_in, phase_in
+from raftlog.processing.growth.mover import Mover, Stopped
+from raftlog.processing.state.layout import LEVEL_11
+from raftlog.processing.state.topic import STATE_CONFIG, sources_of_state
+from raftlog.record.partitioner import DefaultPartitioner
+from raftlog.record.pipeline_layout import pipeline_of, stage_of, state_topic_of
+from raftlog.record.state_records import REPLAY_EFFECTS
+from raftlog.util.commands import shell_command
+
+log = logging.getLogger("raftlog.client")
+
+_WARNING_S: Final = 60.0
+
+
+async def needed_move(cluster: ClusterClient, stage: Stage, topics: Mapping[str, TopicRow]) -> Move | None:
+    """Return the move that gives a stage the partitions that it asks for, or None if it has enough.
+
+    Raises:
+        ConfigError, NeedsUpgrade: The stage cannot grow.
+    """
+    counts = {name: len(topics[name].partitions) for name in stage.source if name in topics}
+    # A missing internal topic will get the size of the state topic, or else exactly the wanted size.
+    state = state_topic_of(stage.group)
+    planned = len(topics[state].partitions) if state in topics else stage.partitions
+    if (former := min(counts.values(), default=planned)) >= stage.partitions:
+        return None
+    problem = f"group {stage.group} cannot have partitions={stage.partitions}"
+    pipeline = next(filter(None, map(pipeline_of, stage.source)))
+    rewind = shell_command("raftlog groups rewind", pipeline, to="earliest", cluster=cluster.name)
+    if plain := [name for name in counts if pipeline_of(name) != pipeline]:
+        raise ConfigError(
+            f"{problem}, because all its sources must grow together, and {plain[0]!r} is a plain topic with "
+            f"{counts[plain[0]]} partitions",
+            hint=f'regroup that topic too: pass raftlog.regroup("{plain[0]}") in its place. If the group '
+            f"already has state, also stop all workers and run {rewind}; {REPLAY_EFFECTS}",
+        )
+    if state in topics and await sources_of_state(cluster, stage.group):
+        counts[state] = len(topics[state].partitions)
+    if len(set(counts.values())) > 1:
+        raise ConfigError(
+            f"{problem}, because its topics have different numbers of partitions: {counts}",
+            hint=f"stop all workers and run {rewind}; {REPLAY_EFFECTS}",
+        )
+    if (level := (await cluster.metadata([], timeout=CALL_TIMEOUT_S)).feature_level) < LEVEL_11:
+        raise NeedsUpgrade(
+            f"{problem} yet: growing from {former} needs feature level {LEVEL_11}, and the cluster runs at "
+            f"{level}",
+            hint=f"run {shell_command('raftlog upgrade', cluster=cluster.name)}",
+            level=level,
+            needed=LEVEL_11,
+        )
+    return Move(stage.group, former, stage.grown(former))
+
+
+class Grower:
+    """Takes part in the moves of a pipeline, for one of its workers.
+
+    Args:
+        stats: Receives a description of the move for which the worker waits.
+    """
+
+    def __init__(
+        self, cluster: ClusterClient, work: Work, stats: ProcessStats, is_stopped: Callable[[], bool]
+    ) -> None:
+        self._cluster = cluster
+        self._work = work
+        self._stats = stats
+        self._is_stopped = is_stopped
+
+    async def grow(self) -> None:
+        """Give each stage the partitions that the program asks for, unless the worker is stopped first."""
+        for stage in self._work.stages:
+            if stage.partitions:
+                await self.finish(stage.group, stage)
+
+    async def check_after_joining(self, leave: Callable[[], Awaitable[None]]) -> None:
+        """Keep a worker that has just joined its group from working during a move, or as if before one.
+
+        A move concerns the worker if it changes the worker's sources or its sink.
+
+        Args:
+            leave: Leaves the group, which the worker joins again when this method has returned.
+        """
+        work = self._work
+        for stage in work.stages:
+            topics = [name for name in stage.source if name in work.internal_topics]
+            if topics and (stage.group == work.group or work.sink in topics):
+                # Wait for the open transaction of a mover that found this group empty a moment ago.
+                await GroupAdmin(self._cluster).committed(stage.group, [(topics[0], 0)], CALL_TIMEOUT_S)
+                if await self._find_move(stage.group) is not None:
+                    await leave()
+                    await self.finish(stage.group)
+                    return await asyncio.sleep(CHECK_S)  # a worker that is stopping must not rejoin at once
+        return None
+
+    async def finish(self, group: str, wanted: Stage | None = None) -> None:
+        """Return once a stage has no unfinished move and needs none, or the worker is stopped."""
+        clock = asyncio.get_running_loop().time
+        seen, changed_at, warn_at = None, -inf, clock() + _WARNING_S
+        try:
+            while not self._is_stopped() and (move := await self._find_move(group, wanted)) is not None:
+                self._stats.moving = str(move)
+                if move.records is not None and move != seen:
+                    seen, changed_at = move, clock()
+                try:
+                    if clock() - changed_at >= PATIENCE_S:
+                        await self._take_over(move, wanted)
+                        continue
+                except ProducerFenced:
+                    changed_at = clock()
+                except (GroupNotEmpty, TransactionAborted, DeliveryFailed, MissedTombstones) as error:
+                    if clock() >= warn_at:
+                        warn_at = inf
+                        log.warning("group %s: waiting to add partitions: %s", group, error)
+                await asyncio.sleep(CHECK_S)
+        except Stopped:
+            log.warning("a worker has stopped while %s; the next one will continue", self._stats.moving)
+        finally:
+            self._stats.moving = ""
+
+    async def _find_move(self, group: str, wanted: Stage | None = None) -> Move | None:
+        """Return a stage's unfinished move, or else the move that it needs, or else None."""
+        cluster, state = self._cluster, state_topic_of(group)
+        row = await describe(cluster, group)
+        while (move := move_in(row)) is None:
+            # A finished move leaves offsets in all new partitions. Wait until this client knows those, or it
+            # would send moved keys to their old partitions, and take the move for one that is still needed.
+            for name in self._work.internal_topics:
+                topic = cluster.cache.topics.get(name)
+                if topic is not None and (count := _read_partitions(row, topic)) > len(topic.partitions):
+                    await Admin(cluster)._wait_for_partitions(name, count, CALL_TIMEOUT_S)
+            if wanted is None:
+                return None
+            topics = await cluster.list_topics([*wanted.source, state], timeout=CALL_TIMEOUT_S)
+            # If a move has begun meanwhile, only some of these topics may have grown.
+            if move_in(row := await describe(cluster, group)) is None and not any(
+                _read_partitions(row, each) > len(each.partitions) for each in topics
+            ):
+                return await needed_move(cluster, wanted, {each.name: each for each in topics})
+        return move
+
+    async def _take_over(self, move: Move, wanted: Stage | None) -> None:
+        """Fence the previous mover, and carry out the rest of a move."""
+        cluster, state = self._cluster, state_topic_of(move.group)
+        if move.records is None and wanted is not None:
+            sources = list(wanted.source)
+        else:
+            # The program that began the move may have had other stages than this one.
+            row = await describe(cluster, move.group)
+            marked = {each.topic_id for each in (row.offsets if row else ()) if phase_in(each.metadata)}
+            topics = await cluster.list_topics(timeout=CALL_TIMEOUT_S)
+            sources = [each.name for each in topics if each.topic_id in marked]
+        await Mover.check_stopped(cluster, [move.group, *map(stage_of, sources)])
+        has_state = await is_listed(cluster, state)
+        if wanted is not None and wanted.is_stateful and not has_state:
+            # The stage has never run, but needs a place for its positions behind the moved records.
+            replicas, has_state = await replication_factor_like(cluster, sources), True
+            await Admin(cluster).create_topic(state, move.former, replicas, STATE_CONFIG, exist_ok=True)
+        views = [await cluster.topic(name, timeout=CALL_TIMEOUT_S) for name in sources]
+        state_view = await cluster.topic(state, timeout=CALL_TIMEOUT_S) if has_state else None
+        partitioner = DefaultPartitioner(cluster.runtime.random, self._work.producer_config().partitioner)
+        # The id begins like those of the pipeline's workers, so that their permission covers it.
+        config = ProducerConfig(transactional_id=f"{self._work.pipeline[:200]}-raftlog.mover")
+        log.info("%s", move)
+        async with Producer(cluster, config) as producer:
+            await Mover(cluster, producer, partitioner, move, views, state_view, self._note_progress).run()
+        log.warning("group %s has grown from %d to %d partitions", move.group, move.former, move.target)
+
+    def _note_progress(self, move: Move) -> None:
+        self._stats.moving = str(move)
+        if self._is_stopped():
+            raise Stopped
+
+
+def _read_partitions(row: GroupRow | None, topic: TopicView | TopicRow) -> int:
+    """Return how many partitions a topic must have, according to a group's offsets in it."""
+    offsets = () if row is None else row.offsets
+    return max((each.partition + 1 for each in offsets if each.topic_id == topic.topic_id), default=0)

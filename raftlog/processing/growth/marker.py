@@ -1,0 +1,79 @@
+"""The marker of an unfinished move, which is stored in the metadata of a stage's committed offsets."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from functools import partial
+from typing import Final, NamedTuple
+
+from msgspec.structs import replace
+
+from raftlog.client.admin.groups import GroupAdmin
+from raftlog.client.admin.methods import CALL_TIMEOUT_S
+from raftlog.client.cluster.cluster_client import ClusterClient
+from raftlog.net.rpc import DescribeGroupsRequest, GroupRow
+
+PATIENCE_S: Final = 10.0
+"""A mover whose marker has not changed for this long counts as gone, and another worker takes over."""
+CHECK_S: Final = 0.25
+ANNOUNCED: Final = "announced"
+"""The phase of a parent partition that has no boundary record yet."""
+COPYING: Final = "copying"
+COPIED: Final = "copied"
+_MARKER: Final = re.compile(r"raftlog: moving from (\d+) to (\d+) partitions, (\d+) records so far, (\w+)")
+
+
+class Move(NamedTuple):
+    """The growth of one stage."""
+
+    group: str
+    former: int
+    target: int
+    records: int | None = None
+    """The number of records that movers have read or written, or None if the move has not begun."""
+
+    def __str__(self) -> str:
+        counts = f"from {self.former} to {self.target} partitions"
+        return f"moving group {self.group} {counts} ({self.records or 0:,} records so far)"
+
+    def marker(self, phase: str) -> str:
+        """Return the metadata for the offset of a parent partition. ``groups describe`` shows it."""
+        counts = f"from {self.former} to {self.target} partitions"
+        return f"raftlog: moving {counts}, {self.records} records so far, {phase}"
+
+
+def phase_in(metadata: str) -> str | None:
+    """Return the phase in an offset's metadata, or None if the metadata is not a marker."""
+    return found[4] if (found := _MARKER.fullmatch(metadata)) else None
+
+
+def move_in(row: GroupRow | None) -> Move | None:
+    """Return the unfinished move of a group, or None if there is none."""
+    for each in () if row is None else row.offsets:
+        if row is not None and (found := _MARKER.fullmatch(each.metadata)):
+            return Move(row.group_id, int(found[1]), int(found[2]), int(found[3]))
+    return None
+
+
+async def describe(cluster: ClusterClient, group: str) -> GroupRow | None:
+    """Return a group's members and committed offsets, without waiting for its open transactions.
+
+    A marker is left out if a rewind has deleted its topic, because that move must not be continued.
+    """
+    response = await GroupAdmin(cluster)._call(group, partial(DescribeGroupsRequest, groups=[group]))
+    if (row := next(iter(response.groups), None)) is None:
+        return None
+    marked = {each.topic_id for each in row.offsets if phase_in(each.metadata)}
+    if deleted := marked - {each.topic_id for each in cluster.cache.topics.values()}:
+        deleted -= {each.topic_id for each in await cluster.list_topics(timeout=CALL_TIMEOUT_S)}
+    return replace(row, offsets=[each for each in row.offsets if each.topic_id not in deleted])
+
+
+async def is_advancing(cluster: ClusterClient, move: Move) -> bool:
+    """Return whether a worker is still carrying out this move. The result False takes ``PATIENCE_S``."""
+    for _ in range(int(PATIENCE_S / CHECK_S)):
+        await asyncio.sleep(CHECK_S)
+        if move_in(await describe(cluster, move.group)) != move:
+            return True
+    return False

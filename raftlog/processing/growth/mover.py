@@ -1,0 +1,361 @@
+"""Carries out one move. The package's docstring describes the steps."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Iterable, Iterator, Sequence
+from contextlib import aclosing, asynccontextmanager
+from functools import partial
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from raftlog.client.admin.groups import EmptyGroupCommitter, GroupAdmin
+from raftlog.client.admin.methods import CALL_TIMEOUT_S
+from raftlog.client.admin.topics import Admin
+from raftlog.client.cluster.cluster_client import ClusterClient
+from raftlog.client.cluster.metadata_cache import TopicView
+from raftlog.client.consumer.offsets import UNKNOWN_TERM
+from raftlog.client.producer.aio_producer import Producer
+from raftlog.errors import ConfigError, GroupNotEmpty, PermissionDenied, StateMismatch, TransactionAborted
+from raftlog.net.rpc import OFFSET_EARLIEST, OFFSET_LATEST, GroupOffset, GroupRow, OffsetFetchRequest
+from raftlog.net.rpc_cluster import AlterTopicRequest
+from raftlog.processing.growth.marker import ANNOUNCED, COPIED, COPYING, Move, describe, move_in, phase_in
+from raftlog.processing.internal_topics import Offsets, offsets_at
+from raftlog.processing.state.layout import (
+    LEVEL_11_FORMAT,
+    MOVED_HEADER,
+    PROGRESS_KEY,
+    WATERMARK_HEADER,
+    Forwarded,
+    Growth,
+    InputProgress,
+    Progress,
+    is_watermark,
+    split_address,
+)
+from raftlog.processing.state.topic import progress_by_partition, read_batches
+from raftlog.record.partitioner import DefaultPartitioner
+from raftlog.record.pipeline_layout import stage_of
+from raftlog.record.state_records import NO_STATE
+from raftlog.record.types import Record, TopicPartition
+from raftlog.stateful import NEVER
+
+RECORDS_MAX: Final = 20_000
+"""The most entries, or waiting records, that one transaction moves."""
+BYTES_MAX: Final = 8 << 20
+_REPORT_S: Final = 2.0
+"""How often the marker is stored while the mover only reads. Otherwise another worker would take over."""
+_BOUNDARY: Final = (WATERMARK_HEADER, msgspec.json.encode(Forwarded(0, {}))), (MOVED_HEADER, b"")
+"""The headers of a boundary record. The first one keeps it from counting as data."""
+
+
+class Stopped(Exception):
+    """The mover's worker was asked to stop. The next worker continues the move."""
+
+
+class Mover:
+    """Begins or continues a move, with a producer that has already fenced all earlier movers.
+
+    Args:
+        sources: The internal topics that the growing stage reads.
+        state: The stage's state topic, if it has one.
+        on_progress: Called after each transaction. It may raise :class:`Stopped`.
+    """
+
+    def __init__(
+        self,
+        cluster: ClusterClient,
+        producer: Producer,
+        partitioner: DefaultPartitioner,
+        move: Move,
+        sources: Sequence[TopicView],
+        state: TopicView | None,
+        on_progress: Callable[[Move], None],
+    ) -> None:
+        self._cluster = cluster
+        self._producer = producer
+        self._partitioner = partitioner
+        self._move = move
+        self._sources = sources
+        self._state = state
+        self._topics = [*sources] if state is None else [state, *sources]
+        self._on_progress = on_progress
+        self._groups = GroupAdmin(cluster)
+        self._parents = [TopicPartition(each.name, index) for each in sources for index in range(move.former)]
+        self._offsets: Offsets = {}
+        self._phases: dict[TopicPartition, str] = {}
+        self._progress: dict[int, Progress] = {}
+        """The progress record of each parent, which its children share."""
+        self._records = move.records or 0
+        self._stored_at = 0.0
+
+    async def run(self) -> None:
+        """Carry out the remaining steps.
+
+        Raises:
+            GroupNotEmpty: A worker of the stage, or of a stage before it, is running.
+            ProducerFenced: Another worker has taken over.
+        """
+        before = await describe(self._cluster, self._move.group)
+        await self._load(before)
+        if ANNOUNCED in self._phases.values():
+            async with self._transaction():
+                await self._store_marker()
+                # A worker may have joined, committed and left since the offsets were loaded. The marker would
+                # then move them back.
+                now = await describe(self._cluster, self._move.group)
+                if (
+                    before is None
+                    or now is None
+                    or (now.epoch, now.offsets) != (before.epoch, before.offsets)
+                ):
+                    raise self._outdated()
+                # This check must follow the marker. A worker that joins later finds the marker, or waits for
+                # this transaction.
+                await self.check_stopped(self._cluster, map(stage_of, self._names))
+            await self._add_partitions()
+            await self._write_boundaries()
+        for place in self._parents:
+            await self._move_waiting_records(place)
+        for parent in self._progress:
+            await self._move_entries(parent)
+        self._offsets |= {
+            TopicPartition(name, child): 0
+            for name in self._names
+            for child in range(self._move.former, self._move.target)
+        }
+        self._phases = {}
+        async with self._transaction():
+            await self._send_progress(range(self._move.target))
+
+    @staticmethod
+    async def check_stopped(cluster: ClusterClient, groups: Iterable[str]) -> None:
+        """Raise GroupNotEmpty if one of these groups has members."""
+        for group in groups:
+            await GroupAdmin(cluster).commit_rows(group, [])  # only a member may commit while there are any
+
+    @property
+    def _names(self) -> list[str]:
+        return [each.name for each in self._sources]
+
+    async def _final_offsets(self, group: str) -> dict[tuple[bytes, int], GroupOffset]:
+        """Return a stopped group's offsets, once the transactions of its former members have ended."""
+        response = await self._groups._call(group, partial(OffsetFetchRequest, group_id=group))
+        return {_key_of(each): each for each in response.offsets}
+
+    def _outdated(self) -> TransactionAborted:
+        return TransactionAborted(f"group {self._move.group!r} has changed since its move was planned")
+
+    async def _load(self, group: GroupRow | None) -> None:
+        """Load the offsets, the phases and the progress records."""
+        move, ids = self._move, {each.topic_id for each in self._sources}
+        rows = await self._final_offsets(move.group)
+        # Another worker may have finished the move before it was fenced. Repeating the move would replace the
+        # children's progress by that of their parents.
+        is_done = move.records is None and any(each in ids and index >= move.former for each, index in rows)
+        # The group was described before its transactions had ended, so check that none has changed it.
+        described = {_key_of(each): each for each in (group.offsets if group else ())}
+        is_stable = all(described.get(key) == each for key, each in rows.items() if each.topic_id in ids)
+        if is_done or not (ids and is_stable) or move_in(group) != (None if move.records is None else move):
+            raise self._outdated()
+        stored = {} if self._state is None else await progress_by_partition(self._cluster, move.group)
+        for topic in self._sources:
+            starts = await offsets_at(self._cluster, topic.name, OFFSET_EARLIEST)
+            for index in range(move.former):
+                place, row = TopicPartition(topic.name, index), rows.get((topic.topic_id, index))
+                read = stored[index].inputs.get(topic.name) if index in stored else None
+                # The state's own position counts too, because the group's offsets may have been deleted.
+                included = read.offset if read is not None and read.topic_id == topic.topic_id.hex() else 0
+                self._offsets[place] = max(starts[place], included, 0 if row is None else row.offset)
+                self._phases[place] = (row and phase_in(row.metadata)) or ANNOUNCED
+        if self._state is not None:
+            # A partition that has never run needs a position too. Without one, a join would read its table
+            # from the start, where the originals of the moved records are.
+            inputs = {each.name: InputProgress(each.topic_id.hex(), 0) for each in self._sources}
+            unused = Progress(LEVEL_11_FORMAT, move.former, NEVER, inputs, NO_STATE)
+            self._progress = {index: stored.get(index, unused) for index in range(move.former)}
+
+    # -- transactions ----------------------------------------------------------------------------------------
+
+    @asynccontextmanager
+    async def _transaction(self) -> AsyncIterator[None]:
+        """Commit the block's writes together with the offsets and the marker."""
+        async with self._producer.transaction():
+            yield
+            await self._store_marker()
+            await self._producer.flush()
+            # A rewind replaces the topics, and the producer would follow it. Look only after all records are
+            # written, or a slow mover could still put outdated entries into the new topics.
+            await self._cluster.metadata([each.name for each in self._topics], timeout=CALL_TIMEOUT_S)
+            if deleted := [each.name for each in self._topics if each.partitions[0].deleted]:
+                raise TransactionAborted(f"topic {deleted[0]!r} was deleted during a move")
+        self._stored_at = asyncio.get_running_loop().time()
+        self._on_progress(self._move._replace(records=self._records))
+
+    async def _store_marker(self) -> None:
+        move, manager = self._move._replace(records=self._records), self._producer._manager
+        positions = {place: (offset, UNKNOWN_TERM) for place, offset in self._offsets.items()}
+        markers = {place: move.marker(phase) for place, phase in self._phases.items()}
+        await asyncio.wait(
+            [manager.stage(EmptyGroupCommitter(self._cluster, move.group), positions, markers)]
+        )
+        if isinstance(manager.error, GroupNotEmpty):
+            raise manager.error
+        manager.raise_failure()
+
+    async def _send_progress(self, indexes: Iterable[int]) -> None:
+        """End the transaction's writes to these state partitions, as a worker does."""
+        former, target = self._move.former, self._move.target
+        for index in indexes if self._state is not None else ():
+            assert self._state is not None, "the loop is empty without a state topic"
+            parent = self._progress[index % former]
+            inputs = {
+                name: replace(each, offset=self._offsets.get(TopicPartition(name, index), 0))
+                if name in self._names
+                else each
+                for name, each in parent.inputs.items()
+            }
+            growth = Growth(former, is_finished=not self._phases)
+            version = max(parent.version, LEVEL_11_FORMAT)
+            progress = replace(parent, version=version, partitions=target, inputs=inputs, growth=growth)
+            if index >= former:  # the counts of all partitions are summed
+                progress.late = msgspec.UNSET
+            await self._producer.send(
+                self._state.name, msgspec.json.encode(progress), PROGRESS_KEY, (), index
+            )
+
+    def _family(self, parent: int) -> range:
+        """Return a parent partition and its children."""
+        return range(parent, self._move.target, self._move.former)
+
+    def _destinations(self, keys: Sequence[bytes | None], parent: int) -> list[int]:
+        """Return the new partition of each key of a parent partition.
+
+        A record without a key stays where it is. So does a key that another partitioner has placed, because
+        it could otherwise overwrite the entries of another parent.
+        """
+        found = self._partitioner.partitions(keys, self._move.target)
+        return [
+            index if self._partitioner.is_key(key) and index % self._move.former == parent else parent
+            for key, index in zip(keys, found, strict=True)
+        ]
+
+    # -- the steps -------------------------------------------------------------------------------------------
+
+    async def _add_partitions(self) -> None:
+        """Grow all topics. The state topic is first, because the worker may lack permission for it."""
+        cluster, target = self._cluster, self._move.target
+        for topic in self._topics:
+            try:
+                if len(topic.partitions) < target:
+                    request = AlterTopicRequest(topic.name, target, allow_key_reorder=True)
+                    await cluster.call_leader(cluster.metadata_view, request, timeout=CALL_TIMEOUT_S)
+            except (ConfigError, PermissionDenied):
+                # Give the move up if nothing has changed yet, or the previous program could not run either.
+                await cluster.metadata([each.name for each in self._topics], timeout=CALL_TIMEOUT_S)
+                if all(len(each.partitions) < target for each in self._topics):
+                    self._phases = {}
+                    async with self._transaction():
+                        pass
+                raise
+            await Admin(cluster)._wait_for_partitions(topic.name, target, CALL_TIMEOUT_S)
+
+    async def _write_boundaries(self) -> None:
+        ends: Offsets = {}
+        for name in self._names:
+            # The last transaction of a worker that has left its group may still be adding records.
+            await self._final_offsets(stage_of(name))
+            ends |= await offsets_at(self._cluster, name, OFFSET_LATEST)
+        async with self._transaction():
+            for place in self._parents:
+                self._phases[place] = COPYING if self._offsets[place] < ends[place] else COPIED
+                if self._phases[place] == COPYING:
+                    await self._producer.send(place.topic, b"", None, _BOUNDARY, place.partition)
+            await self._send_progress(range(self._move.target))
+
+    async def _read(self, place: TopicPartition, start: int | None) -> AsyncGenerator[list[Record], None]:
+        """Yield a partition's records up to its present end, and show the other workers that this one lives.
+        """
+        end = (await offsets_at(self._cluster, place.topic, OFFSET_LATEST))[place]
+        async with aclosing(read_batches(self._cluster, place, start, end, needs_tombstones=True)) as batches:
+            async for records in batches:
+                self._records += len(records)
+                yield records
+                if asyncio.get_running_loop().time() - self._stored_at >= _REPORT_S:
+                    async with self._transaction():
+                        pass
+
+    async def _move_waiting_records(self, place: TopicPartition) -> None:
+        """Append a parent's unprocessed records to their new partitions, in order, up to the boundary."""
+        if self._phases[place] == COPIED:
+            return
+        async with aclosing(self._read(place, self._offsets[place])) as batches:
+            async for records in batches:
+                for some in _in_chunks([len(each.value or b"") for each in records]):
+                    await self._copy(place, records[some])
+                    if self._phases[place] == COPIED:
+                        return
+        raise StateMismatch(f"{place.topic}[{place.partition}] has lost records while they were being moved")
+
+    async def _copy(self, place: TopicPartition, records: list[Record]) -> None:
+        homes = self._destinations([each.key for each in records], place.partition)
+        async with self._transaction():
+            for record, home in zip(records, homes, strict=True):
+                self._offsets[place], indexes = record.offset + 1, range(home, home + 1)
+                if record.headers == _BOUNDARY:
+                    self._phases[place] = COPIED
+                    break
+                if is_watermark(record):
+                    # A watermark applies to all keys. One with a value is a start record (``stage_start``),
+                    # which is valid only at the beginning of its topic.
+                    indexes = range(0) if record.value else self._family(place.partition)
+                for index in indexes:
+                    await self._producer.send(
+                        place.topic, record.value, record.key, record.headers, index, record.timestamp_ms
+                    )
+            await self._send_progress([place.partition])
+
+    async def _move_entries(self, parent: int) -> None:
+        """Write the entries of a parent's moved keys to its children, and delete them in the parent."""
+        assert self._state is not None, "only a stage with a state topic has progress records"
+        name, entries = self._state.name, dict[bytes, bytes]()
+        async with aclosing(self._read(TopicPartition(name, parent), None)) as batches:
+            async for records in batches:
+                for record in records:
+                    if record.value:
+                        entries[record.key or b""] = record.value
+                    else:
+                        entries.pop(record.key or b"", None)
+        del entries[PROGRESS_KEY]
+        addresses = list(entries)
+        for some in _in_chunks([len(address) + len(entry) for address, entry in entries.items()]):
+            moved = defaultdict[int, list[bytes]](list)
+            homes = self._destinations([split_address(each)[0] for each in addresses[some]], parent)
+            for address, home in zip(addresses[some], homes, strict=True):
+                moved[home].append(address)
+            moved.pop(parent, None)
+            self._records += len(homes)
+            async with self._transaction():
+                for child, keys in moved.items():
+                    await self._producer.send_batch(name, [entries[each] for each in keys], keys, child)
+                    headers = [(MOVED_HEADER, b"%d" % child)]
+                    for address in keys:
+                        await self._producer.send(name, None, address, headers, parent)
+                await self._send_progress([parent, *moved])
+
+
+def _key_of(offset: GroupOffset) -> tuple[bytes, int]:
+    return offset.topic_id, offset.partition
+
+
+def _in_chunks(sizes: Collection[int]) -> Iterator[slice]:
+    """Divide records with these sizes in bytes into runs that fit into one transaction each."""
+    start = total = 0
+    for stop, size in enumerate(sizes, 1):
+        total += size
+        if stop == len(sizes) or stop - start == RECORDS_MAX or total >= BYTES_MAX:
+            yield slice(start, stop)
+            start, total = stop, 0
