@@ -32,6 +32,12 @@ def window_in(identity: str) -> str | None:
     return identity.rpartition(" of ")[2] if identity.startswith(IDENTITY_START) else None
 
 
+def definitions_in(identity: str) -> dict[str | None, str]:
+    """Return the aggregates in a window's stored description by name. A single one has the name None."""
+    members = _MEMBER.findall(identity.rpartition(" of ")[0])
+    return {json.loads(name) if name else None: definition for name, definition in members}
+
+
 @dataclass(frozen=True, slots=True)
 class AggregateChange:
     """The definitions of a window's aggregates by name, before and after a change."""
@@ -51,8 +57,7 @@ class AggregateChange:
             return None
         if window_in(stored) != window_in(operator.identity):
             return None
-        members = _MEMBER.findall(stored.rpartition(" of ")[0])
-        old = {json.loads(name) if name else None: definition for name, definition in members}
+        old = definitions_in(stored)
         needs = [
             (name_of(each._field.path), repr(each) in old.values())
             for _, each, _ in operator.aggregates._members
