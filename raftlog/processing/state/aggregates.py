@@ -39,13 +39,28 @@ positive bucket number.
 """
 
 
+BUILT_IN: Final[dict[str, type[Aggregate]]] = {}
+"""The aggregates of ``raftlog.agg``, by their stored names."""
+
+
 class Aggregate(ABC):
     """One value of a window's result. The functions of ``raftlog.agg`` create aggregates."""
 
+    _name: ClassVar[str]
+    """The name that identifies the aggregate in stored state, so it must never change."""
     _types: ClassVar[frozenset[type]] = _NUMBERS
     _empty: ClassVar[int | None] = None
     """The accumulator, and also the result, of an aggregate that has seen no values."""
     _needs_field: ClassVar[bool] = True
+
+    def __init_subclass__(cls, name: str | None = None, **others: Any) -> None:
+        super().__init_subclass__(**others)
+        # A subclass in a user's program keeps the defaults of release 1.4: its class's name, and ``_merge``.
+        cls._name = name or cls.__name__.lower()
+        if cls.__module__.startswith("raftlog."):
+            if name is None or name in BUILT_IN or "_merge" not in vars(cls):
+                raise TypeError(f"{cls.__name__} must pass an unused name= as a class, and define _merge")
+            BUILT_IN[name] = cls
 
     def __init__(self, field: str | None, optional: bool) -> None:
         if not isinstance(optional, bool):
@@ -57,7 +72,7 @@ class Aggregate(ABC):
         # This string is stored with the state to identify the aggregate, so its format must never change. It
         # omits ``optional``, which users may change without invalidating the state.
         name = "" if self._field is None else json.dumps(name_of(self._field.path), ensure_ascii=False)
-        return f"{type(self).__name__.lower()}({name})"
+        return f"{self._name}({name})"
 
     @abstractmethod
     def _add(self, stored: Any, value: Any, at: int) -> Any:
@@ -80,7 +95,10 @@ class Aggregate(ABC):
             by_key[key] = add(by_key[key], value, at)
 
     def _merge(self, earlier: Any, later: Any) -> Any:
-        """Merge the non-empty accumulators of two session windows."""
+        """Merge the non-empty accumulators of two sessions or panes, without changing either.
+
+        Each built-in aggregate defines its own. This default suits only a sum, a minimum or a maximum.
+        """
         return self._add(earlier, later, 0)
 
 
@@ -90,7 +108,7 @@ def _finite(total: Any) -> Any:
     return total
 
 
-class Count(Aggregate):
+class Count(Aggregate, name="count"):
     """Implements ``agg.count``. The accumulator is the count itself."""
 
     _types, _empty, _needs_field = _SCALARS, 0, False
@@ -108,7 +126,7 @@ class Count(Aggregate):
         return earlier + later
 
 
-class Sum(Aggregate):
+class Sum(Aggregate, name="sum"):
     """Implements ``agg.sum``. The accumulator is the sum itself."""
 
     def _add(self, stored: Any, value: Any, at: int) -> Any:
@@ -127,8 +145,11 @@ class Sum(Aggregate):
         for total in by_key.values():
             _finite(total)
 
+    def _merge(self, earlier: Any, later: Any) -> Any:
+        return _finite(earlier + later)
 
-class Mean(Aggregate):
+
+class Mean(Aggregate, name="mean"):
     """Implements ``agg.mean``. The accumulator is ``["agg.mean", sum, count]``."""
 
     def _add(self, stored: Any, value: Any, at: int) -> Any:
@@ -158,7 +179,7 @@ class Mean(Aggregate):
         return ["agg.mean", _finite(earlier[1] + later[1]), earlier[2] + later[2]]
 
 
-class Min(Aggregate):
+class Min(Aggregate, name="min"):
     """Implements ``agg.min``. The accumulator is the lowest value so far."""
 
     def _add(self, stored: Any, value: Any, at: int) -> Any:
@@ -171,8 +192,11 @@ class Min(Aggregate):
             if (stored := by_key[key]) is None or value < stored:
                 by_key[key] = value
 
+    def _merge(self, earlier: Any, later: Any) -> Any:
+        return min(earlier, later)
 
-class Max(Aggregate):
+
+class Max(Aggregate, name="max"):
     """Implements ``agg.max``. The accumulator is the highest value so far."""
 
     def _add(self, stored: Any, value: Any, at: int) -> Any:
@@ -185,8 +209,11 @@ class Max(Aggregate):
             if (stored := by_key[key]) is None or value > stored:
                 by_key[key] = value
 
+    def _merge(self, earlier: Any, later: Any) -> Any:
+        return max(earlier, later)
 
-class First(Aggregate):
+
+class First(Aggregate, name="first"):
     """Implements ``agg.first``. The accumulator is a list of a type tag, the value and its event time."""
 
     _types = _SCALARS
@@ -195,17 +222,20 @@ class First(Aggregate):
         return ["agg.first", value, at] if stored is None or at < stored[2] else stored
 
     def _merge(self, earlier: Any, later: Any) -> Any:
-        return self._add(earlier, later[1], later[2])
+        return later if later[2] < earlier[2] else earlier
 
 
-class Last(First):
+class Last(First, name="last"):
     """Implements ``agg.last``. The accumulator is a list of a type tag, the value and its event time."""
 
     def _add(self, stored: Any, value: Any, at: int) -> Any:
         return ["agg.last", value, at] if stored is None or at >= stored[2] else stored
 
+    def _merge(self, earlier: Any, later: Any) -> Any:
+        return later if later[2] >= earlier[2] else earlier
 
-class Distinct(Aggregate):
+
+class Distinct(Aggregate, name="distinct"):
     """Implements ``agg.distinct``. The accumulator has a type tag, and the distinct values in order of
     arrival.
 
@@ -244,13 +274,10 @@ def _count_distinct(values: list[str | int]) -> int:
     return len(values) if len(set(map(type, values))) == 1 else len(set(map(str, values)))
 
 
-class ApproxDistinct(Aggregate):
+class ApproxDistinct(Aggregate, name="approx_distinct"):
     """Implements ``agg.approx_distinct``. The accumulator has a type tag and a HyperLogLog sketch."""
 
     _types, _empty = Distinct._types, 0
-
-    def __repr__(self) -> str:
-        return super().__repr__().replace("approxdistinct", "approx_distinct", 1)
 
     def _add(self, stored: Any, value: Any, at: int) -> Any:
         return self._with(stored, hyperloglog.codes_of([value]))
@@ -272,7 +299,7 @@ class ApproxDistinct(Aggregate):
         return ["agg.approx_distinct", hyperloglog.union(earlier[1], later[1])]
 
 
-class Quantile(Aggregate):
+class Quantile(Aggregate, name="quantile"):
     """Implements ``agg.quantile`` with a histogram. The accumulator is ``["agg.quantile", q, min, max, counts
     by bucket]``.
 
@@ -302,7 +329,9 @@ class Quantile(Aggregate):
         return stored
 
     def _merge(self, earlier: Any, later: Any) -> Any:
-        counts = dict(Counter(earlier[4]) + Counter(later[4]))
+        counts = earlier[4] | {
+            bucket: count + earlier[4].get(bucket, 0) for bucket, count in later[4].items()
+        }
         return ["agg.quantile", self._q, min(earlier[2], later[2]), max(earlier[3], later[3]), counts]
 
 
