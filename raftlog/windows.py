@@ -21,6 +21,7 @@ from raftlog.errors import ConfigError
 from raftlog.processing.state.aggregate_set import AggregateSet
 from raftlog.processing.state.aggregates import Aggregate
 from raftlog.processing.state.named_windows import NamedFixedWindows, NamedSessionWindows
+from raftlog.processing.state.panes import STEPS_MIN, PaneWindows
 from raftlog.processing.state.window_operators import Add, FixedWindows, Rekey, SessionWindows, Window
 from raftlog.stateful import span_ms
 from raftlog.util.units import Span
@@ -93,13 +94,23 @@ def hopping(
     timezone: str | ZoneInfo | None = None,
     early: bool | Literal["batch"] = False,
 ) -> Window:
-    """Return windows of a fixed size, one of which starts every ``step``. See :func:`tumbling`."""
+    """Return windows of a fixed size, one of which starts every ``step``. See :func:`tumbling`.
+
+    With named aggregates, a record costs the same for any number of steps, so ``hopping("24h", "1m", …)`` can
+    follow a busy stream. Each key with a record in the last ``size`` still writes a result at every step.
+    Floats are summed step by step, so their last digits may differ from a sum in order of arrival.
+
+    A record is instead added to each of its windows if you pass a function, ``agg.distinct``, ``early`` or
+    ``timezone``, if ``size`` is not a multiple of ``step``, and until you run ``raftlog upgrade`` after
+    release 1.4. With more than 100 steps, the worker then logs a warning that names the cause.
+    """
     size_ms, step_ms, offset_ms = span_ms(size, "size"), span_ms(step, "step"), span_ms(offset, "offset", 0)
     if step_ms > size_ms:
         raise ConfigError(f"step must be at most size={size!r}, or records would be dropped, got {step!r}")
     shape = size_ms, step_ms, offset_ms, _zone_name(timezone)
     if (aggregates := _named(add, initial, serde)) is not None:
-        return NamedFixedWindows(shape, aggregates, key, early)
+        has_panes = timezone is None and size_ms % step_ms == 0 and size_ms // step_ms >= STEPS_MIN
+        return (PaneWindows if has_panes else NamedFixedWindows)(shape, aggregates, key, early)
     return FixedWindows(*shape, add, initial, serde, key, early)
 
 

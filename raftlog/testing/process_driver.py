@@ -86,6 +86,7 @@ class ProcessDriver:
         # With state, the engine checks outputs through its own argument, and never through the converter.
         self._call = StateCall(work, fn, Converter(work, cast("OutputCheck", None)), _checked)
         self._part = PartitionState.empty(0, work, self._call.operator)
+        self._part.version = self._call.operator.newest_format
         # Setting ``has_ended`` lets the watermark advance past an idle input at once. A real worker first
         # checks that no records of that input are in flight, but this test driver never has any in flight.
         self._part.has_ended = True

@@ -193,9 +193,9 @@ class WindowOperator(Window, Operator):
         """
         self._store(scope, slot, self._split(self._codec.decode(slot, scope.get(slot)))[1])
 
-    def dead_letter_value(self, slot: bytes, value: bytes) -> bytes:
+    def dead_letter_value(self, scope: Scope, slot: bytes) -> bytes:
         """Return the failed window as a list of [start, end, aggregate]."""
-        return self._codec.encode_list(self._split(self._codec.decode(slot, value))[0])
+        return self._codec.encode_list(self._split(self._codec.decode(slot, scope.get(slot)))[0])
 
     def on_retried_window(self, scope: Scope, value: bytes) -> list[Output]:
         """Return the outputs for a dead-lettered window that the user has retried."""
@@ -460,7 +460,11 @@ class FixedWindows(WindowOperator):
             if add is self._add and before != fingerprint(first):
                 raise _ReusedAggregate
         self._store(scope, slot, rows)
-        return self._early_results(scope.key, changed, self._codec.load) or []
+        return self._early_results(scope.key, self._completed(scope, changed), self._codec.load) or []
+
+    def _completed(self, scope: Scope, rows: Rows) -> Rows:
+        """Return the rows of a block for early results, with anything that their windows have elsewhere."""
+        return rows
 
 
 @pickled_under_original_path
