@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any, Final
 
@@ -20,6 +20,7 @@ from raftlog.processing.state import layout, values
 from raftlog.processing.state.aggregates import TAG_START, result_of
 from raftlog.processing.state.function import FUNCTION, NO_STATE
 from raftlog.processing.state.named_windows import IDENTITY_START
+from raftlog.processing.state.panes import FIRST_PANE, stored_window
 from raftlog.processing.state.window_blocks import open_windows
 from raftlog.record.pipeline_layout import state_topic_of
 from raftlog.record.types import Record
@@ -41,11 +42,15 @@ class _Owner(msgspec.Struct):
 class _NamedBlocks(dict[bytes, Any]):
     """A row of the state table whose values are accumulators of named aggregates, and not yet results.
 
-    This fact is recorded in the row's type, because copies of a table share their rows, and only one copy
-    reads the stored description of the window.
+    The row has the window's stored description, because copies of a table share their rows, and only one copy
+    reads that description.
     """
 
-    __slots__ = ()
+    __slots__ = ("identity",)
+
+    def __init__(self, blocks: Any = (), identity: str | None = None) -> None:
+        super().__init__(blocks)
+        self.identity: Final = identity
 
 
 @pickled_under_original_path
@@ -68,7 +73,7 @@ class StateFormat(Format):
         self._arguments = group, windows, serde, key_serde
         self._group = group
         self._has_windows = windows
-        self._row_type: type[dict[bytes, Any]] = dict
+        self._new_row: Callable[[Any], dict[bytes, Any]] = dict
 
     def __reduce__(self) -> tuple[type[StateFormat], tuple[Any, ...]]:
         return StateFormat, self._arguments
@@ -100,7 +105,9 @@ class StateFormat(Format):
                 f"group {self._group} runs {identity if is_window else 'a function, and no window'}",
                 hint=f"pass windows={is_window}",
             )
-        self._row_type = _NamedBlocks if identity.startswith(IDENTITY_START) else dict
+        self._new_row = (
+            partial(_NamedBlocks, identity=identity) if identity.startswith(IDENTITY_START) else dict
+        )
 
     def apply(self, rows: Rows, entries: Iterable[tuple[bytes, bytes | None]]) -> None:
         """Apply changed entries. Each row is replaced at once, because other threads may be reading it."""
@@ -112,7 +119,7 @@ class StateFormat(Format):
                 continue
             key, slot = layout.split_address(address)
             if key not in changed:
-                changed[key] = self._row_type(rows.get(key, ()))
+                changed[key] = self._new_row(rows.get(key, ()))
             if value is None:
                 changed[key].pop(slot, None)
             else:
@@ -125,9 +132,12 @@ class StateFormat(Format):
 
 
 def _decode_windows(serde: serdes.Serde[Any], blocks: Any) -> list[dict[str, Any]]:
+    is_named = type(blocks) is _NamedBlocks
+    has_panes = is_named and blocks.identity is not None and max(blocks) >= FIRST_PANE
+    found = stored_window(blocks.identity).open_windows(blocks) if has_panes else open_windows(blocks, serde)
     return [
-        {"start": start, "end": end, "value": result_of(value) if type(blocks) is _NamedBlocks else value}
-        for start, end, value in open_windows(blocks, serde)
+        {"start": start, "end": end, "value": result_of(value) if is_named else value}
+        for start, end, value in found
     ]
 
 

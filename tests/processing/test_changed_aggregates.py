@@ -114,7 +114,7 @@ class Model:
         current = set(named.values())
         for each in self.open:
             each.complete &= current
-        step = 500 if self.kind == "hopping" else 1000
+        step = 125 if self.kind == "hopping" else 1000
         fixed = [(start, start + 1000) for start in range(at - at % step, at - 1000, -step)]
         for start, end in [(at, at + 150)] if self.kind == "session" else fixed:
             new = OpenWindow(key, start, end, [x], set(current))
@@ -139,7 +139,7 @@ class Model:
 @pytest.mark.parametrize("seed", seeds(3, 30))
 def test_aggregates_change_at_random_moments(seed, monkeypatch):
     rng, versions, now = random.Random(seed), [], 10_000
-    kind, *shape = [("tumbling", "1s"), ("hopping", "1s", "500ms"), ("session", "150ms")][seed % 3]
+    kind, *shape = [("tumbling", "1s"), ("hopping", "1s", "125ms"), ("session", "150ms")][seed % 3]
     monkeypatch.setattr("raftlog.processing.state.source.REWRITTEN_BYTES_MAX", rng.choice([1, 1 << 20]))
     models, time = [Model(kind), Model(kind)], EventTime("1s")
     with StateWorld(len(models)) as world:
