@@ -114,7 +114,7 @@ def check_with_duckdb(outputs, partitions, shape, lateness):
 
 def without_shortcuts(*arguments):
     call = StateCall(*arguments)
-    call.folder = call.closer = None
+    call.folder = call.closer = call.inner_join = None
     call.updater = lambda part: None
     return call
 
@@ -122,8 +122,8 @@ def without_shortcuts(*arguments):
 class Engine:
     """One partition, in which every failed call becomes a dead letter."""
 
-    def __init__(self, make_call, window, bytes_max, settings):
-        work = describe_work("in", "out", "g", window, None, settings)
+    def __init__(self, make_call, window, bytes_max, settings, sources="in"):
+        work = describe_work(sources, "out", "g", window, None, settings)
         self.call = make_call(work, window, Converter(work, None), lambda outputs: outputs, lambda *_: True)
         self.call.update_limits(2 * 10**12, bytes_max)
         self.call.output_bytes_max = 1 << 20
@@ -138,7 +138,10 @@ class Engine:
     def process(self, records, rng):
         """Process the records, or drain if there are none. Return the items."""
         part, items = self.part, []
-        part.inputs[0].receive(records, 0) if records else part.drain()
+        for source in part.inputs:
+            source.receive([each for each in records if each.topic == source.place.topic], 0)
+        if not records:
+            part.drain()
         while part.has_work():
             step = Step(self.call, self.verdicts, [part], self.reject)
             while not step.is_complete:
@@ -174,11 +177,15 @@ class Engine:
         return written
 
 
-def compare(rng, window, rows, bytes_max=1 << 20, **settings):
+def compare(rng, window, rows, bytes_max=1 << 20, sources=("in",), **settings):
     """Check that both paths commit the same after each batch. Return the results and the shortcuts taken."""
     settings |= rng.choice([{}, {"batch_records": 37}])
-    fast, plain = (Engine(each, window, bytes_max, settings) for each in (StateCall, without_shortcuts))
-    left, outputs = [Record("in", 0, 2 * n, at, key, value) for n, (key, value, at) in enumerate(rows)], []
+    fast, plain = (
+        Engine(each, window, bytes_max, settings, sources) for each in (StateCall, without_shortcuts)
+    )
+    topics = random.Random(1).choices(sources, k=len(rows))
+    left = [Record(topics[n], 0, 2 * n, at, key, value) for n, (key, value, at) in enumerate(rows)]
+    outputs = []
     while not fast.part.is_drained:
         count = rng.choice([1, 10, 300])
         batch, left = left[:count], left[count:]
