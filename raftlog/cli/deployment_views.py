@@ -9,7 +9,7 @@ from raftlog.cli.tables import Table
 from raftlog.cli.times import say_time
 from raftlog.deployment import wording
 from raftlog.util.units import format_rounded_duration, format_rounded_size
-from raftlog.util.visible import visible
+from raftlog.util.visible import start_of_error, visible
 
 if TYPE_CHECKING:
     from raftlog.deployment.status import DeploymentStatus, LoopStatus
@@ -34,7 +34,7 @@ def list_table(statuses: Sequence[DeploymentStatus]) -> Table:
             f"{each.running}/{each.replicas}",
             _number(each.restarts),
             _number(each.lag),
-            error if len(error) <= _ERROR_CHARS else f"{error[: _ERROR_CHARS - 1]}…",
+            error if len(error) <= _ERROR_CHARS else f"{start_of_error(error, _ERROR_CHARS - 1)}…",
         )
     return rows
 

@@ -150,3 +150,19 @@ def _split_secrets(address: str) -> tuple[str, list[str]]:
 
 def _escape_character(match: re.Match[str]) -> str:
     return f"\\u{ord(match[0]):04x}"
+
+
+def start_of_error(text: str, chars_max: int) -> str:
+    """Return an error's text, shortened to at most ``chars_max`` characters.
+
+    Half a hint or half a command would mislead, so a hint in brackets at the end, or a command in backticks,
+    is either kept whole or left out.
+    """
+    if len(text) <= chars_max:
+        return text
+    depth, at = int(text.endswith(")")), len(text) - 1
+    while depth and at:
+        at -= 1
+        depth += (text[at] == ")") - (text[at] == "(")
+    start = text[: min(at - 1, chars_max) if text[at - 1 : at + 1] == " (" else chars_max]
+    return start.rpartition("`")[0] if start.count("`") % 2 else start

@@ -1,7 +1,8 @@
 """A Kafka topic in memory for ``log.mirror`` to copy, because librdkafka cannot run in virtual time.
 
 The client behaves like librdkafka where that matters to a mirror. For example, it continues at the old
-offsets in a recreated topic. ``tests/processing/mirror`` repeats the main cases with the real client.
+offsets in a recreated topic, and it validates a leader epoch only after a seek, or when it sees a new one.
+``tests/kafka/test_mirror.py`` repeats the main cases with the real client.
 """
 
 from __future__ import annotations
@@ -32,6 +33,7 @@ READ_RECORDS_MAX: Final = 50
 _LATENCY_S: Final = 0.002
 _POLL_S: Final = 0.25
 _TIMEOUT_S: Final = 6.0
+_BRIEF_TIMEOUT_S: Final = 1.0
 
 
 @dataclass
@@ -45,6 +47,8 @@ class Partition:
     """The first offset of an open transaction."""
     epoch_ends: list[int] = field(default_factory=list)
     has_leader: bool = True
+    is_reachable: bool = True
+    """False if Kafka names a leader, but the mirror cannot connect to it."""
 
     def append(self, value: bytes | None, at_ms: int, key: bytes | None = None) -> None:
         self.records.append((self.end, len(self.epoch_ends), at_ms, key, value, None))
@@ -97,6 +101,12 @@ class _Client:
         self._kafka = kafka
         self._has_right_address = has_right_address
         self._positions: dict[Cursor, tuple[int, int | None]] = {}
+        self._unreported: set[Cursor] = set()
+        """The cursors that have had no result since they were assigned."""
+        self._known_epochs: dict[int, int] = {}
+        """The newest leader epoch that the client has seen in each partition, even while it was not assigned.
+        A seek deletes the entry.
+        """
 
     async def _send(self) -> None:
         await asyncio.sleep(_LATENCY_S)
@@ -116,7 +126,9 @@ class _Client:
         await self._send()
         return self._kafka.settings
 
-    async def offsets(self, partitions: Collection[int], at: OffsetQuery) -> dict[int, int]:
+    async def offsets(
+        self, partitions: Collection[int], at: OffsetQuery, *, is_patient: bool
+    ) -> dict[int, int]:
         def find(partition: Partition) -> int:
             if isinstance(at, int):
                 return next((each[0] for each in partition.records if each[2] >= at), -1)
@@ -125,28 +137,42 @@ class _Client:
             return partition.first if at == "earliest" else partition.end
 
         await self._send()
-        return {index: find(self._kafka.partitions[index]) for index in partitions}
+        reachable = [index for index in partitions if self._kafka.partitions[index].is_reachable]
+        if len(reachable) < len(partitions):
+            await asyncio.sleep(_TIMEOUT_S if is_patient else _BRIEF_TIMEOUT_S)
+        return {index: find(self._kafka.partitions[index]) for index in reachable}
 
-    async def read(self, cursors: Collection[Cursor]) -> dict[Cursor, Fetched]:
-        found, positions = {}, {each: self._positions[each] for each in cursors if each in self._positions}
-        for cursor in cursors:
+    async def assign(self, cursors: Collection[Cursor]) -> None:
+        for cursor in (each for each in cursors if each not in self._positions):
+            self._unreported.add(cursor)
+            # The metadata that librdkafka requests for the topic includes its unassigned partitions.
+            if cursor.partition in self._known_epochs:
+                self._known_epochs[cursor.partition] = len(
+                    self._kafka.partitions[cursor.partition].epoch_ends
+                )
+        self._unreported.intersection_update(cursors)
+        self._positions = {each: self._positions.get(each, (each.offset, each.epoch)) for each in cursors}
+
+    async def seek(self, cursor: Cursor) -> None:
+        self._positions[cursor] = cursor.offset, cursor.epoch
+        self._known_epochs.pop(cursor.partition, None)
+
+    async def read(self) -> dict[Cursor, Fetched]:
+        found = {}
+        for cursor, (offset, epoch) in self._positions.items():
             partition = self._kafka.partitions[cursor.partition]
-            if self._kafka.is_down or not partition.has_leader:
+            if self._kafka.is_down or not (partition.has_leader and partition.is_reachable):
                 continue
-            offset, epoch = positions.get(cursor, (cursor.offset, cursor.epoch))
-            fetched = partition.fetch(offset, epoch)
-            if (
-                fetched.records
-                or fetched.failure is not None
-                or fetched.end > offset
-                or cursor not in positions
-            ):
+            is_known = self._known_epochs.get(cursor.partition) == len(partition.epoch_ends)
+            self._known_epochs[cursor.partition] = len(partition.epoch_ends)
+            fetched = partition.fetch(offset, None if is_known else epoch)
+            if fetched.records or fetched.failure or fetched.end > offset or cursor in self._unreported:
                 found[cursor] = fetched
             if fetched.records:
                 offset, epoch = fetched.records[-1][0] + 1, fetched.records[-1][1]
-            positions[cursor] = max(offset, fetched.end), epoch
+            self._positions[cursor] = max(offset, fetched.end), epoch
+            self._unreported.discard(cursor)
             self._kafka.records_read += len(fetched.records)
-        self._positions = positions
         await asyncio.sleep(_LATENCY_S if found else _POLL_S)
         return found
 

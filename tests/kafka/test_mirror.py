@@ -113,7 +113,8 @@ def source(request, clusters):
 
 @on_both
 def test_committed_records_are_copied_unchanged_into_a_topic_like_kafkas(source):
-    source.recreate({"cleanup.policy": "compact,delete", "retention.ms": str(10**13)})
+    erasure = {"retention.ms": 10**13, "segment.ms": 10**12, "max.compaction.lag.ms": 10**11}
+    source.recreate({"cleanup.policy": "compact,delete"} | {name: str(ms) for name, ms in erasure.items()})
     producer = Producer(source.settings | {"transactional.id": source.topic})
     producer.init_transactions()
     headers = [("a", b"1"), ("a", None)]
@@ -127,7 +128,8 @@ def test_committed_records_are_copied_unchanged_into_a_topic_like_kafkas(source)
     found = [(it.partition, it.key, it.value, it.timestamp_ms, it.headers[:-1]) for it in source.records()]
     assert found == [(0, b"", b"7", 5000, tuple(headers)), (1, b"gone", None, 6000, ())]
     config = source.log.describe_topic(source.topic).config
-    assert (config["cleanup_policy"], config["retention_ms"]) == ("compact,delete", 10**13)
+    assert config["cleanup_policy"] == "compact,delete"
+    assert {name: config[name.replace(".", "_")] for name in erasure} == erasure
     assert source.copy().records_in == 0
 
 

@@ -13,7 +13,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftlog.telemetry.logs import FORMATS, formatter
-from raftlog.util.visible import visible
+from raftlog.util.visible import start_of_error, visible
 
 OBEYED = "\x1b]0;title\x07", "\x9b2J", "a\rb", "\u202eexe.txt", "a\x08b", "a\x7fb", "a\x00b"
 LINES = "a\nERROR all is lost", "a\u2028b", "a\x85b", "a\x0bb", "a\x0cb"
@@ -76,3 +76,19 @@ def check_traceback(log_format: str, name: str) -> None:
         and is_harmless(each.replace("\t", "").replace("\u2028", "").replace("\u2029", ""))
         for each in others
     )
+
+
+@pytest.mark.parametrize(
+    ("text", "chars_max", "expected"),
+    [
+        ("too large (run `alter`)", 23, "too large (run `alter`)"),
+        ("too large (run `alter`)", 22, "too large"),
+        ("too large (call wait(1) (or not))", 25, "too large"),
+        ("too large (run `alter`)", 5, "too l"),
+        ("run `alter` or `delete`.", 20, "run `alter` or "),
+        ("cannot call wait(1, 2, 3)", 20, "cannot call wait(1, "),
+        ("a lone bracket)", 6, "a lone"),
+    ],
+)
+def test_a_shortened_error_has_no_part_of_a_hint_or_a_command(text, chars_max, expected):
+    assert start_of_error(text, chars_max) == expected

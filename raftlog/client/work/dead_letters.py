@@ -27,7 +27,7 @@ from raftlog.record.mirror_notes import MIRROR_HEADER
 from raftlog.record.task_records import DEAD_LETTER_SUFFIX, DUE_HEADER, ID_HEADER, ONLY_FOR_HEADER
 from raftlog.record.types import Headers, Record
 from raftlog.util.names import name_with_suffix
-from raftlog.util.visible import redact_secrets
+from raftlog.util.visible import redact_secrets, start_of_error
 
 log = logging.getLogger("raftlog.client")
 
@@ -110,7 +110,9 @@ def format_error(error: BaseException) -> str:
     """
     name = type(error).__name__
     try:
-        return redact_secrets(f"{name}: {error}")[:ERROR_CHARS_MAX].encode(errors="backslashreplace").decode()
+        text = redact_secrets(f"{name}: {error}")
+        text = start_of_error(text, ERROR_CHARS_MAX) if isinstance(error, RaftlogError) else text
+        return text[:ERROR_CHARS_MAX].encode(errors="backslashreplace").decode()
     except Exception:  # noqa: BLE001  str() of a user's exception may raise
         return name
 

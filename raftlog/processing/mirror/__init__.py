@@ -16,16 +16,17 @@ These rules make the copy exact:
 - A new owner continues at the later of the note and the last copy's header. It ignores the position in a note
   for another topic id. This prevents a restore of the topic losing records, or a rewind of the group
   repeating them.
-- The id of Kafka's topic is requested between each read and its commit. Reading resumes at the last record's
-  leader epoch. This prevents librdkafka continuing silently in a recreated or truncated partition.
+- The id of Kafka's topic is requested between each read and its commit. Reading resumes with a seek to the
+  last record's leader epoch. This prevents librdkafka continuing silently in a recreated or truncated
+  partition.
 - A reader with ``idle`` dates its lookups back to the complete time
   (``processing/state/mirrored_inputs.py``). This prevents a mirror that is behind making a partition look
   idle.
 - For readers, an outage is a break in the mirror's checks, and not a jump of the complete time. This prevents
   long transactions in Kafka, or a quiet mirror's rare commits, restarting the idle time and the grace period
   for ever.
-- A join loads a partition only once its mirrored table has a complete time there. This prevents a join on
-  half a table.
+- A join's table, a drain's source and ``log.table`` are loaded only once the mirror has a complete time. This
+  prevents results from half a topic.
 - Descriptions and metrics take the lag from the notes, and a deployment counts only copies and advancing
   complete times as progress. This prevents a mirror with a wrong address looking as if it had caught up.
 """

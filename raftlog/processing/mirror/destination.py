@@ -39,9 +39,16 @@ from raftlog.record.mirror_notes import (
 from raftlog.util.commands import shell_command
 
 _SETTINGS_BY_POLICY: Final = {
-    "delete": ("retention.ms", "retention.bytes"),
-    "compact": ("delete.retention.ms", "min.compaction.lag.ms"),
+    "delete": ("retention.ms", "retention.bytes", "segment.ms"),
+    "compact": (
+        "delete.retention.ms",
+        "min.compaction.lag.ms",
+        "max.compaction.lag.ms",
+        "min.cleanable.dirty.ratio",
+        "segment.ms",
+    ),
 }
+"""The settings that decide when records are erased, which a new topic takes from Kafka's."""
 _TAIL_OFFSETS: Final = 16
 """The search for the last mirrored record begins this many offsets before the partition's end."""
 _TRANSACTION_POLL_S: Final = 0.25

@@ -4,12 +4,16 @@ A *check* looks up the topic's metadata and end offsets, and a *read* fetches re
 each kind starts only after the worker has taken the previous result, which bounds the worker's memory.
 Results are applied only when the worker calls this module, so a partition's state never changes during a
 commit.
+
+Partitions whose leaders have not responded in time are *slow*, and get a check of their own. An unreachable
+Kafka broker therefore does not delay the checks of the other brokers' partitions.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Collection
+from functools import partial
 from typing import Any, Final, TypeAlias, TypeVar
 
 from raftlog.errors import ConfigError, ConnectionLost, RaftlogError
@@ -53,7 +57,9 @@ class Feed:
         self._wake = wake
         self._clock = asyncio.get_running_loop().time
         self._kafka = mirror()
-        self._checking: asyncio.Task[_Checks] | None = None
+        self._checking: dict[bool, asyncio.Task[_Checks]] = {}
+        """The checks in flight. The key is True for the check of the slow partitions."""
+        self._assigned: set[Cursor] = set()
         self._reading: asyncio.Task[tuple[str | None, dict[Cursor, Fetched]]] | None = None
         self._check_at = 0.0
         self._read_at = 0.0
@@ -61,9 +67,9 @@ class Feed:
 
     def close(self) -> None:
         """Cancel the requests, and close the client."""
-        for task in filter(None, (self._checking, self._reading)):
+        for task in filter(None, (*self._checking.values(), self._reading)):
             task.cancel()
-        self._checking = self._reading = None
+        self._checking, self._reading = {}, None
         self._kafka.close()
 
     def check_soon(self) -> None:
@@ -73,10 +79,12 @@ class Feed:
 
     def start_requests(self) -> None:
         """Start the next offset lookup if it is due, and the next fetch if none is in flight."""
-        if self._checking is None and self._clock() >= self._check_at:
+        if False not in self._checking and self._clock() >= self._check_at:
             self._check_at = self._clock() + CHECK_MS / 1000
-            self._checking = asyncio.create_task(self._check(list(self._parts)))
-            self._checking.add_done_callback(self._on_done)
+            for is_slow in sorted({False, *(part.is_slow for part in self._parts)} - self._checking.keys()):
+                parts = [part for part in self._parts if part.is_slow == is_slow]
+                self._checking[is_slow] = asyncio.create_task(self._check(parts, is_slow))
+                self._checking[is_slow].add_done_callback(self._on_done)
         if self._reading is None and any(part.cursor for part in self._parts):
             self._reading = asyncio.create_task(self._read())
             self._reading.add_done_callback(self._on_done)
@@ -103,19 +111,20 @@ class Feed:
 
     # -- checks ----------------------------------------------------------------------------------------------
 
-    async def _check(self, parts: list[MirroredPartition]) -> _Checks:
+    async def _check(self, parts: list[MirroredPartition], is_slow: bool) -> _Checks:
         kafka, start, began_ms = self._kafka, self._mirror.start, self._wall_ms()
+        look_up = partial(kafka.offsets, is_patient=is_slow)
         unread = {part.view.index for part in parts if part.cursor is None}
         # Request the metadata before the offsets. Without fresh metadata, librdkafka would keep requesting
         # offsets with an outdated leader epoch after a Kafka broker has restarted.
         topic = self.topic = await kafka.describe()
         indices = {part.view.index for part in parts} - topic.leaderless
         absent = {index: 0 for index in indices if index >= topic.partitions}
-        ends = await kafka.offsets(indices - absent.keys(), "high watermark")
-        firsts = await kafka.offsets(unread & ends.keys(), "earliest")
+        ends = await look_up(indices - absent.keys(), "high watermark")
+        firsts = await look_up(unread & ends.keys(), "earliest")
         starts = firsts
         if start != "earliest":
-            found = await kafka.offsets(list(firsts), start)
+            found = await look_up(list(firsts), start)
             starts = {index: ends[index] if offset < 0 else offset for index, offset in found.items()}
         ends, firsts, starts = ends | absent, firsts | absent, starts | absent
         checks: _Checks = dict.fromkeys(parts)
@@ -127,16 +136,17 @@ class Feed:
         return checks
 
     def take_checks(self) -> dict[MirroredPartition, Check]:
-        """Return the results of a finished offset lookup, for the partitions that the worker still owns."""
-        if (task := self._checking) is None or not task.done():
-            return {}
-        self._checking = None
-        if (checks := self._result(task)) is None:
-            return {}
-        self.failure = None
-        for part in (part for part, check in checks.items() if check is None):
-            place = f"{self._mirror.source}[{part.view.index}]"
-            part.stop_reading(ConnectionLost(f"Kafka's partition {place} has no leader that responds"))
+        """Return the results of finished offset lookups, for the partitions that the worker still owns."""
+        checks: _Checks = {}
+        for is_slow in [key for key, task in self._checking.items() if task.done()]:
+            if (found := self._result(self._checking.pop(is_slow))) is None:
+                return {}
+            checks, self.failure = checks | found, None
+        for part, check in checks.items():
+            if check is None and part.is_slow:
+                place = f"{self._mirror.source}[{part.view.index}]"
+                part.stop_reading(ConnectionLost(f"Kafka's partition {place} has no leader that responds"))
+            part.is_slow = check is None
         return {part: check for part in self._parts if (check := checks.get(part))}
 
     # -- reads -----------------------------------------------------------------------------------------------
@@ -145,7 +155,15 @@ class Feed:
         if not any(part.cursor and part.note and part.note.lag for part in self._parts):
             await asyncio.sleep(self._read_at - self._clock())
         self._read_at = self._clock() + _PACE_S
-        found = await self._kafka.read([part.cursor for part in self._parts if part.cursor])
+        cursors = [part.cursor for part in self._parts if part.cursor]
+        before, self._assigned = self._assigned, set(cursors)
+        if self._assigned != before:
+            await self._kafka.assign(cursors)
+            # If librdkafka already knows a partition's current leader, it does not validate a cursor that is
+            # assigned there, and we would miss an unclean election. A seek always validates.
+            for cursor in (each for each in cursors if each not in before and each.epoch is not None):
+                await self._kafka.seek(cursor)
+        found = await self._kafka.read()
         # If the Kafka topic is deleted and recreated, librdkafka silently continues in the new topic at the
         # old offsets. Its messages carry no topic id, so request the id after each fetch, to verify which
         # topic the records came from.

@@ -33,7 +33,7 @@ class KafkaTopic(NamedTuple):
 class Cursor:
     """Identifies one continuous read of a Kafka partition, which starts at this offset.
 
-    Cursors are compared by identity, so passing a new cursor to the client makes it seek.
+    Cursors are compared by identity, so a new cursor makes the client start the partition again.
     """
 
     partition: int
@@ -72,18 +72,28 @@ class KafkaClient(Protocol):
     async def topic_settings(self) -> Mapping[str, str]:
         """Return the topic's settings, under Kafka's names."""
 
-    async def offsets(self, partitions: Collection[int], at: OffsetQuery) -> dict[int, int]:
+    async def offsets(
+        self, partitions: Collection[int], at: OffsetQuery, *, is_patient: bool
+    ) -> dict[int, int]:
         """Look up an offset in each partition, and leave out the partitions whose leaders do not respond.
+
+        A patient lookup waits for several seconds, but delays no other request. Any other waits only briefly.
 
         "latest" means the last stable offset, so that a mirror which starts there copies all of a transaction
         that is still open. A time that is later than all records gives -1.
         """
 
-    async def read(self, cursors: Collection[Cursor]) -> dict[Cursor, Fetched]:
-        """Fetch a limited amount of committed records for each cursor, waiting briefly if there are none.
+    async def assign(self, cursors: Collection[Cursor]) -> None:
+        """Choose what :meth:`read` fetches. A cursor that is already assigned keeps its position.
 
-        If a cursor was also passed to the previous call, reading continues where that call ended.
+        A new cursor's leader epoch is validated only if the client learns of a newer epoch afterwards.
         """
+
+    async def seek(self, cursor: Cursor) -> None:
+        """Return an assigned cursor to its offset, and make Kafka validate its leader epoch."""
+
+    async def read(self) -> dict[Cursor, Fetched]:
+        """Fetch a limited amount of committed records for each cursor, waiting briefly if there are none."""
 
     def close(self) -> None:
         """Release the connections, without waiting."""

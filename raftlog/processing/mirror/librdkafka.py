@@ -1,7 +1,8 @@
 """Implements :class:`~raftlog.processing.mirror.kafka_client.KafkaClient` with confluent-kafka.
 
 No call runs on the event loop, because even the constructors block while they wait for an OAuth token. The
-consumer and the admin client use separate threads, so that a lookup does not wait for an empty poll.
+consumer and the admin client use separate threads, so that a lookup does not wait for an empty poll. A second
+admin client is created only if a partition's leader does not respond, and does the waiting for that leader.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ import threading
 import time
 from collections import defaultdict
 from collections.abc import Callable, Collection, Mapping
+from contextlib import suppress
 from functools import partial
 from typing import Any, Final, TypeVar
 
@@ -51,15 +53,22 @@ log = logging.getLogger("raftlog.client")
 T = TypeVar("T")
 
 TIMEOUT_S: Final = 6.0
+_BRIEF_TIMEOUT_S: Final = 1.0
+_HUNG_S: Final = 3.0
+"""The main admin client disconnects from a broker that leaves a request without a response for this long.
+librdkafka prefers the connection that it has used last, and would otherwise keep using it for a minute.
+"""
 READ_BYTES_MAX: Final = 4 << 20
 _RECORD_BYTES: Final = 200
 """The approximate memory that a record's Python objects need, apart from its data."""
 _POLL_S: Final = 0.5
+_SEEK_RETRY_S: Final = 0.01
 _POLL_RECORDS: Final = 500
 _CALLBACK_INTERVAL_S: Final = 0.1
 _TRUNCATED_TO: Final = re.compile(r"broker end offset is (-?\d+)")
 """librdkafka reports where a partition was truncated only in the text of its error."""
 _NO_TOPIC_ID: Final = "A" * 22
+_UNREACHABLE: Final = (KafkaError._TIMED_OUT, KafkaError._TIMED_OUT_QUEUE, KafkaError._TRANSPORT)
 _admin: Final[Any] = kafka_admin
 
 
@@ -146,17 +155,17 @@ class _Handle:
         if self._is_rejected:
             raise KafkaException(self._connection_error)
 
-    def wait(self, futures: Collection[concurrent.futures.Future[Any]]) -> None:
-        """Wait for the admin client's responses, while running its callbacks for errors and tokens."""
-        deadline = time.monotonic() + 2 * TIMEOUT_S
-        while True:
-            pending = concurrent.futures.wait(futures, _CALLBACK_INTERVAL_S).not_done
-            self._client.poll(0)
-            if not pending:
-                return
+    def wait(self, futures: Collection[Any], seconds: float, deadline: float) -> set[Any]:
+        """Wait for the first of the admin client's responses, run its callbacks for errors and tokens, and
+        return the futures that are done.
+        """
+        done = concurrent.futures.wait(futures, seconds, concurrent.futures.FIRST_COMPLETED).done
+        self._client.poll(0)
+        if all(future.exception() for future in done):
             self.raise_if_rejected()
             if self._is_closed or time.monotonic() > deadline:
                 raise KafkaException(KafkaError(KafkaError._TIMED_OUT))
+        return done
 
     def _shown(self, text: str) -> str:
         return without_secrets(text + self._token_error, self._settings)
@@ -183,7 +192,7 @@ class _Handle:
                 f"{kafka} rejected the login: {self._shown(error.str())}",
                 hint="check sasl.mechanism, sasl.username and sasl.password",
             )
-        if code in (KafkaError._TIMED_OUT, KafkaError._TIMED_OUT_QUEUE, KafkaError._TRANSPORT):
+        if code in _UNREACHABLE:
             return ConnectionLost(
                 f"cannot reach {kafka}: {self._shown((self._connection_error or error).str())}",
                 hint="check that Kafka is running, and check bootstrap.servers, security.protocol, the "
@@ -206,13 +215,18 @@ class _Handle:
                 client.__exit__(None, None, None)
 
 
+def _create_admin(hung_s: float, settings: dict[str, Any]) -> Any:
+    return _admin.AdminClient({"socket.timeout.ms": int(hung_s * 1000)} | settings)
+
+
 class LibrdkafkaClient:
     """A client for one topic of a real Kafka. ``KafkaClient`` documents its methods."""
 
     def __init__(self, settings: KafkaSettings, topic: str, group: str) -> None:
         self._topic = topic
         self._group = group
-        self._admin = _Handle(_admin.AdminClient, settings, topic, group)
+        self._admin = _Handle(partial(_create_admin, _HUNG_S), settings, topic, group)
+        self._patient_admin = _Handle(partial(_create_admin, TIMEOUT_S), settings, topic, group)
         self._consumer = _Handle(Consumer, settings, topic, group)
         self._cursors: dict[int, Cursor] = {}
         self._has_warned_of_headers = False
@@ -221,9 +235,20 @@ class LibrdkafkaClient:
         """Send an admin request about the topic, and return the response."""
 
         def job(admin: Any) -> Any:
-            (future,) = send(admin).values()
-            self._admin.wait([future])
-            return future.result()
+            # librdkafka sends these requests to the "controller", for which Kafka names a random broker in
+            # each metadata response. That broker may be unreachable, so while there is no response, draw
+            # another one with ``list_topics``, and send the request again.
+            pending: set[Any] = set()
+            deadline, pause_s = time.monotonic() + TIMEOUT_S, 0.0
+            while True:
+                pause_s += _CALLBACK_INTERVAL_S
+                pending.update(send(admin).values())
+                for future in self._admin.wait(pending, pause_s, deadline):
+                    if not future.exception() or future.exception().args[0].code() not in _UNREACHABLE:
+                        return future.result()
+                    pending.remove(future)
+                with suppress(KafkaException):
+                    admin.list_topics(self._topic, pause_s)
 
         return await self._admin.run(job)
 
@@ -233,7 +258,10 @@ class LibrdkafkaClient:
         # Kafka's own tools print ids in the URL-safe variant of Base64.
         topic_id = str(found.topic_id).replace("+", "-").replace("/", "_")
         if topic_id == _NO_TOPIC_ID:
-            raise ConfigError(f"Kafka reports no id for {self._topic!r}: log.mirror needs Kafka 2.8 or newer")
+            raise ConfigError(
+                f"Kafka reports no id for topic {self._topic!r}, but log.mirror needs topic ids",
+                hint="upgrade to Apache Kafka 2.8 or newer, or to a version of your service that has them",
+            )
         leaderless = (each.id for each in found.partitions if each.leader is None or each.leader.id < 0)
         return KafkaTopic(topic_id, len(found.partitions), frozenset(leaderless))
 
@@ -242,10 +270,18 @@ class LibrdkafkaClient:
         found = await self._request(lambda admin: admin.describe_configs(topics, request_timeout=TIMEOUT_S))
         return {name: entry.value for name, entry in found.items()}
 
-    async def offsets(self, partitions: Collection[int], at: OffsetQuery) -> dict[int, int]:
-        return await self._admin.run(partial(self._list_offsets, partitions, at)) if partitions else {}
+    async def offsets(
+        self, partitions: Collection[int], at: OffsetQuery, *, is_patient: bool
+    ) -> dict[int, int]:
+        handle = self._patient_admin if is_patient else self._admin
+        return await handle.run(partial(self._list_offsets, handle, partitions, at)) if partitions else {}
 
-    def _list_offsets(self, partitions: Collection[int], at: OffsetQuery, admin: Any) -> dict[int, int]:
+    def _list_offsets(
+        self, handle: _Handle, partitions: Collection[int], at: OffsetQuery, admin: Any
+    ) -> dict[int, int]:
+        if handle is self._patient_admin:  # no other request tells this client about new leaders
+            with suppress(KafkaException):
+                admin.list_topics(self._topic, _BRIEF_TIMEOUT_S)
         specs = _admin.OffsetSpec
         if isinstance(at, int):
             spec = specs.for_timestamp(at)
@@ -255,34 +291,53 @@ class LibrdkafkaClient:
         futures = admin.list_offsets(
             {TopicPartition(self._topic, index): spec for index in partitions},
             isolation_level=isolation,
-            request_timeout=TIMEOUT_S,
+            request_timeout=TIMEOUT_S if handle is self._patient_admin else _BRIEF_TIMEOUT_S,
         )
-        self._admin.wait(futures.values())
+        deadline = time.monotonic() + 2 * TIMEOUT_S
+        while pending := [each for each in futures.values() if not each.done()]:
+            handle.wait(pending, _CALLBACK_INTERVAL_S, deadline)
         found = {at.partition: each.result().offset for at, each in futures.items() if not each.exception()}
         # If a Kafka broker hangs, librdkafka returns the offset -1001 instead of an error. Drop such results,
         # or the mirror would treat -1001 as the partition's end offset and believe that it has caught up.
         lowest = -1 if isinstance(at, int) else 0
         return {index: offset for index, offset in found.items() if offset >= lowest}
 
-    async def read(self, cursors: Collection[Cursor]) -> dict[Cursor, Fetched]:
-        return await self._consumer.run(partial(self._read, cursors))
+    def _position(self, cursor: Cursor) -> Any:
+        epoch = -1 if cursor.epoch is None else cursor.epoch
+        return TopicPartition(self._topic, cursor.partition, cursor.offset, "", epoch)
+
+    async def assign(self, cursors: Collection[Cursor]) -> None:
+        await self._consumer.run(partial(self._assign, cursors))
 
     def _assign(self, cursors: Collection[Cursor], consumer: Any) -> None:
         before, self._cursors = set(self._cursors.values()), {each.partition: each for each in cursors}
         if ended := before.difference(cursors):
-            consumer.incremental_unassign([TopicPartition(self._topic, each.partition) for each in ended])
-        added = [
-            TopicPartition(
-                self._topic, each.partition, each.offset, "", -1 if each.epoch is None else each.epoch
-            )
-            for each in cursors
-            if each not in before
-        ]
-        if added:
-            consumer.incremental_assign(added)
+            consumer.incremental_unassign(list(map(self._position, ended)))
+        # Always assign a real offset. After a seek, librdkafka would repeat an unfinished lookup of a logical
+        # one, such as the partition's end, and silently jump there.
+        if added := set(cursors).difference(before):
+            consumer.incremental_assign(list(map(self._position, added)))
 
-    def _read(self, cursors: Collection[Cursor], consumer: Any) -> dict[Cursor, Fetched]:
-        self._assign(cursors, consumer)
+    async def seek(self, cursor: Cursor) -> None:
+        await self._consumer.run(partial(self._seek, cursor))
+
+    def _seek(self, cursor: Cursor, consumer: Any) -> None:
+        deadline = time.monotonic() + _POLL_S
+        while True:
+            try:
+                consumer.seek(self._position(cursor))
+                return
+            except KafkaException as error:
+                if error.args[0].code() == KafkaError._UNKNOWN_PARTITION:
+                    return  # librdkafka validates the cursor when the partition's first metadata arrives
+                if time.monotonic() > deadline:
+                    raise  # the feed then creates a new consumer, which validates all cursors
+            time.sleep(_SEEK_RETRY_S)  # librdkafka is still starting the partition in the background
+
+    async def read(self) -> dict[Cursor, Fetched]:
+        return await self._consumer.run(self._read)
+
+    def _read(self, consumer: Any) -> dict[Cursor, Fetched]:
         found: dict[int, Fetched] = defaultdict(Fetched)
         size, messages = 0, consumer.consume(1, _POLL_S)
         while messages:
@@ -345,4 +400,5 @@ class LibrdkafkaClient:
 
     def close(self) -> None:
         self._admin.close()
+        self._patient_admin.close()
         self._consumer.close()

@@ -60,8 +60,9 @@ def require_accepted_topic(mirror: Mirror, old_id: str, new_id: str) -> str:
     if mirror.accept != (value := f"topic-{new_id}"):
         raise StateMismatch(
             problem,
-            hint=f"check the address and the name; to append all records of the new topic, pass "
-            f"accept={value!r} to log.mirror",
+            hint=f"check the address and the name, or pass accept={value!r} to log.mirror. The mirror then "
+            "appends all records of the new topic, unless start= is a time, which says where to continue. If "
+            "the topic has moved with its history, pass the time of the move",
             accept=value,
         )
     return problem
@@ -84,6 +85,8 @@ class MirroredPartition:
         reading resumes after the next periodic lookup of Kafka's offsets.
         """
         self.failure: RaftlogError | None = None
+        self.is_slow = False
+        """Whether the latest lookup of Kafka's offsets has had no result for this partition."""
         self.has_caught_up = False
         """Whether this worker has reached the end of Kafka's partition at least once."""
         self._mirror = mirror
@@ -181,7 +184,8 @@ class MirroredPartition:
         position, invalid, self._invalid = note.position, self._invalid, None
         if position.topic_id != topic_id:
             self._note_accepted(require_accepted_topic(self._mirror, position.topic_id, topic_id))
-            position, note = KafkaPosition(topic_id, first, first), replace(note, start_offset=first)
+            at = check.start if isinstance(self._mirror.start, int) and check.start is not None else first
+            position, note = KafkaPosition(topic_id, at, at), replace(note, start_offset=at)
         elif invalid is not None and position.record_end >= first:
             position = self._after_invalid_offset(note, invalid, check, first)
         skipped = offsets_between(position.offset, first)
@@ -235,7 +239,8 @@ class MirroredPartition:
         if offset >= position.record_end:
             # Kafka has rejected the fetch offset, but none of the records that we have copied are gone from
             # its log, so it is safe to retry. This happens if a truncation removed only transaction markers,
-            # or if the Kafka broker was not up to date.
+            # or if the Kafka broker was not up to date. If new records have refilled a truncated log in the
+            # meantime, the retry notices that by the leader epoch.
             self.failure = ConnectionLost(f"Kafka has rejected offset {position.record_end} of {place}")
             return position
         problem = (

@@ -59,7 +59,17 @@ class Mirrors(Workload):
             self._kafka.partitions[0].delete_before(self._kafka.partitions[0].end)
 
     def incidents(self) -> Iterable[Incident]:
-        return [Incident("mirrored Kafka restarts", self._restart_kafka)]
+        return [
+            Incident("mirrored Kafka restarts", self._restart_kafka),
+            Incident("a leader of mirrored Kafka is unreachable", self._cut_off_leader),
+        ]
+
+    def _cut_off_leader(self, site: Site) -> Iterator[None]:
+        (partition,) = self._kafka.partitions
+        partition.is_reachable = False
+        yield
+        partition.truncate(partition.end)  # a clean election, which begins a new leader epoch
+        partition.is_reachable = True
 
     def _restart_kafka(self, site: Site) -> Iterator[None]:
         self._kafka.is_down = True

@@ -2,12 +2,15 @@
 
 import asyncio
 import random
+from unittest.mock import patch
 
 import pytest
 
 from raftlog.broker.metrics.group_lag import GroupLag
+from raftlog.client.admin.health import phrases
 from raftlog.errors import ConfigError, ProcessingFailed, StateMismatch
 from raftlog.processing.mirror.source import MirrorSource
+from raftlog.record.mirror_notes import decode_note
 from simulator.environment.outside_kafka import READ_RECORDS_MAX, SETTINGS, OutsideKafka, Partition
 from tests.processing.mirror.mirror_kit import GROUP, MirrorWorld, copy_to_end
 from tests.restoring.restore_kit import numbers, simulate
@@ -260,6 +263,40 @@ def test_accept_permits_one_discontinuity(world, change, state):
         assert world.copies() == [old + new[-5:] for old, new in zip(before, world.originals(), strict=True)]
 
 
+@pytest.mark.quick_cases("no leader")
+@pytest.mark.parametrize("cause", ["no leader", "unreachable", "rejected record"])
+def test_an_unclean_election_is_noticed_when_a_partition_is_read_again(world, cause):
+    world.ask(lambda log: log.alter_topic("in", {"max_message_bytes": 2000}))
+    world.produce(20)
+    task, partition = world.start_mirror(), world.kafka.partitions[0]
+    partition.has_leader, partition.is_reachable = cause != "no leader", cause != "unreachable"
+    partition.append(bytes(3000), 0)
+    world.loop.run_for(10)
+    partition.truncate(10)
+    world.produce(30)
+    partition.has_leader = partition.is_reachable = True
+    world.loop.run_for(10)
+    assert "truncated in[0] to offset 10," in str(task.result())
+    world.copy(accept=task.result().accept)
+    assert world.copies()[0][20:] == world.originals()[0][10:]
+
+
+@pytest.mark.slow
+def test_a_start_time_says_where_to_continue_in_a_topic_that_has_moved(world):
+    world.produce(3, at=1000)
+    world.copy()
+    history = world.kafka.partitions
+    world.kafka.recreate()
+    world.kafka.partitions = history
+    world.produce(2, [0], at=3000)
+    with pytest.raises(StateMismatch, match="unless start= is a time") as raised:
+        world.copy(start=2000)
+    for _ in range(2):  # the arguments may stay in the program
+        world.copy(start=2000, accept=raised.value.accept)
+        assert world.copies() == world.originals()
+        world.produce(1, at=1000)
+
+
 # -- lag and health ------------------------------------------------------------------------------------------
 
 
@@ -283,6 +320,37 @@ def test_one_blocked_partition_appears_in_health_and_the_others_continue(world, 
     world.loop.run_for(15)
     assert world.copies() == world.originals()
     assert world.problems() == {}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("since", ["the start", "later"])
+def test_an_unreachable_leader_does_not_delay_the_other_partitions(world, since):
+    unreachable = world.kafka.partitions[0]
+    unreachable.is_reachable = since == "later"
+    world.start_mirror()
+    unreachable.is_reachable = False
+    for _ in range(20):
+        world.produce(1)
+        world.loop.run_for(1)
+        assert world.copies()[1] == world.originals()[1]
+    note = decode_note(world.group().offsets[-1].metadata)
+    assert not note.is_waiting
+    assert note.unobserved_ms < 2000
+    assert world.loop.wall_ms() - note.complete_ms < 3000
+    assert "in[0] has no leader that responds" in world.group().processor.error
+    unreachable.is_reachable = True
+    world.loop.run_for(10)
+    assert world.copies() == world.originals()
+
+
+@pytest.mark.slow
+def test_health_shows_the_advice_of_an_error_either_whole_or_not_at_all(world):
+    world.ask(lambda log: log.alter_topic("in", {"max_message_bytes": 2000}))
+    world.kafka.partitions[0].append(bytes(3000), 0)
+    with patch.object(phrases, "_ERROR_CHARS_MAX", 150):
+        world.start_mirror()
+        world.loop.run_for(70)
+        assert world.problems()["processor"].endswith("has max_message_bytes=2000…)")
 
 
 @pytest.mark.slow

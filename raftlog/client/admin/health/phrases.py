@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Final
 
-from raftlog.util.visible import visible
+from raftlog.util.visible import start_of_error, visible
 
 _LISTED_NAMES_MAX: Final = 3
 """The maximum number of partitions or brokers that a message lists by name. The rest are only counted."""
@@ -51,4 +51,6 @@ def in_brackets(text: str | None) -> str:
     """Format a user's text as a remark within one line, or return an empty string if there is none."""
     if not text:
         return ""
-    return f" ({visible(text[:_ERROR_CHARS_MAX])}{'…' if len(text) > _ERROR_CHARS_MAX else ''})"
+    return (
+        f" ({visible(start_of_error(text, _ERROR_CHARS_MAX))}{'…' if len(text) > _ERROR_CHARS_MAX else ''})"
+    )
