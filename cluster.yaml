@@ -7,11 +7,12 @@
 #     python ~/raftlog-checkout/deploy/machines/listed.py check
 #     ray job submit -- python ~/raftlog-checkout/deploy/pipeline.py --connect
 #
-# From then on, systemd brings the cluster back after every failure. To add a machine, list it and run `ray up` again.
-# docs/operate/ray-up.md says how to remove a machine, how to upgrade, and how to stop, which `ray down` does not do.
+# From then on, systemd restarts Ray after a crash, a reboot or a power cut. While the head is down, running brokers keep serving,
+# but no other broker can start. If the head is gone for good, edit head_ip and run `ray up`. To add a machine, list it and run
+# `ray up`. docs/operate/ray-up.md has these steps, and says how to upgrade, and how to stop, which `ray down` does not do.
 #
-# Each machine needs rsync, the same Python (3.11 or newer, with venv), a package index, sudo without a password, and all
-# TCP ports open to the others. Your computer needs rsync and `pip install 'ray[default]==2.61.0'`.
+# Each machine needs rsync, the same minor version of Python (3.11 or newer, with venv), a package index, sudo without a
+# password, and all TCP ports open to the others. Your computer needs rsync and `pip install 'ray[default]==2.61.0'`.
 
 cluster_name: raftlog # only for Ray's launcher; raftlog's own cluster is called "default"
 
@@ -21,7 +22,7 @@ provider:
   worker_ips: [192.0.2.11, 192.0.2.12] # with the head, three nodes: a broker on each, three replicas of each partition
 
 auth:
-  ssh_user: ray
+  ssh_user: ray # This user owns the data, so everyone who runs `ray up` must use the same one.
   # Ray copies this key to the head, which logs in to the workers. Use a key for this cluster only, without a passphrase.
   ssh_private_key: ~/.ssh/id_ed25519
 
@@ -33,27 +34,29 @@ file_mounts:
 rsync_exclude: ["/.*", /build, /dist, "*.egg-info", __pycache__]
 
 setup_commands:
-  # Ray never deletes files that it has uploaded, so releases would mix. The head therefore moves each upload into one
-  # archive, which is all that the workers receive, and every machine unpacks that archive into an empty folder.
-  - cd ~/.raftlog-upload && if test -e pyproject.toml; then rm -f all.tar && tar -cf all.tar --remove-files -- *; fi
-  - rm -rf ~/raftlog-checkout && mkdir ~/raftlog-checkout && tar -xmf ~/.raftlog-upload/all.tar -C ~/raftlog-checkout
+  # Ray never deletes files that it has uploaded, so releases would mix. The head therefore moves each upload into an empty folder.
+  - >-
+    cd ~/.raftlog-upload && if test -e pyproject.toml;
+    then rm -rf ~/raftlog-checkout && mkdir ~/raftlog-checkout && mv -- * ~/raftlog-checkout; fi
   - bash ~/raftlog-checkout/deploy/machines/prepare.sh python3 ~/raftlog-checkout/deploy/options.yaml
-  # With an archive, topics outlive these machines. Put its keys into ~/.bashrc too. See docs/operate/archive.md.
-  # - sed -i '/#archive$/d' ~/.bashrc; echo 'export RAFTLOG_ARCHIVE=s3://bucket/folder AWS_REGION=us-west-2;#archive' >> ~/.bashrc
+  # Ray gets only the variables in ~/raftlog.env. This line sets some on all machines, here for an archive, with which topics
+  # outlive the machines (docs/operate/archive.md). Put secrets, such as the archive's keys, into that file on each machine.
+  # - bash ~/raftlog-checkout/deploy/machines/settings.sh RAFTLOG_ARCHIVE=s3://bucket/folder AWS_REGION=us-west-2
 
-# These commands leave a running machine alone, unless its packages, its command or its environment have changed.
+# These commands leave a running machine alone, unless its packages, its command or its ~/raftlog.env have changed.
 head_start_ray_commands:
   # Ray skips the upload if this folder is as it was at the last successful `ray up`. Since then, the head may have been
   # reinstalled, or a `ray up` that failed may have left other files there.
   - >-
     grep -qsE 'prepared|finished' ~/.raftlog-upload/.progress && sed -i s/prepared/begun/ ~/.raftlog-upload/.progress ||
     { echo "ERROR: Ray has skipped an upload that the head needs. Add a blank line to cluster.yaml, and try again."; exit 1; }
+  # Add the packages that your programs need to this command, and further extras such as `mirror`. Every machine gets them,
+  # including one that you add later.
   - &install >-
     bash ~/raftlog-checkout/deploy/machines/install.sh
     'ray[default]==2.61.0' ~/raftlog-checkout'[data,kafka,archive,deployments]'
   - |
     # There is no --autoscaling-config, because Ray's autoscaler would compete with systemd for the workers.
-    unset RAY_enable_autoscaler_v2 RAY_CLOUD_INSTANCE_ID RAY_NODE_TYPE_NAME
     cd ~/raftlog-checkout/deploy/machines
     address=$(python listed.py head-address) && bash service.sh start ray start --head --port=6379 --node-ip-address=$address
   - python ~/raftlog-checkout/deploy/machines/listed.py set-up && echo finished > ~/.raftlog-upload/.progress

@@ -105,7 +105,7 @@ setup_commands:
   - bash ~/raftlog-checkout/deploy/machines/prepare.sh python3 ~/raftlog-checkout/deploy/aws-options.yaml
   # With an archive, topics outlive these instances, which need its region and a role that may use it (above). See
   # docs/operate/archive.md.
-  # - sed -i '/#archive$/d' ~/.bashrc; echo 'export RAFTLOG_ARCHIVE=s3://bucket/folder AWS_REGION=us-west-2;#archive' >> ~/.bashrc
+  # - bash ~/raftlog-checkout/deploy/machines/settings.sh RAFTLOG_ARCHIVE=s3://bucket/folder AWS_REGION=us-west-2
 
 head_setup_commands: []
 

@@ -1,11 +1,21 @@
 #!/bin/bash
 # install.sh REQUIREMENT...: runs `pip install` on a machine of `ray up`, if the requirements or raftlog's code have changed.
-# Ray is stopped first, because a running broker would otherwise import modules of two releases.
+# Ray is stopped first, because a running broker would otherwise import modules of two releases. The script also
+# installs the command /usr/local/bin/raftlog.
 set -euo pipefail
-here=$(dirname "$(realpath "$0")")
+source "$(dirname "$(realpath "$0")")/common.sh"
 stamp=~/raftlog-venv/raftlog-installed
 pip_install() { ~/raftlog-venv/bin/pip install --quiet --disable-pip-version-check "$@"; }
 
+command=/usr/local/bin/raftlog
+if [[ -e $command ]] && ! grep -qF raftlog.env "$command"; then
+  say "WARNING: $command belongs to another installation, so cron and ssh commands do not run this cluster's raftlog."
+elif ! cmp --silent "$here/raftlog-command.sh" "$command"; then
+  as_root install -D "$here/raftlog-command.sh" "$command" 2> /dev/null ||
+    say "WARNING: cannot install $command without sudo. In cron and ssh commands, use \`bash $here/raftlog-command.sh\`."
+fi
+
+bash "$here/venv.sh" # Ray skips the setup commands if no file has changed, but the machine's Python may have.
 wanted=$(
   cd "$here/../.."
   echo "$@"
@@ -16,7 +26,13 @@ wanted=$(
 echo "$HOSTNAME: installing $*"
 if [[ -e ~/raftlog-venv/bin/ray ]]; then
   pip_install --dry-run "$@" # If pip cannot get a package, the old release keeps running.
-  bash "$here/service.sh" stop-when-safe
+  next_head=()
+  if [[ ${RAY_HEAD_IP:-} ]]; then
+    next_head=("--address=$RAY_HEAD_IP")
+  elif ~/raftlog-venv/bin/python "$here/listed.py" head-address &> /dev/null; then
+    next_head=(--head)
+  fi
+  bash "$here/service.sh" stop-when-safe "${next_head[@]}"
 fi
 rm -f "$stamp"
 pip_install "$@"

@@ -6,13 +6,13 @@
 ``ray up`` uses the other two commands:
 
     head-address   Print the head's address.
-    set-up         Let Ray's launcher set up one worker after the other, and check the result.
+    set-up         Set up one worker after the other, and check the result.
 """
 
 # `ray up` itself sets up only the head, and leaves the workers to Ray's autoscaler. For a fixed list of
 # machines, autoscaler v2 omits the last worker, v1 never retries a failed one, and neither reports a failure
-# to `ray up`. Both would also compete with systemd. This script therefore calls the launcher's updater
-# itself.
+# to `ray up`. Both would also compete with systemd. This script therefore sets up the workers
+# itself, with ssh and rsync.
 #
 # After a rollback, this script runs with the previous release of raftlog, so it must not use anything newer.
 
@@ -22,19 +22,20 @@ import argparse
 import json
 import logging
 import os
+import shlex
 import socket
 import subprocess
 import sys
 import tempfile
 import time
-import uuid
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
 
 CONFIG_PATH: Final = Path.home() / "ray_bootstrap_config.yaml"
 """The copy of cluster.yaml that ``ray up`` has written, as JSON."""
-HERE: Final = "~/raftlog-checkout/deploy/machines"
+CHECKOUT: Final = "~/raftlog-checkout"
+HERE: Final = f"{CHECKOUT}/deploy/machines"
 CLUSTER: Final = os.environ.get("RAFTLOG_CLUSTER", "default")
 PATIENCE_S: Final = 180
 _CHOSEN_BY_OPTIONS: Final = ("label selector", "fixed number of brokers", "enough brokers", "offers no CPUs")
@@ -50,29 +51,25 @@ def machines(config: Config) -> list[str]:
     return [config["provider"]["head_ip"], *config["provider"]["worker_ips"]]
 
 
-def run_on(config: Config, machine: str, command: str) -> subprocess.CompletedProcess[str]:
-    """Run a short command on a machine, with the login that Ray's launcher uses, and capture its output."""
+def ssh(config: Config) -> list[str]:
+    """Return the beginning of an ssh command that has the login of Ray's launcher."""
     auth = config["auth"]
-    key = ["-i", auth["ssh_private_key"]] if "ssh_private_key" in auth else []
-    options = "BatchMode=yes ConnectTimeout=15 ServerAliveInterval=15 LogLevel=ERROR"
-    options += (
-        " StrictHostKeyChecking=no UserKnownHostsFile=/dev/null"  # The launcher sets these two as well.
-    )
-    ssh = ["ssh", *key, *(f"-o{each}" for each in options.split()), f"{auth['ssh_user']}@{machine}"]
-    shell = ["bash", "-c"] if machine == machines(config)[0] else ssh
-    words = [*shell, f"export PATH=~/raftlog-venv/bin:$PATH; {command}"]
+    key = ["-i", os.path.expanduser(auth["ssh_private_key"])] if "ssh_private_key" in auth else []
+    options = ["BatchMode=yes", "ConnectTimeout=15", "ServerAliveInterval=15", "LogLevel=ERROR"]
+    options += ["StrictHostKeyChecking=no", "UserKnownHostsFile=/dev/null"]  # The launcher sets these too.
+    return ["ssh", "-l", auth["ssh_user"], *key, *(f"-o{each}" for each in options)]
+
+
+def run_on(config: Config, machine: str, command: str) -> subprocess.CompletedProcess[str]:
+    """Run a short command in the home directory of a machine, and capture its output."""
+    words = ["bash", "-c", f"cd; {command}"]
+    if machine != machines(config)[0]:
+        words = [*ssh(config), machine, shlex.join(words)]
     return subprocess.run(words, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
 
 
-def set_up_worker(config: Config, worker: str) -> str:
-    """Copy the file mounts to a worker, and run its setup and start commands. Return the error, or ""."""
-    from ray.autoscaler._private.cli_logger import cli_logger
-    from ray.autoscaler._private.local.node_provider import LocalNodeProvider
-    from ray.autoscaler._private.updater import NodeUpdaterThread
-    from ray.autoscaler._private.util import with_envs
-    from ray.autoscaler.tags import NODE_KIND_WORKER, TAG_RAY_NODE_KIND
-
-    # The updater would retry a failing login for 15 minutes.
+def why_unusable(config: Config, worker: str) -> str:
+    """Return the reason for which the head cannot copy its files to a worker, or ""."""
     with tempfile.NamedTemporaryFile(dir=Path.home()) as on_head:
         login = run_on(config, worker, f"test -e ~/{Path(on_head.name).name} && exit 2; command -v rsync")
     if login.returncode == 2:
@@ -85,46 +82,51 @@ def set_up_worker(config: Config, worker: str) -> str:
         cause = login.stderr.strip()
         hint = " The machine must accept ssh_private_key, and that key must have no passphrase."
         return f"the head cannot log in: {cause}{hint if 'denied' in cause else ''}"
-    addresses = {"RAY_HEAD_IP": machines(config)[0], "WORKER_IP": worker}
-    addresses = {name: socket.gethostbyname(each) for name, each in addresses.items()}
-    cli_logger.configure(log_style="pretty", verbosity=0)
-    logging.getLogger("ray.autoscaler").setLevel(logging.WARNING)
-    provider = LocalNodeProvider(config["provider"], config["cluster_name"])
-    # This call only marks the workers as running in the provider's file. The updater rejects other machines.
-    provider.create_node({}, {TAG_RAY_NODE_KIND: NODE_KIND_WORKER}, len(machines(config)))
-    updater = NodeUpdaterThread(
-        node_id=worker,
-        provider_config=config["provider"],
-        provider=provider,
-        auth_config=config["auth"],
-        cluster_name=config["cluster_name"],
-        file_mounts=config["file_mounts"],
-        initialization_commands=config["initialization_commands"],
-        setup_commands=with_envs(config["worker_setup_commands"], addresses),
-        ray_start_commands=with_envs(config["worker_start_ray_commands"], addresses),
-        # With an unchanged hash, the updater would skip the setup of a machine that has been reinstalled.
-        runtime_hash=uuid.uuid4().hex,
-        file_mounts_contents_hash=None,
-        is_head_node=False,
-        cluster_synced_files=config["cluster_synced_files"],
-        rsync_options={name: config[name] for name in ("rsync_exclude", "rsync_filter")},
-    )
-    try:
-        updater.do_update()
-    except Exception as error:  # noqa: BLE001 - the launcher has no common type for its errors
-        return f'{error} The cause is at the end of the section "Setting up {worker}" above.'
     return ""
 
 
-def head_has_data() -> bool:
-    """Return whether the data directory that the options file names has a broker's folder on the head."""
+def copy_to(config: Config, worker: str, path: str, *options: str) -> None:
+    """Copy a file or a folder of the head to the same path on a worker."""
+    source = Path(path).expanduser()
+    target = Path(path.removeprefix("~/"))  # rsync resolves a relative path in the home directory.
+    run_on(config, worker, f"mkdir -p {shlex.quote(str(target.parent))}")
+    rsync = ["rsync", "--archive", "--checksum", "--rsh", shlex.join(ssh(config)), *options]
+    subprocess.run([*rsync, f"{source}{'/' if source.is_dir() else ''}", f"{worker}:{target}"], check=True)
+
+
+def set_up_worker(config: Config, worker: str) -> str:
+    """Copy the head's files to a worker, and run its setup and start commands. Return the error, or ""."""
+    if cause := why_unusable(config, worker):
+        return cause
+    head_ip, worker_ip = map(socket.gethostbyname, (machines(config)[0], worker))
+    kinds = "initialization_commands", "worker_setup_commands", "worker_start_ray_commands"
+    try:
+        copy_to(config, worker, CHECKOUT, "--delete")
+        for path in (*config["file_mounts"], *config["cluster_synced_files"]):
+            if Path(path).expanduser().exists():
+                copy_to(config, worker, path, *(f"--exclude={each}" for each in config["rsync_exclude"]))
+        for command in (each for kind in kinds for each in config[kind]):
+            # The launcher runs the head's commands in such a shell, which may set up pip or pyenv. With a
+            # terminal (-tt), the command ends when the operator interrupts `ray up`.
+            script = f"source ~/.bashrc; export RAY_HEAD_IP={head_ip} WORKER_IP={worker_ip}; ({command}\n)"
+            shell = shlex.join(["bash", "--login", "-i", "-c", script])
+            subprocess.run([*ssh(config), "-tt", worker, shell], stdin=subprocess.DEVNULL, check=True)
+    except subprocess.CalledProcessError:
+        return f'its setup failed. The cause is at the end of the section "Setting up {worker}" above.'
+    return ""
+
+
+def has_data(config: Config, machine: str) -> bool:
+    """Return whether the data directory that the options file names has a broker's folder on a machine."""
     from raftlog.client.cluster.options_file import configured_data_dir
 
-    data_dir = configured_data_dir(CLUSTER) or f"~/.local/share/raftlog/{CLUSTER}"
-    return any(Path(os.path.expandvars(data_dir)).expanduser().glob("broker-*"))
+    data_dir = os.path.expandvars(configured_data_dir(CLUSTER) or f"~/.local/share/raftlog/{CLUSTER}")
+    return (
+        run_on(config, machine, f"ls -d {shlex.quote(data_dir.removeprefix('~/'))}/broker-*").returncode == 0
+    )
 
 
-def check_options() -> None:
+def check_options(config: Config) -> None:
     """Exit if the options file is wrong. Otherwise, only the next restart would show the mistake."""
     from raftlog.actors.node_settings import check_options_file
     from raftlog.errors import ConfigError
@@ -137,7 +139,7 @@ def check_options() -> None:
     except ConfigError as error:
         sys.exit(f"ERROR: {error}\n{advice}")
     find_broker = subprocess.run(["pgrep", "-f", "^ray::BrokerHost"], capture_output=True, check=False)
-    if find_broker.returncode == 0 and not head_has_data():
+    if find_broker.returncode == 0 and not has_data(config, machines(config)[0]):
         sys.exit(f"ERROR: data_dir is not the directory of the running brokers.\n{advice}")
 
 
@@ -172,7 +174,7 @@ def machines_without_brokers(config: Config, *, may_be_stopped: bool) -> Failure
     except raftlog.errors.RaftlogError as error:
         if error.details.get("is_shut_down"):
             advice = "raftlog was shut down. To start it, run `raftlog start --recover-only` on the head."
-        elif not head_has_data():
+        elif not any(has_data(config, each) for each in machines(config)):
             advice = (
                 "raftlog is not running. If this is a new cluster, run `raftlog start --new` on the head."
             )
@@ -198,7 +200,7 @@ def machines_without_brokers(config: Config, *, may_be_stopped: bool) -> Failure
     for machine, why in lacking.items():
         if not any(each in why for each in _CHOSEN_BY_OPTIONS):
             failures[machine] = why
-        elif lost:
+        elif lost & {socket.gethostbyname(each) for each in machines(config)}:
             failures[machine] = (
                 f"it has no broker's data, and the broker of {', '.join(sorted(lost))} is lost. If a disk "
                 "was missing, mount it and restart the unit. Otherwise, wait until replace_after has passed."
@@ -206,6 +208,11 @@ def machines_without_brokers(config: Config, *, may_be_stopped: bool) -> Failure
     if not failures:
         for machine, why in lacking.items():
             print(f"{machine} has no broker: {why}")
+        for address in sorted(lost):
+            print(
+                f"WARNING: the broker of {address} is lost. Once replace_after has passed, its replicas move "
+                "to other machines, if there are enough. `raftlog health` shows the progress."
+            )
         for address in nodes:
             print(f"WARNING: {address} runs Ray, but cluster.yaml does not list it, so it gets no upgrades.")
         total = len(machines(config))
@@ -233,7 +240,7 @@ def check(config: Config, *, may_be_stopped: bool = False) -> Failures:
 
 
 def set_up(config: Config) -> Failures:
-    check_options()
+    check_options(config)
     failures = {}
     for worker in machines(config)[1:]:
         print(f"\n=== Setting up {worker} ===", flush=True)

@@ -1,28 +1,42 @@
 #!/bin/bash
-# prepare.sh PYTHON OPTIONS_FILE: creates the virtual environment on a machine of `ray up`, and makes the user's shells use it.
+# prepare.sh PYTHON OPTIONS_FILE: creates the virtual environment and ~/raftlog.env on a machine of `ray up`, and makes the
+# user's shells use them.
 set -euo pipefail
+source "$(dirname "$(realpath "$0")")/common.sh"
 python=$1 options=$2
-fail() { echo "$HOSTNAME: $*" >&2; exit 1; }
 progress=~/.raftlog-upload/.progress # The first start command in cluster.yaml reads this file.
 echo begun > "$progress"
+require_own_unit
 
 # `ray up` has just copied the token from the operator's computer. If a colleague's token replaced that of the running
 # node, no new process on this machine could connect to Ray.
-token_in_use=~/.raftlog-service/auth_token
+token_in_use=$state/auth_token
 if [[ -s $token_in_use ]] && pgrep --euid "$EUID" --exact raylet > /dev/null && ! cmp --silent "$token_in_use" ~/.ray/auth_token; then
   cp "$token_in_use" ~/.ray/auth_token
   fail "your computer's ~/.ray/auth_token differs from the running cluster's. Copy that file from the head, and try again." \
     "To change the cluster's token, stop Ray on all machines first."
 fi
 
-if [[ ! -x ~/raftlog-venv/bin/pip ]]; then
-  "$python" -c 'import sys; sys.exit(sys.version_info < (3, 11))' ||
-    fail "\`$python\` must be Python 3.11 or newer. Install such a Python, and name it in the setup_commands."
-  "$python" -m venv ~/raftlog-venv
-fi
-
+bash "$here/venv.sh" "$python"
+bash "$here/settings.sh" RAY_AUTH_MODE=token RAFTLOG_OPTIONS="$options"
 # shellcheck disable=SC2016
-for line in 'export PATH=~/raftlog-venv/bin:$PATH' 'export RAY_AUTH_MODE=token' "export RAFTLOG_OPTIONS=$options"; do
-  grep -qsxF "$line" ~/.bashrc || echo "$line" >> ~/.bashrc
+grep -q raftlog-venv/bin "$settings" || printf '\n%s\n' 'export PATH=~/raftlog-venv/bin:"$PATH"' >> "$settings"
+
+# Ray's launcher reads ~/.bashrc, whatever the login shell is. The line begins with a newline, because the file may lack one.
+startup_files=(~/.bashrc)
+[[ ${SHELL:-} != */zsh ]] || startup_files+=(~/.zshenv)
+line='if [ -r ~/raftlog.env ]; then set -a; . ~/raftlog.env; set +a; fi'
+for file in "${startup_files[@]}"; do
+  grep -qsxF "$line" "$file" || printf '\n%s\n' "$line" >> "$file"
+done
+
+# Release 1.4 and earlier ones kept their settings in ~/.bashrc. The user's own lines stay, but no longer reach Ray.
+# shellcheck disable=SC2016
+former='^export (PATH=~/raftlog-venv/bin:\$PATH|RAY_AUTH_MODE=token|RAFTLOG_OPTIONS=\S*|.*;#archive)$'
+if grep -qE "$former" ~/.bashrc; then sed -Ei --follow-symlinks "\%$former%d" ~/.bashrc; fi
+for name in $(sed -En 's/^\s*export\s+(\w+)=.*/\1/p' ~/.bashrc | grep -vx PATH | sort -u); do
+  if grep -q "^export $name=" "$settings"; then
+    say "WARNING: ~/.bashrc sets $name, but the value in $settings overrides it. Delete the line in ~/.bashrc."
+  fi
 done
 echo prepared > "$progress"

@@ -1,14 +1,20 @@
 #!/bin/bash
 # The command of raftlog.service. It runs `ray start --block` once, and exits when the node has ended.
-# service.sh copies this script to ~/.raftlog-service, together with the node's environment and its `ray start` command.
-set -u
+# service.sh copies this script to ~/.raftlog-service, together with the node's `ray start` command.
 state=~/.raftlog-service
+cp ~/raftlog.env "$state/settings" || exit # service.sh compares this copy with the file, to notice an edit.
+set -a
 # shellcheck source=/dev/null
-source "$state/environment"
+source ~/raftlog.env
+# shellcheck source=/dev/null
+[[ ! -s $state/autoscaler ]] || source "$state/autoscaler"
+set +a -u
 mapfile -t ray_start < "$state/command"
 
 # By default, a worker exits after one minute without the head. With seven days, its broker keeps serving.
 export RAY_gcs_rpc_server_reconnect_timeout_s=${RAY_gcs_rpc_server_reconnect_timeout_s:-604800}
+# A unit cannot ask whether Ray may send usage reports.
+export RAY_USAGE_STATS_ENABLED=${RAY_USAGE_STATS_ENABLED:-0}
 
 is_head() { grep -qx -- --head "$state/command"; }
 recent_failures() { find "$state/ray-head" -name "failure-$1-*" -mmin -30 | wc -l; }
@@ -20,7 +26,8 @@ use_rocksdb() {
   versions="$(ray --version) on $(python3 --version)" || exit
   # A file that exists but cannot be read says nothing about the store, so fail and let systemd try again.
   [[ ! -e $store/versions ]] || stored=$(cat "$store/versions") || exit
-  if [[ $stored != "$versions" ]]; then
+  # The versions end with Python's patch number, on which the store does not depend.
+  if [[ ${stored%.*} != "${versions%.*}" ]]; then
     reason="there is none for $versions"
   # A head that gets as far as its raylet has opened the store, and has probably failed for another reason. Such failures
   # get more attempts, because an empty store interrupts all brokers.

@@ -2,30 +2,26 @@
 # Installs or removes the systemd unit that keeps Ray running on this machine. docs/operate/machines.md is the manual.
 #
 # The script needs sudo without a password, or a recent `sudo -v`. Without that or without systemd, it starts Ray once and warns.
-# The unit runs as your user, with a copy of your environment in ~/.raftlog-service. Run the script again to change the command or
-# the environment. Change the unit with `sudo systemctl edit raftlog`, for example to add RequiresMountsFor= for a disk that is
-# mounted with nofail.
+# The unit runs as your user, and takes its environment from ~/raftlog.env. The first start fills that file from your shell (see
+# settings.sh). Run the script again to change the command, or after you have edited the file. Change the unit with
+# `sudo systemctl edit raftlog`, for example to add RequiresMountsFor= for a disk that is mounted with nofail.
 #
 # `sudo journalctl -u raftlog` shows Ray's output. On an overloaded machine, Ray may need several attempts, because it gives its
-# agents only 15 seconds. The unit replaces the head's RocksDB store when the version of Ray or Python changes, or when the head
-# keeps failing with it, and keeps the last working one in ~/.raftlog-service/ray-head.previous. Ray then restarts on all nodes,
-# and raftlog recovers from its disks.
+# agents only 15 seconds. The unit replaces the head's RocksDB store when Ray's version or Python's minor version changes, or
+# when the head keeps failing with it, and keeps the last working one in ~/.raftlog-service/ray-head.previous. Ray then restarts
+# on all nodes, and raftlog recovers from its disks.
 #
 # /tmp/ray is exempt from systemd's cleanup, because a running node needs its files. Ray's old logs stay there too, and you may
 # delete the folder while the unit is stopped.
 set -euo pipefail
 usage="Usage:
-  service.sh start ray start OPTION...  Run this command now and after every failure, with this shell's environment.
-                                        A running node restarts only if its command or environment has changed.
+  service.sh start ray start OPTION...  Run this command now and after every failure, with the variables in ~/raftlog.env.
+                                        A running node restarts only if its command or that file has changed.
   service.sh stop-when-safe             Wait until the other brokers can take over, and stop Ray until the next start or boot.
+                                        If --head or --address=HEAD follows and names a new head, do not wait.
   service.sh stop                       Stop Ray at once, and disable the unit."
-here=$(dirname "$(realpath "$0")")
-state=~/.raftlog-service
-unit=/etc/systemd/system/raftlog.service
+source "$(dirname "$(realpath "$0")")/common.sh"
 
-say() { echo "$HOSTNAME: $*" >&2; }
-fail() { say "$@"; exit 1; }
-as_root() { if ((EUID == 0)); then "$@"; else sudo --non-interactive "$@"; fi; }
 runs() { pgrep --euid "$EUID" "$@" | xargs -r ps -o stat= | grep -v Z > /dev/null; }
 runs_script() { runs --full '^/bin/bash \.raftlog-service/run-ray\.sh$'; }
 
@@ -37,20 +33,43 @@ why_no_systemd() {
   fi
 }
 
-# Print this shell's environment, except for the variables that differ between two logins.
-print_environment() {
-  local name
-  for name in $(compgen -e); do
-    case $name in
-      SSH_* | XDG_SESSION_* | XDG_RUNTIME_DIR | DBUS_* | DISPLAY | MOTD_SHOWN | KRB5CCNAME | GPG_TTY | SUDO_* | TMUX*) ;;
-      TERM* | COLORTERM | NO_COLOR | LS_COLORS | LINES | COLUMNS | LANG | LC_* | PS1 | PWD | OLDPWD | SHLVL | _) ;;
-      *) printf 'export %s=%q\n' "$name" "${!name}" ;;
-    esac
-  done
+load_settings() {
+  set -a +eu
+  # shellcheck source=/dev/null
+  [[ ! -e $settings ]] || source "$settings"
+  set +a -eu
 }
 
+# Ray's launcher describes the node to Ray's autoscaler in these variables.
+print_autoscaler_variables() {
+  declare -p RAY_enable_autoscaler_v2 RAY_CLOUD_INSTANCE_ID RAY_NODE_TYPE_NAME RAY_OVERRIDE_{RESOURCES,LABELS} 2> /dev/null || true
+}
+
+# Print the address of the head that the options of a `ray start` name, or "itself".
+head_in() {
+  if [[ " $* " == *" --head "* ]]; then
+    echo itself
+  elif [[ $* =~ --address[=\ ]([^:\ ]+) ]]; then
+    getent ahostsv4 "${BASH_REMATCH[1]}" | awk 'NR == 1 {print $1}' || echo "${BASH_REMATCH[1]}"
+  fi
+}
+
+# Succeed if these options of `ray start` move the node to another head, and thereby to another Ray cluster.
+names_new_head() {
+  local former
+  [[ -e $state/command && $(head_in "$@") ]] || return 1
+  mapfile -t former < "$state/command"
+  [[ $(head_in "$@") != "$(head_in "${former[@]}")" ]]
+}
+
+# The arguments are the options with which Ray will start next, if they are known.
 wait_until_safe() {
   local deadline=$((SECONDS + 300)) reason=
+  # The brokers outlive a dead head, but only that head could confirm that they are in sync, so the wait would never end.
+  if names_new_head "$@"; then
+    say "this machine changes to another head, so its broker stops at once"
+    return
+  fi
   while runs --full '^ray::BrokerHost'; do
     [[ $reason ]] || say "waiting until all replicas are in sync, before this machine's broker stops"
     reason=$(timeout --foreground 60 python3 "$here/in_sync.py" 2>&1 | tail -n 1) && return
@@ -93,21 +112,29 @@ start_with_systemd() {
 start_without_systemd() {
   runs_script && return
   ulimit -Sn "$(ulimit -Hn)"
-  (cd && setsid --fork /bin/bash .raftlog-service/run-ray.sh &> "$state/output.log" < /dev/null)
+  (cd && as_in_unit setsid --fork /bin/bash .raftlog-service/run-ray.sh &> "$state/output.log" < /dev/null)
 }
 
 start() {
-  local obstacle changed=() file since deadline
+  local obstacle changed=() file program since deadline
   [[ ${1:-} == ray && ${2:-} == start ]] || fail "expected a \`ray start\` command, got \`$*\`"
   for file in ray raftlog; do
-    command -v $file > /dev/null || fail "\`$file\` is not on the PATH. Activate the environment in which it is installed."
+    [[ -e $settings ]] || command -v $file > /dev/null ||
+      fail "\`$file\` is not on the PATH. Activate the environment in which it is installed."
   done
+  bash "$here/settings.sh"
+  program=$(as_in_unit bash -c 'source "$0" > /dev/null; command -v raftlog > /dev/null && command -v ray' "$settings") ||
+    fail "the PATH in $settings must include the folder with \`ray\` and \`raftlog\`. Add it there, and try again."
+  [[ $(command -v ray || echo "$program") -ef $program ]] ||
+    say "WARNING: the unit runs $program, and not this shell's \`ray\`. To change that, edit the PATH in $settings."
+  load_settings
   obstacle=$(why_no_systemd)
   # A unit that was installed with a password for sudo keeps working when a later call has no such permission.
   [[ ! $obstacle ]] || ! systemctl is-enabled --quiet raftlog 2> /dev/null || obstacle=
 
-  install --directory --mode=700 "$state" "$state/new" # The environment may contain secrets.
-  print_environment > "$state/new/environment"
+  install --directory --mode=700 "$state" "$state/new" # The token and the settings are secrets.
+  cp "$settings" "$state/new/settings"
+  if [[ $* == *--autoscaling-config* ]]; then print_autoscaler_variables; fi > "$state/new/autoscaler"
   printf '%s\n' "$@" > "$state/new/command"
   cp "$here/run-ray.sh" "$state/new"
   if [[ ! $obstacle ]]; then sed "s/^User=.*/User=$(id -un)/" "$here/raftlog.service"; fi > "$state/new/raftlog.service"
@@ -115,12 +142,16 @@ start() {
   for file in "$state"/new/*; do
     cmp --silent "$file" "$state/${file##*/}" || changed+=("${file##*/}")
   done
+  [[ ! -e $state/has-new-python ]] || changed+=(Python)
 
   if ((${#changed[@]})) || ! runs_script; then
     if runs_script; then say "Ray has to restart, because of changes to: ${changed[*]}"; fi
-    wait_until_safe
+    wait_until_safe "$@"
     stop_ray
+    # If this machine becomes the head again, it must not revive the Ray cluster that it has left.
+    if names_new_head "$@"; then rm -f "$state/ray-head/versions"; fi
     mv "$state"/new/* "$state"
+    rm -f "$state/has-new-python" "$state/environment" # settings.sh has taken over the latter, which is from release 1.4.
     sync -f "$state"
   fi
   rm -r "$state/new"
@@ -161,9 +192,10 @@ has_given_up() {
 
 command -v pgrep > /dev/null || fail "pgrep is missing. Install the package procps."
 case ${1:-} in
-  start) shift; start "$@" ;;
-  stop-when-safe) wait_until_safe; stop_ray ;;
+  start) require_own_unit; start "${@:2}" ;;
+  stop-when-safe) require_own_unit; load_settings; wait_until_safe "${@:2}"; stop_ray ;;
   stop)
+    load_settings
     if systemctl is-enabled --quiet raftlog 2> /dev/null; then
       as_root systemctl disable --quiet raftlog || fail "cannot disable the unit. Run \`sudo systemctl disable --now raftlog\`."
     fi

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import importlib.util
 import json
+import os
 import re
 import shutil
 import subprocess
@@ -78,13 +79,16 @@ def test_each_upload_gives_a_clean_checkout_and_a_shell_that_finds_ray(path: Pat
     """The launcher runs every command in a new shell, after ``source ~/.bashrc``."""
     programs, upload = tmp_path / "raftlog-venv/bin", tmp_path / ".raftlog-upload"
     programs.mkdir(parents=True)
-    for name in ("ray", "pip"):
-        (programs / name).touch(mode=0o755)
+    for name in ("ray", "python"):
+        (programs / name).write_text("#!/bin/sh\n")
+        (programs / name).chmod(0o755)
     (tmp_path / ".bashrc").touch()
 
     def run(command: str) -> str:
         shell = ["bash", "-c", f"source ~/.bashrc; {command}"]
-        return subprocess.check_output(shell, env={"HOME": str(tmp_path)}, text=True)
+        return subprocess.check_output(
+            shell, env={"HOME": str(tmp_path), "PATH": os.environ["PATH"]}, text=True
+        )
 
     for module in ("old.py", "new.py"):
         shutil.copytree(ROOT / "deploy", upload / "deploy")
@@ -169,10 +173,11 @@ def test_uncommenting_one_line_enables_the_archive(path: Path, tmp_path: Path) -
     jsonschema.validate(config, schema())
     (command,) = [each for each in config["setup_commands"] if "RAFTLOG_ARCHIVE" in each]
     assert command not in load(path)["setup_commands"]
+    (tmp_path / "raftlog-checkout").symlink_to(ROOT)
     for each in (command.replace("bucket", "mistyped"), command, command):  # Every `ray up` runs it again.
-        subprocess.run(["bash", "-c", f"touch ~/.bashrc; {each}"], check=True, env={"HOME": str(tmp_path)})
-    (line,) = (tmp_path / ".bashrc").read_text().splitlines()
-    assert line == "export RAFTLOG_ARCHIVE=s3://bucket/folder AWS_REGION=us-west-2;#archive"
+        subprocess.run(["bash", "-c", each], check=True, env={"HOME": str(tmp_path)})
+    lines = re.findall("export (?:RAFTLOG|AWS).*", (tmp_path / "raftlog.env").read_text())
+    assert sorted(lines) == ["export AWS_REGION='us-west-2'", "export RAFTLOG_ARCHIVE='s3://bucket/folder'"]
     if path.name == "aws.yaml":
         node = config["available_node_types"]["broker"]["node_config"]
         assert node["IamInstanceProfile"]["Name"] == "ray-autoscaler-v1"

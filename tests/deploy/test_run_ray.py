@@ -18,11 +18,11 @@ def store(tmp_path: Path) -> Path:
     programs.mkdir()
     (state / "ray-head" / "rocksdb").mkdir(parents=True)
     (state / "ray-head" / "rocksdb" / "actors").touch()
-    (state / "ray-head" / "versions").write_text("ray 2 on python3 2\n")
-    (state / "environment").write_text(f"PATH={programs}:$PATH\nRAY_TMPDIR={tmp_path}\n")
+    (state / "ray-head" / "versions").write_text("ray 3.11.2 on python3 3.11.2\n")
+    (tmp_path / "raftlog.env").write_text(f"PATH={programs}:$PATH\nRAY_TMPDIR={tmp_path}\n")
     (state / "command").write_text("ray\nstart\n--head\n")
     for name in ("ray", "python3", "raftlog"):
-        (programs / name).write_text(f'#!/bin/sh\n[ "$1" = --version ] && echo {name} 2\n')
+        (programs / name).write_text(f'#!/bin/sh\n[ "$1" = --version ] && echo {name} 3.11.2\n')
         (programs / name).chmod(0o755)
     return state / "ray-head"
 
@@ -46,3 +46,10 @@ def test_a_store_whose_version_cannot_be_read_stays_in_place(store: Path) -> Non
     (store / "versions").mkdir()
     run(store)
     assert (store / "rocksdb" / "actors").exists()
+
+
+@pytest.mark.parametrize(("python", "is_kept"), [("3.11.17", True), ("3.12.2", False)])
+def test_only_another_minor_version_of_python_needs_an_empty_store(store: Path, python, is_kept) -> None:
+    (store / "versions").write_text(f"ray 3.11.2 on python3 {python}\n")
+    run(store)
+    assert (store / "rocksdb" / "actors").exists() == is_kept

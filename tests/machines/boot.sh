@@ -1,7 +1,7 @@
 #!/bin/bash
-# boot.sh NUMBER DEBIAN WHEELS: runs the host 192.0.2.NUMBER, with systemd as its first process, until it is turned off.
+# boot.sh NUMBER DEBIAN WHEELS PYTHON: runs the host 192.0.2.NUMBER, with systemd as its first process, until it is turned off.
 set -eu
-number=$1 debian=$2 wheels=$3
+number=$1 debian=$2 wheels=$3 python=$4
 name=host$number root=$PWD/$1/root
 
 mkdir -p "$number"/{root,disk,work}
@@ -40,7 +40,8 @@ echo 0 > "$group/cgroup.procs"
 # /tmp is on the host's disk, as on most servers. Debian empties it at boot.
 SYSTEMD_NSPAWN_TMPFS_TMP=0 systemd-nspawn --boot --quiet --directory="$root" --machine="$name" --register=no --keep-unit \
   --network-namespace-path="/run/netns/$name" --resolv-conf=off --timezone=off --link-journal=no --console=read-only \
-  --rlimit="NOFILE=1024:$(ulimit -Hn)" --bind-ro="$wheels:/srv/wheels" --bind="$PWD/archive:/srv/archive" &
+  --rlimit="NOFILE=1024:$(ulimit -Hn)" --bind-ro="$wheels:/srv/wheels" --bind-ro="$python:/srv/python" \
+  --bind="$PWD/archive:/srv/archive" &
 echo $! > "$number/pid"
 wait || true
 ip link delete "port$number"

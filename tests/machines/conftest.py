@@ -29,9 +29,7 @@ def new_hosts():
         pytest.exit(str(error), pytest.ExitCode.TESTS_FAILED)
     try:
         if not (_KEEP and hosts.is_up()):
-            hosts.start()
-            hosts.boot(*operator_steps.MACHINES)
-            operator_steps.set_up_laptop()
+            operator_steps.set_up_hosts()
         yield
     finally:
         if not _KEEP:

@@ -1,4 +1,4 @@
-"""Downloads what the test hosts need: Debian's base system, and the wheels from which their pip installs.
+"""Downloads what the test hosts need: Debian's base system, a newer Python, and the wheels for their pip.
 
 Only this module uses the network. Deleting the cache folder while the hosts are off is always safe.
 """
@@ -15,14 +15,17 @@ from tests.kubernetes.rig.cache import RigError, creating, run
 
 ROOT = Path(__file__).resolve().parents[2]
 CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "raftlog", "machines")
-DEBIAN = CACHE / "debian"
 WHEELS = CACHE / "wheels"
+NEWER_PYTHON = CACHE / "python"
+"""A later patch release of Debian's Python, for the test that updates Python."""
 OTHER_RAY = "2.60.0"
 """A second version of Ray, for the test that changes the version."""
 
 _PACKAGES = (
-    "systemd,systemd-sysv,dbus,libpam-systemd,openssh-server,rsync,sudo,procps,python3-venv,git,netbase"
+    "systemd,systemd-sysv,dbus,libpam-systemd,openssh-server,rsync,sudo,procps,python3-venv,git,netbase,"
+    "zsh,cron"
 )
+DEBIAN = CACHE / f"debian-{hashlib.sha256(_PACKAGES.encode()).hexdigest()[:8]}"
 _DEBIAN_PACKAGE_OF = {"debootstrap": "debootstrap", "systemd-nspawn": "systemd-container", "ip": "iproute2"}
 
 
@@ -39,6 +42,12 @@ def prepare() -> None:
     if not DEBIAN.exists():
         with creating(DEBIAN, "Debian's base system, for the test hosts") as draft:
             run("debootstrap", "--variant=minbase", f"--include={_PACKAGES}", "bookworm", draft)
+    if not NEWER_PYTHON.exists():
+        if not shutil.which("micromamba"):
+            raise RigError("The test hosts need a Python from conda-forge, but `micromamba` is not in PATH.")
+        with creating(NEWER_PYTHON, "a newer Python, for the test hosts") as draft:
+            create = ["micromamba", "create", "--yes", "--quiet", "--prefix", draft, "-c", "conda-forge"]
+            run(*create, "--relocate-prefix", "/usr", "python>3.11.2,<3.12")
     constraints = ROOT / "constraints.txt"
     stamp = WHEELS / hashlib.sha256(constraints.read_bytes() + OTHER_RAY.encode()).hexdigest()
     if not stamp.exists():

@@ -16,7 +16,7 @@ from pathlib import Path
 
 from tests.kubernetes.rig.cache import RigError, run
 from tests.kubernetes.rig.machines import until
-from tests.machines.downloads import CACHE, DEBIAN, WHEELS
+from tests.machines.downloads import CACHE, DEBIAN, NEWER_PYTHON, WHEELS
 
 STATE = CACHE / "state"
 """The hosts' disks, and a log of all commands. The next start deletes this folder."""
@@ -62,7 +62,7 @@ def stop() -> None:
 def boot(*hosts: int) -> None:
     """Turn hosts on, and wait until their sshd is running. A host's first boot creates its disk."""
     for host in hosts:
-        _spawn([*_in_network(), "bash", _HERE / "boot.sh", host, DEBIAN, WHEELS], f"{host}.log")
+        _spawn([*_in_network(), "bash", _HERE / "boot.sh", host, DEBIAN, WHEELS, NEWER_PYTHON], f"{host}.log")
     ready = "systemctl is-active ssh && test ! -e /run/nologin"
     until(
         f"the hosts {hosts} have booted (see the logs in {STATE})",

@@ -9,22 +9,31 @@ import subprocess
 
 from tests.kubernetes.rig.machines import until
 from tests.machines.downloads import ROOT
-from tests.machines.hosts import LAPTOP, attempt, on
-from tools.release.earlier import LAST_RELEASE
+from tests.machines.hosts import LAPTOP, attempt, boot, on, start
+from tools.release.earlier import RELEASES
 
 HEAD = 10
 MACHINES = (HEAD, 11, 12)
 RAY_UP = "cd raftlog && ray up --yes --log-style=pretty cluster.yaml"
 CHECK = "python ~/raftlog-checkout/deploy/machines/listed.py check"
-OLD_TAG = "previous"
+_TAGS = {"1.3": RELEASES["1.3.0"], "1.4": "971c611d"}
+"""The releases whose cluster.yaml differs so much from today's that tests move a cluster from it."""
 
 
-def set_up_laptop() -> None:
-    """Create a clone with two commits, the last release and the working tree, and install Ray and raftlog."""
+def set_up_hosts() -> None:
+    """Boot three empty machines, and a laptop that has Ray and a clone of the working tree."""
+    start()
+    boot(*MACHINES)
+    _set_up_laptop()
+
+
+def _set_up_laptop() -> None:
+    """Create a clone with the earlier releases and the working tree, and install Ray and raftlog."""
     on(LAPTOP, "git config --global user.name test; git config --global user.email test@example.com")
     on(LAPTOP, "git init -q raftlog")
-    _commit(subprocess.check_output(["git", "archive", LAST_RELEASE], cwd=ROOT))
-    in_clone(f"git tag {OLD_TAG}")
+    for tag, commit in _TAGS.items():
+        _commit(subprocess.check_output(["git", "archive", commit], cwd=ROOT))
+        in_clone(f"git tag {tag}")
     commit_working_tree()
     (install,) = re.findall(r"`(pip install .*)`", (ROOT / "cluster.yaml").read_text())
     on(LAPTOP, "python3 -m venv venv && echo 'PATH=~/venv/bin:$PATH' >> .bashrc")
@@ -53,6 +62,11 @@ def edit(path: str, old: str, new: str) -> None:
     text = in_clone(f"cat {path}")
     assert old in text
     on(LAPTOP, f"cat > raftlog/{path}", given=text.replace(old, new).encode())
+
+
+def enable_archive() -> None:
+    in_clone("sed -i '/RAFTLOG_ARCHIVE/s/# - /- /' cluster.yaml")
+    edit("cluster.yaml", "s3://bucket/folder", "file:///srv/archive")
 
 
 def ray_up() -> str:
@@ -121,6 +135,12 @@ def wait_until_healthy() -> None:
 
 def runs_ray(host: int) -> bool:
     return attempt(host, "pgrep -x raylet || pgrep -x gcs_server").returncode == 0
+
+
+def environment_of_ray(host: int) -> dict[str, str]:
+    """Return the variables with which the unit has started Ray on a host."""
+    pairs = on(host, "cat /proc/$(pgrep --oldest --full 'bin/ra[y] start --block')/environ").split("\0")
+    return dict(each.split("=", 1) for each in pairs if each)
 
 
 def assert_clone_is_installed() -> None:

@@ -1,4 +1,4 @@
-"""Upgrades a cluster from the last release's cluster.yaml, goes back, and follows two runbooks."""
+"""Upgrades a cluster from the cluster.yaml of release 1.3, goes back, and follows two runbooks."""
 
 import pytest
 
@@ -8,11 +8,11 @@ from tests.machines.operator_steps import (
     CHECK,
     HEAD,
     MACHINES,
-    OLD_TAG,
     RAY_UP,
     assert_clone_is_installed,
     brokers,
     edit,
+    enable_archive,
     follow,
     in_clone,
     numbers_in,
@@ -27,13 +27,8 @@ from tests.machines.traffic import event
 pytestmark = [pytest.mark.machines, pytest.mark.usefixtures("new_hosts"), pytest.mark.timeout(1800)]
 
 
-def enable_archive():
-    in_clone("sed -i '/RAFTLOG_ARCHIVE/s/# - /- /' cluster.yaml")
-    edit("cluster.yaml", "s3://bucket/folder", "file:///srv/archive")
-
-
 def test_the_old_file_gives_a_cluster_with_the_workarounds_that_it_needs():
-    in_clone(f"git restore --source={OLD_TAG} .")
+    in_clone("git restore --source=1.3 .")
     enable_archive()
     edit("cluster.yaml", "kafka,archive]", "kafka,archive,deployments]")
     on(LAPTOP, "ray get-auth-token --generate && scp .ssh/id_ed25519 192.0.2.10:.ssh/")
@@ -54,8 +49,8 @@ def test_the_cluster_moves_to_the_new_file():
 
 
 def test_the_cluster_goes_back_one_machine_at_a_time():
-    with event("the cluster goes back to the last release"):
-        output = follow("Go back", RELEASE=OLD_TAG)
+    with event("the cluster goes back to release 1.3"):
+        output = follow("Go back", RELEASE="1.3")
     assert output.count("waiting until all replicas are in sync") == len(MACHINES)
     assert_clone_is_installed()
 
@@ -126,7 +121,8 @@ def test_ray_up_sets_up_a_new_head_after_two_disks_are_lost():
     hosts.boot(HEAD, 11)
     assert "Add a blank line" in attempt(LAPTOP, RAY_UP).stdout
     enable_archive()
-    ray_up()
+    # The cluster cannot recover from one disk, which `ray up` reports after it has set up all machines.
+    assert "ERROR: 192.0.2.10: " in attempt(LAPTOP, RAY_UP).stdout
 
 
 def test_the_runbook_for_a_restore():

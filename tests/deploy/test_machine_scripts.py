@@ -1,0 +1,103 @@
+"""Runs the scripts that prepare a plain machine in a temporary home directory, without Ray or systemd."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+SCRIPTS = Path(__file__).parents[2] / "deploy" / "machines"
+PREPARE = f"bash {SCRIPTS}/prepare.sh {sys.executable} /options.yaml"
+
+
+@pytest.fixture
+def home(tmp_path: Path) -> Path:
+    """A home directory whose virtual environment is a stand-in that seems to work."""
+    for folder in (".raftlog-upload", ".raftlog-service", "raftlog-venv/bin"):
+        (tmp_path / folder).mkdir(parents=True)
+    for name, text in (("python", ""), ("raftlog", 'printenv "$@"')):
+        (tmp_path / "raftlog-venv/bin" / name).write_text(f"#!/bin/sh\n{text}\n")
+        (tmp_path / "raftlog-venv/bin" / name).chmod(0o755)
+    return tmp_path
+
+
+def run(home: Path, command: str, *, code: int = 0, **variables: str) -> str:
+    environment = {"HOME": str(home), "PATH": os.defpath, **variables}
+    done = subprocess.run(
+        ["bash", "-c", command], env=environment, capture_output=True, text=True, check=False
+    )
+    assert done.returncode == code, done.stderr
+    return done.stdout + done.stderr
+
+
+def settings(home: Path) -> dict[str, str]:
+    pairs = run(home, "set -a; source ~/raftlog.env; env -0").split("\0")
+    return dict(each.split("=", 1) for each in pairs if each)
+
+
+def test_only_the_first_login_contributes_variables_and_only_those_that_ray_needs(home: Path) -> None:
+    run(home, PREPARE, AWS_REGION="first", EDITOR="vi", RAY_HEAD_IP="192.0.2.10")
+    before = (home / "raftlog.env").read_text()
+    run(home, PREPARE, AWS_REGION="second", PATH=f"/opt/bin:{os.defpath}")
+    assert (home / "raftlog.env").read_text() == before
+    assert (home / "raftlog.env").stat().st_mode & 0o777 == 0o600
+    found = settings(home)
+    assert (found["AWS_REGION"], found["RAY_DEFAULT_PYTHON_VERSION_MATCH_LEVEL"]) == ("first", "minor")
+    assert not {"EDITOR", "RAY_HEAD_IP"} & found.keys()
+    warning = run(home, f"bash {SCRIPTS}/settings.sh", AWS_REGION="second")
+    assert "does not get this shell's value of AWS_REGION" in warning
+
+
+def test_the_variables_of_release_1_4_move_to_the_file(home: Path) -> None:
+    (home / ".raftlog-service/environment").write_text(
+        "export KEY=$'it\\'s\\n$x='\nexport PATH=/cuda/bin:/usr/bin\nexport PYTHONWARNINGS=ignore\n"
+    )
+    (home / ".bashrc").write_text(
+        "export PATH=~/raftlog-venv/bin:$PATH\nexport RAY_AUTH_MODE=token\nexport RAFTLOG_OPTIONS=/old.yaml\n"
+        "export RAFTLOG_ARCHIVE=s3://bucket AWS_REGION=west;#archive\nexport AWS_PROFILE=mine"
+    )
+    assert "~/.bashrc sets AWS_PROFILE" in run(home, f"source ~/.bashrc; {PREPARE}")
+    expected = {"KEY": "it's\n$x=", "RAFTLOG_ARCHIVE": "s3://bucket", "AWS_PROFILE": "mine"}
+    expected |= {
+        "RAFTLOG_OPTIONS": "/options.yaml",
+        "PATH": f"{home}/raftlog-venv/bin:/cuda/bin:{os.defpath}",
+    }
+    assert settings(home).items() >= expected.items()
+    assert "PYTHONWARNINGS" not in settings(home)
+    own_line, reading_line = (home / ".bashrc").read_text().splitlines()
+    assert (own_line, "raftlog.env" in reading_line) == ("export AWS_PROFILE=mine", True)
+
+
+def test_lines_that_the_user_has_written_are_kept(home: Path) -> None:
+    (home / "raftlog.env").write_text("AWS_REGION=mine\nexport RAY_AUTH_MODE=disabled OTHER=kept")
+    run(home, PREPARE, AWS_REGION="of the login")
+    assert settings(home).items() >= {"AWS_REGION": "mine", "RAY_AUTH_MODE": "token", "OTHER": "kept"}.items()
+
+
+def test_a_broken_file_is_reported_and_left_alone(home: Path) -> None:
+    (home / "raftlog.env").write_text("KEY='open")
+    assert "is not a valid shell script" in run(home, PREPARE, code=1)
+    assert (home / "raftlog.env").read_text() == "KEY='open"
+
+
+def test_the_command_for_cron_has_the_settings_unless_the_caller_sets_them(home: Path) -> None:
+    run(home, PREPARE)
+    command = f"bash {SCRIPTS}/raftlog-command.sh RAY_AUTH_MODE RAFTLOG_OPTIONS"
+    assert run(home, command, RAFTLOG_OPTIONS="/mine.yaml").split() == ["token", "/mine.yaml"]
+
+
+def test_another_minor_version_of_python_is_rejected_with_advice(home: Path) -> None:
+    (home / "raftlog-venv/pyvenv.cfg").write_text("version = 3.10.4\n")
+    assert "was built with Python 3.10, but" in run(home, PREPARE, code=1)
+    assert (home / "raftlog-venv/bin/raftlog").exists()
+
+
+@pytest.mark.slow
+def test_a_virtual_environment_whose_python_is_gone_is_rebuilt_without_a_new_setup(home: Path) -> None:
+    run(home, PREPARE)
+    run(home, "ln -sf /removed/python ~/raftlog-venv/bin/python")
+    assert "rebuilding" in run(home, f"source ~/.bashrc; bash {SCRIPTS}/venv.sh")
+    assert "raftlog-venv" in run(home, "~/raftlog-venv/bin/pip --version")
