@@ -50,10 +50,10 @@ def tumbling(
     function of your own. The early results of a session show its start and end so far.
 
     A dict of aggregates gives a dict as the result's ``value``, and a single aggregate gives a bare one.
-    Aggregates take no ``initial``, ``merge`` or ``serde``. Tumbling and hopping windows add thousands of JSON
-    records to them in one pass. Sessions, ``early=True``, hopping windows with early results, several
-    sources, a ``timestamp`` function and any ``value_deserializer`` but ``raftlog.serde.json`` take one
-    record at a time, at about the speed of a function of your own.
+    Aggregates take no ``initial``, ``merge`` or ``serde``. Windows add thousands of JSON records to
+    them in one pass. Several sources, a ``timestamp`` function, any ``value_deserializer`` but
+    ``raftlog.serde.json``, and early results other than a tumbling window's "batch" take one record at a
+    time, at about the speed of a function of your own.
 
     In a deserialized value, dates, times and UUIDs count as strings, an enum as its value, and an unset
     optional field of Protobuf as null. A Decimal is rejected, because a float would round it, so convert it
@@ -96,9 +96,10 @@ def hopping(
 ) -> Window:
     """Return windows of a fixed size, one of which starts every ``step``. See :func:`tumbling`.
 
-    With named aggregates, a record costs the same for any number of steps, so ``hopping("24h", "1m", …)`` can
-    follow a busy stream. Each key with a record in the last ``size`` still writes a result at every step.
-    Floats are summed step by step, so their last digits may differ from a sum in order of arrival.
+    With named aggregates and at least 32 steps in ``size``, a record is added only once, and costs the same
+    for any number of steps. ``hopping("24h", "1m", …)`` can therefore follow a busy stream. Each key with a
+    record in the last ``size`` still writes a result at every step. Floats are summed step by step, so their
+    last digits may differ from a sum in order of arrival.
 
     A record is instead added to each of its windows if you pass a function, ``agg.distinct``, ``early`` or
     ``timezone``, if ``size`` is not a multiple of ``step``, and until you run ``raftlog upgrade`` after

@@ -141,6 +141,7 @@ def test_aggregates_change_at_random_moments(seed, monkeypatch):
     rng, versions, now = random.Random(seed), [], 10_000
     kind, *shape = [("tumbling", "1s"), ("hopping", "1s", "125ms"), ("session", "150ms")][seed % 3]
     monkeypatch.setattr("raftlog.processing.state.source.REWRITTEN_BYTES_MAX", rng.choice([1, 1 << 20]))
+    monkeypatch.setattr(windows, "STEPS_MIN", rng.choice([8, 9]))  # with or without panes
     models, time = [Model(kind), Model(kind)], EventTime("1s")
     with StateWorld(len(models)) as world:
         for number in range(6):

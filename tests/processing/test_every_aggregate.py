@@ -83,7 +83,7 @@ def test_a_subclass_in_a_program_needs_neither_and_is_never_merged_in_hopping_wi
 
     squares = Squares("x", False)
     assert repr(squares) == 'squares("x")'
-    driver = ProcessDriver(windows.hopping("10s", "1s", squares), event_time=EventTime(0))
+    driver = ProcessDriver(windows.hopping("40s", "1s", squares), event_time=EventTime(0))
     for at in (0, 1000):
         driver.send(b'{"x": 3}', b"k", timestamp_ms=at)
-    assert [json.loads(each.value)["value"] for each in driver.drain()] == [18] * 9 + [9]
+    assert [json.loads(each.value)["value"] for each in driver.drain()] == [18] * 39 + [9]

@@ -60,6 +60,10 @@ KINDS = {
         windows.hopping("6s", "2s", agg.sum("v")),
         "SELECT k, sum(v)::BIGINT, t // 2000 * 2000 + 1999 + 2000 * n FROM a, range(3) r(n) GROUP BY ALL",
     ),
+    "panes": Kind(
+        windows.hopping("8s", "250ms", agg.sum("v")),
+        "SELECT k, sum(v)::BIGINT, t // 250 * 250 + 249 + 250 * n FROM a, range(32) r(n) GROUP BY ALL",
+    ),
     "session": Kind(
         windows.session("2s", agg.sum("v")),
         """SELECT k, sum(v)::BIGINT, NULL FROM (

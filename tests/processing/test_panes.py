@@ -31,6 +31,12 @@ MERGED = {name: each for name, each in EVERY.items() if name != "distinct"}
 DAY = windows.hopping("24h", "1m", {"n": agg.count(), "sum": agg.sum("x")})
 
 
+@pytest.fixture(autouse=True)
+def panes_for_few_steps(monkeypatch):
+    """Let short windows use panes, so that few records take them through all their states."""
+    monkeypatch.setattr(windows, "STEPS_MIN", 8)
+
+
 def integer_rows(rng, count):
     """Return records that are out of order, late or invalid, and whose sums are not rounded."""
     rows = []

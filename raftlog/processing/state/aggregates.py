@@ -160,21 +160,6 @@ class Mean(Aggregate, name="mean"):
             return ["agg.mean", value, 1]
         return ["agg.mean", _finite(stored[1] + value), stored[2] + 1]
 
-    def _fold(
-        self, by_key: ByKey, keys: Sequence[bytes], values: Sequence[Any], times: Sequence[int]
-    ) -> None:
-        # The result is unused. The call raises OverflowError if any value is an integer too large for a
-        # float.
-        sum(values, 0.0)
-        for key, value in zip(keys, values, strict=True):
-            if (stored := by_key[key]) is None:
-                by_key[key] = ["agg.mean", value, 1]
-            else:
-                stored[1] += value
-                stored[2] += 1
-        for stored in filter(None, by_key.values()):
-            _finite(stored[1])
-
     def _merge(self, earlier: Any, later: Any) -> Any:
         return ["agg.mean", _finite(earlier[1] + later[1]), earlier[2] + later[2]]
 
@@ -185,13 +170,6 @@ class Min(Aggregate, name="min"):
     def _add(self, stored: Any, value: Any, at: int) -> Any:
         return value if stored is None or value < stored else stored
 
-    def _fold(
-        self, by_key: ByKey, keys: Sequence[bytes], values: Sequence[Any], times: Sequence[int]
-    ) -> None:
-        for key, value in zip(keys, values, strict=True):
-            if (stored := by_key[key]) is None or value < stored:
-                by_key[key] = value
-
     def _merge(self, earlier: Any, later: Any) -> Any:
         return min(earlier, later)
 
@@ -201,13 +179,6 @@ class Max(Aggregate, name="max"):
 
     def _add(self, stored: Any, value: Any, at: int) -> Any:
         return value if stored is None or value > stored else stored
-
-    def _fold(
-        self, by_key: ByKey, keys: Sequence[bytes], values: Sequence[Any], times: Sequence[int]
-    ) -> None:
-        for key, value in zip(keys, values, strict=True):
-            if (stored := by_key[key]) is None or value > stored:
-                by_key[key] = value
 
     def _merge(self, earlier: Any, later: Any) -> Any:
         return max(earlier, later)

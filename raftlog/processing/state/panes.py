@@ -33,16 +33,18 @@ from raftlog.errors import InvalidField
 from raftlog.processing.state.aggregate_change import definitions_in, window_in
 from raftlog.processing.state.aggregate_set import AggregateSet
 from raftlog.processing.state.aggregates import BUILT_IN, Count, result_of
-from raftlog.processing.state.layout import LEVEL_11_FORMAT, NEW_FORMAT, time_slot
+from raftlog.processing.state.layout import LEVEL_11_FORMAT, NEW_FORMAT, address_of, time_slot
 from raftlog.processing.state.named_windows import NamedFixedWindows
-from raftlog.processing.state.operator import LATE, Scope, entry_too_large
+from raftlog.processing.state.operator import LATE, Effect, Scope, entry_too_large
 from raftlog.processing.state.store import Store
 from raftlog.processing.state.window_blocks import Rows, open_windows
 from raftlog.processing.state.window_operators import FixedWindows
 from raftlog.record.types import Record
 
-STEPS_MIN: Final = 8
-"""A window with fewer steps is as fast without panes. Raising this number would strand stored panes."""
+STEPS_MIN: Final = 32
+"""With fewer steps, closing a window costs more than panes save if a key has about one record in each step.
+Raising this number would strand stored panes.
+"""
 HEAD: Final = b"\xff" * 8
 """The slot of a key's head, which has the rows [start, end, total] and [split, end of the back, back].
 
@@ -54,6 +56,11 @@ def _pane_slot(end: int) -> bytes:
     return time_slot((1 << 63) + end)
 
 
+def _end_of(pane_slot: bytes) -> int:
+    return int.from_bytes(pane_slot) - (1 << 63)
+
+
+_decode: Final = msgspec.json.Decoder(list).decode
 FIRST_PANE: Final = _pane_slot(0)
 
 
@@ -128,17 +135,18 @@ class PaneWindows(NamedFixedWindows):
     def _add_to_closed(self, scope: Scope, end: int, added: Any) -> None:
         """Merge an accumulator into the closed pane with this end, and into all that contains that pane."""
         merge, step = self.aggregates.merge, self._step_ms
-        total, back = self._head(scope, scope.watermark + step - (scope.watermark - end) % step)
+        total, back = self._head(scope, due := scope.watermark + step - (scope.watermark - end) % step)
         if end > (split := back[0]):
-            own = self._rows(scope, _pane_slot(end))
+            own = self._forms(scope, _pane_slot(end))
             back[1:] = max(back[1], end), merge(back[2], added)
         else:
-            own = self._rows(scope, next(scope.slots(_pane_slot(end))))
+            own = self._forms(scope, next(scope.slots(_pane_slot(end))))
             for slot in scope.slots(FIRST_PANE, _pane_slot(end)):
-                ((start, _, form),) = self._rows(scope, slot)
-                self._put_closed(scope, start, split, merge(form, added))
-        self._put_closed(scope, end - step, max(end, split), merge(own[0][2], added) if own else added)
-        self._store(scope, HEAD, [[*total[:2], merge(total[2], added)], back])
+                self._put_closed(
+                    scope, _end_of(slot) - step, split, merge(self._forms(scope, slot)[0], added)
+                )
+        self._put_closed(scope, end - step, max(end, split), reduce(merge, [*own, added]))
+        self._put_head(scope, due, merge(total, added), back)
 
     def _completed(self, scope: Scope, rows: Rows) -> Rows:
         """Add the panes that an earlier version of the program, without early results, has left."""
@@ -154,7 +162,7 @@ class PaneWindows(NamedFixedWindows):
     def on_timer(self, scope: Scope, slot: bytes, at: int) -> list[Output]:
         """Close the key's window that ends now. This also replaces the key's other timers for that time."""
         total = reduce(self.aggregates.merge, self._close_window(scope, slot, at + 1))
-        return [self._output(scope.key, at + 1 - self._size_ms, at + 1, total)]
+        return Effect((self._output(scope.key, at + 1 - self._size_ms, at + 1, total),))
 
     def on_failed_timer(self, scope: Scope, slot: bytes) -> None:
         """Close a window without an output. Its dead letter keeps its result."""
@@ -173,14 +181,14 @@ class PaneWindows(NamedFixedWindows):
         """Remove the window with this end, and return its accumulators from the blocks and the panes."""
         merge, step, parts = self.aggregates.merge, self._step_ms, []
         if slot < FIRST_PANE:
-            first, *rest = self._rows(scope, slot)
+            first, *rest = self._codec.decode(slot, scope.get(slot))
             self._store(scope, slot, rest)
             parts.append(first[2])
         closed = scope.slots(FIRST_PANE, _pane_slot(end + 1))
         if not (oldest := next(closed, b"")):
             return parts
-        (start, _, total), back = self._head(scope, end)
-        for _, _, form in self._rows(scope, _pane_slot(end)):
+        start, (total, back) = end - self._size_ms, self._head(scope, end)
+        for form in self._forms(scope, _pane_slot(end)):
             total, back = merge(total, form), [back[0], end, merge(back[2], form)]
             self._put_closed(scope, end - step, end, form)
         parts.append(total)
@@ -192,18 +200,18 @@ class PaneWindows(NamedFixedWindows):
             if start >= back[0]:
                 total, back = self._move_split(scope, [oldest, *closed])
             elif oldest <= _pane_slot(back[0]):
-                total = merge(self._rows(scope, oldest)[0][2], back[2])
+                total = merge(self._forms(scope, oldest)[0], back[2])
             else:
                 total = back[2]
-        self._store(scope, HEAD, [[start + step, end + step, total], back])
+        self._put_head(scope, end + step, total, back)
         return parts
 
     def _move_split(self, scope: Scope, slots: list[bytes]) -> tuple[Any, list[Any]]:
         """Merge each of these panes with the later ones. Return the total and the head's empty back."""
-        panes = [self._rows(scope, slot)[0] for slot in reversed(slots)]
-        total, split = self.aggregates.empty, panes[0][1]
-        for start, _, form in panes:
-            self._put_closed(scope, start, split, total := self.aggregates.merge(form, total))
+        total, split = self.aggregates.empty, _end_of(slots[-1])
+        for slot in reversed(slots):
+            total = self.aggregates.merge(self._forms(scope, slot)[0], total)
+            self._put_closed(scope, _end_of(slot) - self._step_ms, split, total)
         return total, [split, split, self.aggregates.empty]
 
     @staticmethod
@@ -223,16 +231,26 @@ class PaneWindows(NamedFixedWindows):
 
     # -- entries ---------------------------------------------------------------------------------------------
 
-    def _rows(self, scope: Scope, slot: bytes) -> Rows:
-        return self._codec.decode(slot, scope.get(slot))
+    @staticmethod
+    def _forms(scope: Scope, slot: bytes) -> list[Any]:
+        """Return a list with the accumulators of a pane, or an empty list if there is no such pane."""
+        entry = scope.part.store.entries.get(address_of(scope.key, slot))
+        return [] if entry is None else _decode(entry.partition(b";")[2])
 
-    def _head(self, scope: Scope, end: int) -> Rows:
-        """Return the rows of the key's head, or those of an empty one for the window with this end."""
-        start, empty = end - self._size_ms, self.aggregates.empty
-        total, back = self._rows(scope, HEAD) or ([start, end, empty], [start, start, empty])
+    def _head(self, scope: Scope, end: int) -> tuple[Any, list[Any]]:
+        """Return the total and the back of the key's head, which is that of the window with this end."""
+        empty = self.aggregates.empty
+        if (entry := scope.part.store.entries.get(address_of(scope.key, HEAD))) is None:
+            return empty, [end - self._size_ms, end - self._size_ms, empty]
+        header, _, forms = entry.partition(b";")
+        (_, _, split, back_end), (total, back) = header.split(b","), _decode(forms)
         # A change of the aggregates marks a new aggregate as unknown even in a back without panes. Reset it,
         # or windows that open after the change would have null.
-        return [total, back if back[0] < back[1] else [*back[:2], empty]]
+        return total, [int(split), int(back_end), empty if split == back_end else back]
+
+    def _put_head(self, scope: Scope, end: int, total: Any, back: list[Any]) -> None:
+        header = b"%d,%d,%d,%d;" % (end - self._size_ms, end, back[0], back[1])
+        scope.put(HEAD, header + self._encode_list([total, back[2]]), end - 1)
 
     def _put_closed(self, scope: Scope, start: int, end: int, form: Any) -> None:
         """Store the pane with this start, merged up to ``end``. Its timer is that of its last window."""

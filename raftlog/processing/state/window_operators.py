@@ -54,6 +54,7 @@ class Window(ABC):
     """
 
     _early: Early = False  # for instances that an older release has pickled
+    _as_json: Callable[[Any], bytes] = staticmethod(values.as_json)
 
     def __init__(
         self, add: Add, initial: Any, serde: serdes.Serde[Any], key: Rekey | None, early: Early = False
@@ -125,7 +126,7 @@ class Window(ABC):
         if self._early:
             result["final"] = is_final
         try:
-            return values.as_json(result)
+            return self._as_json(result)
         except TypeError:  # for example a pydantic model, whose own serde writes JSON
             if self._is_json:
                 raise
