@@ -74,6 +74,7 @@ def test_adding_a_machine_needs_only_its_address() -> None:
     assert node_type["min_workers"] == config["max_workers"] == 3
 
 
+@pytest.mark.slow
 @each_file
 def test_each_upload_gives_a_clean_checkout_and_a_shell_that_finds_ray(path: Path, tmp_path: Path) -> None:
     """The launcher runs every command in a new shell, after ``source ~/.bashrc``."""
