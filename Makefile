@@ -136,7 +136,8 @@ types: $(READY)  ## Check types (mypy --strict)
 
 imports: $(READY)  ## Check which package may import which (import-linter)
 	$(SAY) "import-linter: the layers"
-	@PYTHONWARNINGS=ignore $(BIN)/lint-imports --no-cache > .venv/lint-imports.txt || { cat .venv/lint-imports.txt; exit 1; }
+	@PYTHONWARNINGS=ignore $(BIN)/lint-imports tools/import-contracts.toml --no-cache > .venv/lint-imports.txt \
+	  || { cat .venv/lint-imports.txt; exit 1; }
 
 deps: $(READY)  ## Check that the declared dependencies match the imported ones (deptry)
 	$(SAY) "deptry: declared against imported dependencies"
