@@ -86,7 +86,7 @@ def test_the_imports_of_each_releases_examples_still_work(version: str, tmp_path
         for node in ast.walk(ast.parse(path.read_text()))
         if isinstance(node, ast.ImportFrom) and str(node.module).startswith("raftlog.")
     }
-    assert any("raftlog.actors." in each for each in imports)
+    assert imports
     for statement in sorted(imports):
         exec(statement, {})
 

@@ -123,22 +123,23 @@ def test_empty_volume_arrives_first_and_values_change_without_hooks(installed_ha
     assert len(get("jobs", "--selector=raftlog/phase=apply")) == 1
 
 
-def test_upgrade_from_the_chart_of_1_2_and_back(nothing_installed, tmp_path):
+@pytest.mark.parametrize("image", images.WITH_CHART, ids=["1.2", "last_release"])
+def test_upgrade_from_an_earlier_chart_and_back(nothing_installed, tmp_path, image):
     chart, user = "deploy/helm/raftlog", {"name": "first"}
-    images.write_files(tmp_path, images.read_earlier_release(chart, commit=images.FIRST_CHART_COMMIT))
-    helm("install", chart=tmp_path / chart, image=images.FIRST_WITH_CHART, user=user)
+    images.write_files(tmp_path, images.read_earlier_release(chart, commit=images.WITH_CHART[image]))
+    helm("install", chart=tmp_path / chart, image=image, user=user)
     installation.create_topic(TOPIC)
     raftlog("users", "add", producers.USER, input=installation.first_password())
     raftlog("users", "remove", "first", "--yes")
     producers.start(installation.first_password())
 
-    with step("helm upgrade from the chart and the image of 1.2"):
+    with step(f"helm upgrade from the chart of {image}"):
         helm("upgrade", user=user)
     assert {pod.image for pod in pods(RAY_PODS)} == {images.CURRENT}
     assert "first" not in raftlog("users", "list")
-    with step("helm rollback to 1.2"):
+    with step(f"helm rollback to {image}"):
         installation.roll_back()
-    assert {pod.image for pod in pods(RAY_PODS)} == {images.FIRST_WITH_CHART}
+    assert {pod.image for pod in pods(RAY_PODS)} == {image}
 
 
 def cluster_id() -> str:

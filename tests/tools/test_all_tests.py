@@ -6,6 +6,7 @@ import re
 import signal
 import subprocess
 from dataclasses import replace
+from functools import cache
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -14,7 +15,7 @@ from earlier_code import code_of
 
 from tools.all_tests import pytest_parts
 from tools.all_tests.pieces import Settings, list_pieces, list_release_pieces
-from tools.all_tests.results import ROOT, Piece, read_tree
+from tools.all_tests.results import ROOT, Files, Piece, read_tree
 from tools.all_tests.runner import Runner
 
 SETTINGS = Settings(
@@ -167,7 +168,55 @@ def test_ray_and_jepsen_can_be_left_out() -> None:
 @pytest.mark.parametrize("name", ["kubernetes", "machines"])
 def test_a_piece_that_needs_root_can_be_left_out(name: str) -> None:
     without = list_pieces(replace(SETTINGS, **{name: False}), ESTIMATES)
-    assert [each.name for each in list_pieces(SETTINGS, ESTIMATES) if each not in without] == [name]
+    assert [each.name for each in list_pieces(SETTINGS, ESTIMATES) if each not in without] == [
+        f"{name}-short",
+        name,
+    ]
+
+
+@cache
+def real_pieces_and_tree():
+    folders = {f"tests/{each}/test_a.py": 1 for each in ("raft", "storage", "manual", "processing")}
+    return list_release_pieces(SETTINGS, {"unit": folders, "ray": ESTIMATES["ray"]}, "1"), read_tree(ROOT)
+
+
+@pytest.mark.parametrize(
+    ("changed", "repeated", "kept"),
+    [
+        (
+            "raftlog/windows.py",
+            "static unit-raft unit-manual ray-ray year-1 kubernetes-short machines-short",
+            "kubernetes machines",
+        ),
+        ("raftlog/controller/balance.py", "unit-raft kubernetes machines", ""),
+        ("raftlog/actors/launch.py", "kubernetes machines", ""),
+        ("cluster.yaml", "kubernetes machines", ""),
+        ("constraints.txt", "unit-raft kubernetes machines jepsen-tls", ""),
+        ("docs/process/windows.md", "static unit-manual", "unit-raft year-1 new-seeds kubernetes machines"),
+        ("tests/raft/test_transfer.py", "static unit-raft", "unit-storage year-1 kubernetes-short"),
+        ("tests/processing/test_state.py", "unit-processing unit-storage", "kubernetes"),  # others import it
+        ("tests/conftest.py", "unit-raft ray-ray", "machines"),
+        ("tests/machines/hosts.py", "machines machines-short", "kubernetes"),
+        ("a/new/file", "static unit-raft year-1", "kubernetes"),
+    ],
+)
+def test_a_piece_is_repeated_only_if_one_of_its_files_has_changed(
+    changed: str, repeated: str, kept: str
+) -> None:
+    pieces, before = real_pieces_and_tree()
+    after = before._replace(hashes=before.hashes | {changed: b"another hash"})
+    files = {each.name: each.files for each in pieces}
+    names = [*repeated.split(), *kept.split()]
+    assert [
+        each for each in names if before.digest(files[each]) != after.digest(files[each])
+    ] == repeated.split()
+
+
+def test_a_result_counts_while_only_other_files_change(root: Path) -> None:
+    pieces = [piece("a"), replace(piece("b"), files=Files(skipped=("*.md",)))]
+    assert run(root, pieces) == (0, ["a", "b"])
+    (root / "README.md").write_text("new")
+    assert run(root, pieces) == (0, ["a"])
 
 
 def test_the_release_check_samples_only_random_runs_and_planted_bugs() -> None:

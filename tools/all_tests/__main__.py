@@ -47,7 +47,7 @@ def main() -> int:
         signal.signal(signal.SIGHUP, signal.default_int_handler)
     (ROOT / FOLDER).mkdir(parents=True, exist_ok=True)
     try:
-        estimates = estimate_tests(read_tree(ROOT).digest)
+        estimates = estimate_tests(read_tree(ROOT).digest())
     except CollectionFailed as error:
         sys.exit(f"{error}\nerror: pytest cannot collect the tests, so nothing was run")
     except KeyboardInterrupt:

@@ -13,11 +13,12 @@ import subprocess
 import sys
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
-from tools.all_tests.results import FOLDER, ROOT, Piece
+from tools.all_tests import dependencies
+from tools.all_tests.results import FOLDER, ROOT, Files, Piece
 
 TESTS_SECONDS: Final = 400
 """The estimated duration of a piece of tests. The rest of the ten minutes allows for wrong estimates."""
@@ -26,6 +27,11 @@ PLANTED_PARTS: Final = 12
 FUZZ_PARTS: Final = 3
 SOAK_MINUTES: Final = 60
 KAFKA_APPLICATIONS: Final = ("flink-1.20", "flink-2.2", "flink-event-time", "spark", "debezium", "quix")
+SHORT_RUNS: Final = {
+    "kubernetes": "test_1_installation or last_release",
+    "machines": "names_each_machine or commands_in_the_header or test_move_from",
+}
+"""The tests of an installation and of the upgrade from the last release, on each platform."""
 
 RELEASE_PLANTED_PARTS: Final = 24
 """The release check plants one in this many of the bugs that the simulator must find."""
@@ -79,7 +85,7 @@ def list_pieces(settings: Settings, estimates: Estimates) -> list[Piece]:
     """Return the pieces of ``make test-all``, beginning with those that most often find a fault."""
     pieces = _regression_pieces(settings, estimates)
     pieces += [
-        make_piece(f"fuzz-{part}", "fuzz", INPUTS=settings.inputs, PART=f"{part}/{FUZZ_PARTS}")
+        make_piece(f"fuzz-{part}", "fuzz", Files(), INPUTS=settings.inputs, PART=f"{part}/{FUZZ_PARTS}")
         for part in range(1, FUZZ_PARTS + 1)
     ]
     pieces.append(make_piece("world", "world", SEED=settings.seed, MINUTES=settings.minutes))
@@ -107,7 +113,7 @@ def list_release_pieces(settings: Settings, estimates: Estimates, version: str) 
         make_piece("new-seeds", "seeds", SEEDS=SEEDS_PER_PIECE, ARGS=f"--seed {seed}"),
         make_piece("planted-sample", "planted", PART=f"{planted}/{RELEASE_PLANTED_PARTS}"),
         *_year_pieces(seed),
-        make_piece("short-fuzz", "fuzz", INPUTS=RELEASE_FUZZ_INPUTS),
+        make_piece("short-fuzz", "fuzz", Files(), INPUTS=RELEASE_FUZZ_INPUTS),
         make_piece("short-world", "world", SEED=seed, MINUTES=RELEASE_WORLD_MINUTES),
     ]
     if settings.ray:
@@ -117,16 +123,20 @@ def list_release_pieces(settings: Settings, estimates: Estimates, version: str) 
 
 def _regression_pieces(settings: Settings, estimates: Estimates) -> list[Piece]:
     """Return the pieces that are never sampled: all of pytest's tests, and the runs with other systems."""
-    pieces = [make_piece("static", "static"), *_test_pieces("unit", "unit", estimates["unit"])]
+    pieces = [make_piece("static", "static", Files()), *_test_pieces("unit", "unit", estimates["unit"])]
     if settings.ray:
         files = {name: s for name, s in estimates["ray"].items() if not name.startswith("tests/platform/")}
-        pieces += [*_test_pieces("ray", "ray-tests", files), make_piece("platform", "platform")]
-        if settings.kubernetes:
-            # The Kubernetes tests are one long piece, because they share a cluster and an installation.
-            pieces.append(make_piece("kubernetes", "kubernetes"))
-        if settings.machines:
-            pieces.append(make_piece("machines", "machines"))
-    pieces += [make_piece(name, name) for name in ("lowest-others", "lowest-tables")]
+        pieces += [
+            *_test_pieces("ray", "ray-tests", files),
+            make_piece("platform", "platform", dependencies.of_tests("platform")),
+        ]
+        for name in [each for each in SHORT_RUNS if getattr(settings, each)]:
+            short = make_piece(
+                f"{name}-short", name, dependencies.of_tests(name), ARGS=f"-k '{SHORT_RUNS[name]}'"
+            )
+            # The full run is one long piece, because its tests share a cluster and an installation.
+            pieces += [short, make_piece(name, name, dependencies.of_platform(name))]
+    pieces += [make_piece(name, name, Files()) for name in ("lowest-others", "lowest-tables")]
     pieces += [make_piece(f"kafka-apps-{name}", "kafka-apps", ARGS=name) for name in KAFKA_APPLICATIONS]
     if settings.jepsen:
         pieces += [make_piece(name, name) for name in ("jepsen-plain", "jepsen-tls")]
@@ -134,9 +144,13 @@ def _regression_pieces(settings: Settings, estimates: Estimates) -> list[Piece]:
     return pieces
 
 
-def make_piece(name: str, target: str, **variables: object) -> Piece:
-    """Return a piece that runs a target of the Makefile with these variables."""
-    return Piece(name, ("make", target, *(f"{key}={value}" for key, value in variables.items())))
+def make_piece(name: str, target: str, files: Files | None = None, **variables: object) -> Piece:
+    """Return a piece that runs a target of the Makefile with these variables.
+
+    By default, the piece depends on all code, and on no page and no test file.
+    """
+    command = "make", target, *(f"{key}={value}" for key, value in variables.items())
+    return Piece(name, command, files=dependencies.of_program() if files is None else files)
 
 
 def _year_pieces(seed: int) -> list[Piece]:
@@ -153,12 +167,12 @@ def _test_pieces(prefix: str, target: str, seconds_by_file: Mapping[str, float])
     for folder, seconds in seconds_by_folder.items():
         name = f"{prefix}-{folder or 'top-level'}"
         tests = f"tests/{folder or 'test_*.py'}"
-        parts = math.ceil(seconds / TESTS_SECONDS)
+        parts, files = math.ceil(seconds / TESTS_SECONDS), dependencies.of_tests(folder)
         if parts == 1:
-            yield make_piece(name, target, TESTS=tests)
+            yield make_piece(name, target, files, TESTS=tests)
         else:
             for part in range(1, parts + 1):
-                yield make_piece(f"{name}-{part}", target, TESTS=tests, PART=f"{part}/{parts}")
+                yield make_piece(f"{name}-{part}", target, files, TESTS=tests, PART=f"{part}/{parts}")
 
 
 def _seed_pieces(seeds: int) -> Iterator[Piece]:
@@ -174,4 +188,4 @@ def _seed_pieces(seeds: int) -> Iterator[Piece]:
     yield from ranges
     if ranges:
         check = make_piece("seeds-coverage", "seeds", ARGS=f"--check-counts {' '.join(files)}")
-        yield Piece(check.name, check.command, needs=tuple(ranges))
+        yield replace(check, needs=tuple(ranges))

@@ -1,13 +1,15 @@
-"""Stores the outcome of each piece, together with the tree of files that it was run on.
+"""Stores the outcome of each piece, together with a digest of the files that it depends on.
 
 Each piece has a file of its own, so two commands can run different pieces at the same time.
 """
 
 from __future__ import annotations
 
+import fnmatch
 import hashlib
 import json
 import os
+import re
 import shlex
 import subprocess
 from collections.abc import Iterator
@@ -21,6 +23,16 @@ FOLDER: Final = Path("build/test-all")
 _GENERATED: Final = ("build", "dist", "__pycache__")
 
 
+class Files(NamedTuple):
+    """Selects the project's files: all but the ``skipped`` ones, and in any case the ``included`` ones.
+
+    In the patterns, a star also matches slashes.
+    """
+
+    skipped: tuple[str, ...] = ()
+    included: tuple[str, ...] = ()
+
+
 @dataclass(frozen=True)
 class Piece:
     """A command that must succeed. It is run only after the pieces in ``needs`` have passed."""
@@ -28,14 +40,26 @@ class Piece:
     name: str
     command: tuple[str, ...]
     needs: tuple[Piece, ...] = ()
+    files: Files = Files()  # noqa: RUF009  a tuple is immutable
+    """The files that the piece depends on."""
 
 
 class Tree(NamedTuple):
     """Identifies the contents of the project's files."""
 
-    digest: str
+    hashes: dict[str, bytes]
+    """The hash of each file, in the order of their names."""
     commit: str
     """The commit as it is shown to the user, with a remark if the files differ from it."""
+
+    def digest(self, files: Files = Files()) -> str:  # noqa: B008  a tuple is immutable
+        """Return a digest of the names and contents of these files."""
+        skipped, included = ("|".join(map(fnmatch.translate, each)) or "$^" for each in files)
+        is_skipped = re.compile(f"(?!{included})(?:{skipped})").match
+        chosen = (
+            os.fsencode(name) + b"\0" + each for name, each in self.hashes.items() if not is_skipped(name)
+        )
+        return hashlib.sha256(b"".join(chosen)).hexdigest()[:16]
 
 
 class Result(NamedTuple):
@@ -45,12 +69,12 @@ class Result(NamedTuple):
     has_passed: bool
     seconds: float
     digest: str
-    """The digest of the tree, or an empty string if the tree changed while the piece was running."""
+    """The digest of the piece's files, or an empty string if they changed while it was running."""
     commit: str
 
 
 def read_tree(root: Path) -> Tree:
-    """Return the digest of all files that git does not ignore, whether or not they are committed."""
+    """Return the hashes of all files that git does not ignore, whether or not they are committed."""
     if (root / ".git").exists():
         names = _git(root, "ls-files", "-z", "--cached", "--others", "--exclude-standard").split("\0")
         commit = _git(root, "rev-parse", "--short", "HEAD").strip()
@@ -58,11 +82,8 @@ def read_tree(root: Path) -> Tree:
             commit += " with uncommitted changes"
     else:
         names, commit = list(_source_files(root)), "files outside git"
-    digest = hashlib.sha256()
-    for name in sorted(names):
-        if (root / name).is_file():
-            digest.update(os.fsencode(name) + b"\0" + hashlib.sha256((root / name).read_bytes()).digest())
-    return Tree(digest.hexdigest()[:16], commit)
+    existing = (name for name in sorted(names) if (root / name).is_file())
+    return Tree({name: hashlib.sha256((root / name).read_bytes()).digest() for name in existing}, commit)
 
 
 def _git(root: Path, *arguments: str) -> str:

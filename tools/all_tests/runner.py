@@ -23,7 +23,7 @@ class Runner:
 
     Args:
         root: The project's root.
-        keep: Whether a piece that passed on another tree of files counts as passed.
+        keep: Whether a piece that has passed counts as passed although its files have changed.
     """
 
     def __init__(self, root: Path, *, keep: bool) -> None:
@@ -63,7 +63,7 @@ class Runner:
                 print(f"{piece.name:{width}}  not run{' since the files changed' if was_run else ''}")
             elif result.has_passed:
                 passed += 1
-                is_kept = result.digest != self._tree.digest
+                is_kept = result.digest != self._tree.digest(piece.files)
                 kept += is_kept
                 remark = " (kept: the files have changed since)" if is_kept else ""
                 print(f"{piece.name:{width}}  passed  {_duration(result)}  on {result.commit}{remark}")
@@ -76,10 +76,10 @@ class Runner:
 
     def _result(self, piece: Piece) -> Result | None:
         """Return the result of a piece, or None if it has none that counts for the present tree."""
-        result = read_result(self._root, piece)
-        if result is not None and (result.digest == self._tree.digest or (self._keep and result.has_passed)):
-            return result
-        return None
+        if (result := read_result(self._root, piece)) is None:
+            return None
+        is_current = result.digest == self._tree.digest(piece.files)
+        return result if is_current or (self._keep and result.has_passed) else None
 
     def _has_passed(self, piece: Piece) -> bool:
         result = self._result(piece)
@@ -90,8 +90,8 @@ class Runner:
         log = self._root / _log_path(piece)
         has_passed = _run_logged(piece.command, self._root, log) == 0
         self._tree = read_tree(self._root)
-        digest, commit = before
-        if self._tree.digest != digest:
+        digest, commit = before.digest(piece.files), before.commit
+        if self._tree.digest(piece.files) != digest:
             print("    the files changed while this piece was running, so it counts only with KEEP=yes")
             digest, commit = "", f"{commit}, while the files changed"
         result = Result(shlex.join(piece.command), has_passed, time.monotonic() - began, digest, commit)

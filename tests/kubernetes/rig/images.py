@@ -22,7 +22,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from tests.kubernetes.rig.cache import CACHE, DEBIAN, FILES, PYTHON, ROOT, RigError, locked, run, say
-from tools.release.earlier import RELEASES
+from tools.release.earlier import LAST_RELEASE, RELEASES
 
 RAY = importlib.metadata.version("ray")
 VERSION = importlib.metadata.version("raftlog")
@@ -33,9 +33,10 @@ EARLIER_RAY = "2.60.0"
 CURRENT = f"raftlog:{VERSION}"
 CURRENT_ON_EARLIER_RAY = f"raftlog:{VERSION}-ray{EARLIER_RAY}"
 EARLIER = f"raftlog:{EARLIER_VERSION}"
-FIRST_WITH_CHART = "raftlog:1.2.0"
-FIRST_CHART_COMMIT = RELEASES["1.2.0"]
-"""Release 1.2.0, whose chart did all of its work in Helm's hooks."""
+WITH_CHART = {"raftlog:1.2.0": RELEASES["1.2.0"], "raftlog:last-release": LAST_RELEASE}
+"""The images and commits of the releases whose own charts are upgraded. The chart of 1.2.0 did all of its
+work in Helm's hooks.
+"""
 
 _DOCKERFILE = "deploy/kuberay/Dockerfile"
 _SOURCES = ("pyproject.toml", "README.md", "LICENSE", "raftlog", "deploy/pipeline.py", _DOCKERFILE)
@@ -62,7 +63,8 @@ def build(*, for_upgrades: bool = False) -> None:
         # table.
         extras = re.search(r"ARG EXTRAS=(.+)", (ROOT / _DOCKERFILE).read_text())[1] + ",tables"
         _export(_build_raftlog("current", base, RAY, _read_working_tree(), extras), CURRENT)
-        _export(_build_first_with_chart(), FIRST_WITH_CHART)
+        for image, commit in WITH_CHART.items():
+            _export(_build_with_chart(commit), image)
         if for_upgrades:
             base = _build(
                 "other-ray", _RECIPES / "other-ray.Dockerfile", _RECIPES, base=base, ray=EARLIER_RAY
@@ -136,13 +138,13 @@ def _build_pause() -> str:
         return _build("pause", _RECIPES / "pause.Dockerfile", Path(context), inputs=source)
 
 
-def _build_first_with_chart() -> str:
-    """Build release 1.2 on the dependencies of the working tree's image, and return the image."""
-    files = read_earlier_release(*_SOURCES, commit=FIRST_CHART_COMMIT)
+def _build_with_chart(commit: str) -> str:
+    """Build an earlier release on the dependencies of the working tree's image, and return the image."""
+    files = read_earlier_release(*_SOURCES, commit=commit)
     (base,) = [image for image in _cached() if image.startswith("localhost/current-dependencies:")]
     with tempfile.TemporaryDirectory() as folder:
         write_files(Path(folder), files)
-        return _build("first-with-chart", Path(folder, _DOCKERFILE), Path(folder), base=base, ray=RAY)
+        return _build(f"release-{commit}", Path(folder, _DOCKERFILE), Path(folder), base=base, ray=RAY)
 
 
 def _build_raftlog(name: str, base: str, ray: str, files: dict[str, bytes], extras: str = "") -> str:
