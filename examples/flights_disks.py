@@ -1,43 +1,27 @@
-"""Checks that the replicas which ``flights.py`` has written are identical on disk.
-
-Do not copy this module. It reads the brokers' files through raftlog's internals, which may change in any
-release. To check your own data directories, run ``raftlog verify``.
-"""
+"""Checks with ``raftlog verify`` that the replicas which ``flights.py`` has written are intact and equal."""
 
 from __future__ import annotations
 
-import asyncio
+import json
+import subprocess
+import sysconfig
 from pathlib import Path
-
-from raftlog.storage.real_disk import RealDisk
-from raftlog.storage.verify import VerifyReport, verify
+from typing import Any
 
 
-def verify_brokers(data_dir: Path) -> dict[str, VerifyReport]:
-    """Verify every byte in each stopped broker's directory, and compute a digest of each replica.
-
-    A broker that stopped just before the others lacks the empty entry that the next leader appended. In that
-    case the digests are recomputed over the entries that all replicas share. ``check_replicas`` still detects
-    any missing record.
-    """
-    folders = sorted(identity.parent for identity in data_dir.rglob("IDENTITY"))
-
-    def verify_all(through: dict[tuple[str, int], int]) -> dict[str, VerifyReport]:
-        return {folder.name: asyncio.run(verify(RealDisk(folder), through)) for folder in folders}
-
-    reports = verify_all({})
-    lengths: dict[tuple[str, int], set[int]] = {}
-    for row in (row for report in reports.values() for row in report.replicas):
-        lengths.setdefault((row.topic, row.partition), set()).add(row.last_index)
-    if any(len(each) > 1 for each in lengths.values()):
-        reports = verify_all({name: min(each) for name, each in lengths.items()})
-    return reports
+def verify_brokers(data_dir: Path) -> dict[str, Any]:
+    """Verify every byte in each stopped broker's directory, and return the reports by directory name."""
+    command = [str(Path(sysconfig.get_path("scripts"), "raftlog")), "verify", "--json", str(data_dir)]
+    # The command exits with 1 if it finds a problem, which is then in its report.
+    done = subprocess.run(command, stdout=subprocess.PIPE, check=False)
+    return {Path(folder).name: report for folder, report in json.loads(done.stdout).items()}
 
 
-def check_replicas(
-    reports: dict[str, VerifyReport], topic: str, partitions: int, replication: int
-) -> list[str]:
-    """Return a message for each damaged file, and for each partition whose replicas are not byte-identical.
+def check_replicas(reports: dict[str, Any], topic: str, partitions: int, replication: int) -> list[str]:
+    """Return a message for each damaged file, and for each partition whose replicas differ.
+
+    All replicas must end at the same record. A broker that stopped just before the others lacks the empty
+    entry that the next leader appended, so digests are compared among the replicas with the same last entry.
 
     Args:
         reports: the verification report for each broker, by directory name.
@@ -45,14 +29,15 @@ def check_replicas(
         partitions: the topic's number of partitions.
         replication: the expected number of replicas per partition.
     """
-    problems = [f"{name}: {problem}" for name, report in reports.items() for problem in report.problems]
+    problems = [f"{name}: {each['what']}" for name, report in reports.items() for each in report["problems"]]
     for partition in range(partitions):
-        digests = {
-            name: (row.end_offset, row.sha256)
-            for name, report in reports.items()
-            for row in report.replicas
-            if (row.topic, row.partition) == (topic, partition)
-        }
-        if len(digests) != replication or len(set(digests.values())) != 1:
-            problems.append(f"the replicas of partition {partition} differ on disk: {digests}")
+        rows = [
+            (row["end_offset"], row["last_index"], row["sha256"])
+            for report in reports.values()
+            for row in report["replicas"]
+            if (row["topic"], row["partition"]) == (topic, partition)
+        ]
+        ends, last_entries = {row[0] for row in rows}, {row[1] for row in rows}
+        if len(rows) != replication or len(ends) != 1 or len(set(rows)) != len(last_entries):
+            problems.append(f"the replicas of partition {partition} differ on disk: {rows}")
     return problems

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import io
 from collections.abc import Callable
-from types import SimpleNamespace
 from typing import Any
 
 import msgspec
@@ -174,13 +173,19 @@ def test_totals_match_pandas_and_a_difference_is_reported() -> None:
 
 def reports(**digests: str) -> dict[str, Any]:
     return {
-        name: SimpleNamespace(
-            problems=[],
-            replicas=[
-                SimpleNamespace(topic="flights", partition=p, end_offset=9, sha256=f"{digest}{p}")
+        name: {
+            "problems": [],
+            "replicas": [
+                {
+                    "topic": "flights",
+                    "partition": p,
+                    "end_offset": 9,
+                    "last_index": 4,
+                    "sha256": f"{digest}{p}",
+                }
                 for p in range(6)
             ],
-        )
+        }
         for name, digest in digests.items()
     }
 
@@ -194,11 +199,13 @@ def test_replicas_are_compared() -> None:
     assert len(compared(reports(a="x", b="x", c="y"))) == 6
     assert len(compared(reports(a="x", b="x"))) == 6
     damaged = reports(a="x", b="x", c="x")
-    damaged["b"].problems.append("journal/0: crc")
+    damaged["b"]["problems"].append({"what": "journal/0: crc"})
     assert compared(damaged) == ["b: journal/0: crc"]
     short = reports(a="x", b="x", c="x")
-    short["c"].replicas[0].end_offset = 8
+    short["c"]["replicas"][0] |= {"last_index": 3, "sha256": "without the empty entry of the next leader"}
+    assert compared(short) == []
+    short["c"]["replicas"][0]["end_offset"] = 8
     assert len(compared(short)) == 1
     missing = reports(a="x", b="x", c="x")
-    del missing["c"].replicas[4]
+    del missing["c"]["replicas"][4]
     assert [line[:30] for line in compared(missing)] == ["the replicas of partition 4 di"]

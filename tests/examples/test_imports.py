@@ -11,15 +11,6 @@ import raftlog
 from tools.manual import ROOT
 from tools.reference import source
 
-EXCEPTIONS = {
-    "flights_disks.py": [
-        "raftlog.storage.real_disk.RealDisk",
-        "raftlog.storage.verify.VerifyReport",
-        "raftlog.storage.verify.verify",
-    ]
-}
-"""The demo compares the bytes in the brokers' files, for which there is no public API."""
-
 
 def imported_names(program: str) -> Iterator[str]:
     for node in ast.walk(ast.parse(program)):
@@ -44,7 +35,7 @@ def internal_imports(program: str) -> list[str]:
 
 def test_examples_import_only_public_names() -> None:
     found = {path.name: internal_imports(path.read_text()) for path in (ROOT / "examples").rglob("*.py")}
-    assert {name: imports for name, imports in found.items() if imports} == EXCEPTIONS
+    assert {name: imports for name, imports in found.items() if imports} == {}
 
 
 @pytest.mark.parametrize(
