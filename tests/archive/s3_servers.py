@@ -20,6 +20,7 @@ from pathlib import Path
 
 import boto3
 import pytest
+from waiting import PATIENCE_S
 
 KEY, SECRET = "key", "secret-key"
 BUCKET = "trial-bucket"
@@ -119,10 +120,10 @@ def running(command: Sequence[str], port: int, settings: Mapping[str, str] | Non
     output = subprocess.DEVNULL
     with subprocess.Popen(command, stdout=output, stderr=output, env=variables) as server:
         try:
-            deadline = time.monotonic() + 120
+            deadline = time.monotonic() + PATIENCE_S
             while not _answers(endpoint):
                 assert server.poll() is None, f"{command} exited before it responded"
-                assert time.monotonic() < deadline, f"{command} did not respond within 120 s"
+                assert time.monotonic() < deadline, f"{command} did not respond within {PATIENCE_S:g} s"
             yield endpoint
         finally:
             server.kill()

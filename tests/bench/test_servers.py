@@ -21,7 +21,7 @@ from pathlib import Path
 from contenders.base import System
 system, output = System(), Path(sys.argv[1])
 system.spawn([sys.executable, "-c", {SLEEP!r}], output)
-system.wait_until(lambda: "up" in output.read_text(), "it is up")
+system.wait_until(lambda: "up" in output.read_text(), "it is up", {PATIENCE_S})
 print(system.pids()[0], flush=True)
 signal.pause()
 """
@@ -32,7 +32,7 @@ def test_a_benchmarked_system_stops_its_processes(tmp_path: Path) -> None:
     system.spawn([sys.executable, "-c", SLEEP], tmp_path / "output")
     (pid,) = system.pids()
     process = system.processes[0]
-    system.wait_until(lambda: "up" in (tmp_path / "output").read_text(), "it is up")
+    system.wait_until(lambda: "up" in (tmp_path / "output").read_text(), "it is up", PATIENCE_S)
     system.stop()
     assert process.returncode == -signal.SIGTERM
     assert system.pids() == []

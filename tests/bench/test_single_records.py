@@ -6,13 +6,16 @@ import asyncio
 
 import _single_records as load
 import pytest
+from waiting import PATIENCE_S
 
 from raftlog.testing import LocalCluster
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("port", ["kafka", "native"])
-def test_no_request_is_dropped_as_a_duplicate(port):
+def test_no_request_is_dropped_as_a_duplicate(port, monkeypatch):
+    monkeypatch.setattr(load, "TIMEOUT_S", PATIENCE_S)
+
     async def send(connect):
         async with load.connected(connect, count=2) as senders:
             for sender in senders * 3:

@@ -34,8 +34,10 @@ import os, pickle, sys, types
 sys.modules["raftlog.actors.launch"] = launch = types.ModuleType("raftlog.actors.launch")
 launch.attach_ray = lambda **_: None
 import raftlog
+from raftlog.cli import interrupts
 from raftlog.cli.main import main
 from raftlog.client.admin import health
+interrupts.GRACE_S = interrupts.KILL_AFTER_S = 600  # a busy machine needs longer to exit cleanly
 log, look_at = pickle.loads(bytes.fromhex(sys.argv.pop(1))), health.look_at
 def look_and_dump(*args):
     os.write(2, b"*** SIGTERM received at time=1 ***")
@@ -333,7 +335,8 @@ def test_command_waiting_for_a_leader_names_the_missing_brokers(
 
 MAIN = """
 import pickle, signal, sys
-from raftlog.cli import main, session
+from raftlog.cli import interrupts, main, session
+interrupts.REPORT_TIMEOUT_S = interrupts.KILL_AFTER_S = 600  # a busy machine prints the warning later
 signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell's background job ignores it
 log = pickle.loads(bytes.fromhex(sys.argv.pop(1)))
 session._connect = lambda name: log

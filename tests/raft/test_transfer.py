@@ -53,13 +53,17 @@ def test_a_transfer_that_takes_too_long_is_abandoned() -> None:
     assert cluster.nodes[1].commit == 3
 
 
-def test_a_transfer_ends_when_the_target_is_lost_or_removed() -> None:
+def test_a_transfer_ends_when_the_target_is_lost() -> None:
     cluster = lone_leader()
     leader = cluster.nodes[1]
     cluster.isolate(2)
     leader.transfer_leadership(2, cluster.now)
+    with pytest.raises(Busy):
+        cluster.propose(1, b"x")
     leader.peer_lost(2, cluster.now)
     cluster.propose(1, b"y")
+    cluster.settle()
+    assert leader.commit == 3
 
 
 def test_a_transfer_survives_the_end_of_a_joint_phase_unless_the_target_loses_its_vote() -> None:

@@ -479,7 +479,7 @@ def test_compressing_with_compression_none_is_an_error() -> None:
 # -- import --------------------------------------------------------------------------------------------------
 
 
-def test_brokers_check_and_stamp_without_loading_the_codec() -> None:
+def test_batch_headers_and_the_state_of_a_partition_import_no_codec_and_no_event_loop() -> None:
     code = (
         "import sys, raftlog.record.batch, raftlog.record.compression, raftlog.state.partition\n"
         "print([name for name in ('aiokafka', 'ray', 'asyncio') if name in sys.modules])"

@@ -228,7 +228,7 @@ words = (
 @pytest.mark.slow
 @pytest.mark.parser
 @given(st.lists(words, min_size=3, max_size=4), st.booleans(), words | addresses)
-def test_any_input_gives_acls_or_a_helpful_error(given_words, prefix, host):
+def test_any_input_gives_acls_or_a_config_error(given_words, prefix, host):
     for work in (
         lambda: parse_acls(Permission.ALLOW, *given_words, prefix=prefix, host=host),
         lambda: parse_selection(given_words, prefix=prefix, host=host),

@@ -17,7 +17,6 @@ from tests.client.fake_cluster import (
     Answer,
     FakeBroker,
     SimWorld,
-    ignore,
 )
 from tests.client.fake_partition import FakePartition
 
@@ -113,16 +112,22 @@ def test_fault_in_one_batch_of_a_request_causes_no_loss_or_duplicate(
 
 
 def test_expired_batch_fails_alone(world: SimWorld) -> None:
+    def ignore_first(broker: FakeBroker, at: FakePartition, payload: memoryview, reply: Answer) -> None:
+        if at.index != 0:
+            broker.append_and_answer(at, payload, reply)
+
     async def work() -> None:
         async with (
             world.log() as log,
             log.producer(linger_ms=0, delivery_timeout_ms=3_000, request_timeout_ms=1_000) as producer,
         ):
             await asyncio.gather(*await everywhere(producer))
-            world.cluster.faults.append(ignore)
-            found = await asyncio.gather(*await everywhere(producer, 1), return_exceptions=True)
-            assert sum(isinstance(each, DeliveryTimeout) for each in found) <= 1
-            assert sum(not isinstance(each, BaseException) for each in found) >= PARTITIONS - 1
+            world.cluster.every_fault = ignore_first
+            first, *others = await asyncio.gather(*await everywhere(producer, 1), return_exceptions=True)
+            assert isinstance(first, DeliveryTimeout)
+            assert [each.offset for each in others] == [1] * (PARTITIONS - 1), (
+                "partition 3 shares its request"
+            )
 
     world.run(work())
 
