@@ -19,7 +19,7 @@ from __future__ import annotations
 from bisect import bisect_left, insort
 from collections import Counter, deque
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from enum import Enum
 from itertools import islice
 from typing import Final, TypeAlias
@@ -570,9 +570,3 @@ def plan(
             pass
         planner.balance_leaders()
     return planner.moves()
-
-
-def apply_moves(current: Sequence[PartitionAssignment], moves: Iterable[Move]) -> list[PartitionAssignment]:
-    """Return the assignment that results from applying these moves."""
-    changed = {(move.current.topic_id, move.current.index): move.brokers for move in moves}
-    return [replace(each, brokers=changed.get((each.topic_id, each.index), each.brokers)) for each in current]

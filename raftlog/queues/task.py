@@ -10,7 +10,7 @@ from contextlib import suppress
 from enum import Enum, auto
 from threading import get_ident
 from types import TracebackType
-from typing import Any, Final, NamedTuple, Protocol, Self
+from typing import Any, Final, NamedTuple, Self
 
 import msgspec
 
@@ -124,28 +124,6 @@ class HeldTask(NamedTuple):
     has that record.
     """
     failed: int
-
-
-class TaskOwnerQueue(Protocol):
-    """The queue methods that a task calls to report its outcome. All of them are thread-safe."""
-
-    def finish(self, task: Task, result: Any) -> None:
-        """Mark the task as done, with an optional result."""
-
-    def give_back(self, task: Task, delay: Span | None, *, counts: bool) -> None:
-        """Return the task to the queue. ``counts`` says whether this is a failed attempt."""
-
-    def fail(self, task: Task, why: str | BaseException, dead_letters: str | None = None) -> None:
-        """Fail the task permanently and move it to a dead-letter topic."""
-
-    def raised(self, task: Task, error: Exception) -> None:
-        """Handle an exception raised while processing the task."""
-
-    def progressed(self, task: Task) -> None:
-        """Report the task's latest progress."""
-
-    def dropped(self, task: HeldTask) -> None:
-        """Retry a task that was garbage-collected without being settled."""
 
 
 @pickled_under_original_path

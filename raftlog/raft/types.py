@@ -15,7 +15,6 @@ import msgspec
 from raftlog.record.frame import FRAME_HEADER_BYTES, Buffer, FrameHeader, encode_frame, parse_frame
 
 ReplicaId = NewType("ReplicaId", int)
-NO_REPLICA: Final = ReplicaId(0)
 TERM_MAX: Final = 2**31 - 1
 """The highest possible term. Terms serve as Kafka's leader epochs, which are int32."""
 

@@ -18,13 +18,18 @@ from raftlog.controller.balance import (
     Move,
     PartitionAssignment,
     Reason,
-    apply_moves,
     plan,
 )
 from tests.random_inputs import examples
 
 ALIVE, AWAY, RESTARTING, DRAINING, LOST = BrokerState
 TOPIC = b"t" * 16
+
+
+def apply_moves(current, moves):
+    """Return the assignment that results from applying these moves."""
+    changed = {(move.current.topic_id, move.current.index): move.brokers for move in moves}
+    return [replace(each, brokers=changed.get((each.topic_id, each.index), each.brokers)) for each in current]
 
 
 def one_per_node(count: int, zones: int = 1) -> list[BrokerSummary]:

@@ -83,7 +83,7 @@ def test_a_killed_promises_actor_leaves_the_deliveries_alone(log: raftlog.Log) -
         lost = first.ref
         from raftlog.actors import promises
 
-        ray.kill(promises.current_promises_actor())
+        ray.kill(promises._promises.actor)
         assert first.result(PATIENCE_S).offset == 0
         with pytest.raises(ray.exceptions.RayActorError):
             ray.get(lost, timeout=PATIENCE_S)

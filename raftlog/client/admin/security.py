@@ -8,7 +8,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from raftlog.client.admin.display import Description
-from raftlog.client.admin.methods import CALL_TIMEOUT_S, ClusterMethods, OfCluster
+from raftlog.client.admin.methods import CALL_TIMEOUT_S, ClusterMethods
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.retry import UncertainAttempts
 from raftlog.client.consumer.offsets import check_timeout
@@ -321,10 +321,6 @@ class SecurityMethods(ClusterMethods):
 def is_byte_rate(limit: object) -> bool:
     """Return whether the quota limit of this name is measured in bytes per second."""
     return str(limit).endswith("_byte_rate")
-
-
-class SecurityAdmin(SecurityMethods, OfCluster):
-    """Administers users and permissions through one given cluster client, for raftlog's internal use."""
 
 
 async def _verifiers(cluster: ClusterClient, name: str, password: str) -> Any:

@@ -264,16 +264,6 @@ _RECORD_BYTES_BY_KIND: Final = {
 _ZEROS: Final = bytes(256 * 1024)
 
 
-def find_sync_marks(data: bytes, start: int) -> Iterator[tuple[int, int, int]]:
-    """Search ``data`` from ``start`` for SYNC_MARK records with a valid CRC, even among invalid bytes.
-
-    Yields (file position, journal position, synced position). The caller must check whether the journal
-    position is plausible.
-    """
-    for at, record in find_records(data, start, RecordKind.SYNC_MARK):
-        yield at, record.position, decode_sync_mark(record.body)
-
-
 def find_records(data: bytes, start: int, wanted: RecordKind) -> Iterator[tuple[int, Record]]:
     """Search ``data`` from ``start`` for records of kind ``wanted`` (SYNC_MARK or HARD_STATE) with a valid
     CRC, even among invalid bytes.

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 import pytest
 
 from raftlog import aio
-from raftlog.client.admin.security import SecurityAdmin
+from raftlog.client.admin.sync_methods import AllMethods
 from raftlog.errors import ConfigError, UnknownUser, UserExists
 from raftlog.security.acl_syntax import describe_acl
 from raftlog.testing import LocalCluster
@@ -79,7 +79,7 @@ def test_a_leader_dies_while_a_user_is_added(killed_after_ms: int) -> None:
     with World(seed=killed_after_ms) as world:
         leader = world.metadata_leader()
         client = world.cluster.client("operator")
-        admin = SecurityAdmin(client)
+        admin = AllMethods(client)
 
         async def change() -> None:
             await admin.describe_security(TIMEOUT_S)  # this makes the client find the leader

@@ -4,7 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from raftlog.storage.journal.format import SYNC_MARK_BYTES, encode_sync_mark, find_sync_marks
+from raftlog.storage.journal.format import (
+    SYNC_MARK_BYTES,
+    RecordKind,
+    decode_sync_mark,
+    encode_sync_mark,
+    find_records,
+)
 
 MIB = 1024 * 1024
 SIZE = 2 * MIB
@@ -14,5 +20,6 @@ SIZE = 2 * MIB
 def test_a_journal_mark_is_found_at_any_position_among_zeros(at: int) -> None:
     mark = encode_sync_mark(7, 5)
     data = bytes(at) + mark + bytes(SIZE - at - len(mark))
-    assert list(find_sync_marks(data, 0)) == [(at, 7, 5)]
-    assert list(find_sync_marks(data, at + 1)) == []
+    ((found_at, record),) = find_records(data, 0, RecordKind.SYNC_MARK)
+    assert (found_at, record.position, decode_sync_mark(record.body)) == (at, 7, 5)
+    assert list(find_records(data, at + 1, RecordKind.SYNC_MARK)) == []
