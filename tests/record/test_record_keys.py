@@ -56,7 +56,9 @@ def test_a_missing_key_in_the_last_record_is_found(count: int) -> None:
 def test_a_key_length_that_is_written_in_two_bytes_is_read() -> None:
     batch = bytearray(encode_batch([b"v"], None, 5))
     assert batch[65] == 1
-    batch[65:67] = b"\x81\x00"
+    batch[65:66] = b"\x81\x00"
+    batch[11] += 1  # the batch's length
+    batch[61] += 2  # the record's length, as a zigzag varint
     assert found(bytes(batch)) == [0]
 
 
