@@ -1,11 +1,12 @@
 """A summary of a worker's watermarks means what its separate entries would, and its size does not grow."""
 
+import asyncio
 import random
 
 import msgspec
 import pytest
 
-from raftlog import EventTime, regroup
+from raftlog import EventTime, agg, regroup, windows
 from raftlog.processing.arguments import describe_work
 from raftlog.processing.state.clock import InputClock, highest
 from raftlog.processing.state.forwarding import Forwarder
@@ -130,3 +131,30 @@ def test_summaries_are_written_only_after_the_upgrade(monkeypatch, level):
         assert any(forwarded_in(each).summaries for each in world.records("next")) == (level == SUMMARY_LEVEL)
         world.process(COUNT, "drain", (regroup("in"), "out", "g"), event_time=ON_TIME)
         assert len(world.windows()) == 6
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("settings", "commits"), [({}, range(3, 6)), ({"batch_ms": 250}, range(12, 18))])
+def test_a_wide_pipeline_commits_less_often_and_at_most_a_second_later(settings, commits):
+    steps, closed_at = [], []
+
+    async def feed(log):
+        async with log.producer() as producer:
+            for _ in range(40):
+                for partition in range(30):
+                    await producer.send("in", b"", b"k", partition=partition)
+                await asyncio.sleep(0.1)
+
+    def note_closed(key, _start, end):
+        closed_at.append(world.loop.wall_ms() - end)
+        return key
+
+    with StateWorld(partitions=30) as world:
+        world.loop.lift_limits()
+        window = windows.tumbling("1s", agg.count(), key=note_closed)
+        world.start(window, event_time=ON_TIME, on_step=steps.append, **settings)
+        world.loop.run_for(3)
+        steps.clear()
+        world.ask(feed)
+        assert steps.count("committed") in commits
+        assert 0 < max(closed_at) < 1400
