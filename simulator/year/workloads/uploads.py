@@ -10,7 +10,7 @@ from typing import Final
 import raftlog
 from simulator.year.workloads.workload import Workload
 
-_TOPIC: Final = "uploads"
+_TOPIC: Final = "device-uploads"
 _DEVICE: Final = "device"
 _WINDOW_MS: Final = 500
 
