@@ -21,6 +21,7 @@ from raftlog.broker.replication import message_codec
 from raftlog.net import handshake, rpc
 from raftlog.net.catalogue import ONE_WAY, REQUESTS
 from raftlog.processing import joins
+from raftlog.processing.state import layout as state_layout
 from raftlog.raft.types import AppendRequest, HardState
 from raftlog.record.volume import Volume
 from raftlog.state import groups, metadata_commands, partition, transactions
@@ -113,6 +114,7 @@ INSIDE: Final = {
     _Response,
     message_codec._Rows,
     joins._Row,
+    state_layout.Summary,
 }
 """Structs that the page omits, because they stay in memory, pass only between the processes of one broker, or
 are described in FORMAT.md.
