@@ -1,8 +1,11 @@
 """A deploy checks a pipeline's state before the old version stops, and says how the state continues."""
 
+import asyncio
+
 import pytest
 
 from raftlog import EventTime, Output, agg, regroup
+from raftlog.processing.growth.mover import Mover
 from raftlog.windows import tumbling
 from tests.deployment.program_kit import pipeline, stage
 
@@ -57,3 +60,32 @@ def test_a_failed_version_that_has_only_regrouped_is_rolled_back(site, topics, v
     code, output = site.deploy(pipeline(totals(FIRST | {"top": agg.max("y")}, source=source)))
     assert (code, site.kit.status().version) == (1, version)
     assert "'y' is missing" in output
+
+
+@pytest.mark.slow
+def test_a_deploy_shows_a_move_and_waits_longer_than_its_timeout_for_it(site, monkeypatch):
+    async def move_slowly(mover, parent, move=Mover._move_entries):
+        for _ in range(30):
+            await asyncio.sleep(5)
+            await move(mover, parent)
+
+    site.start_traffic()
+    assert site.deploy(pipeline(totals()))[0] == 0
+    monkeypatch.setattr(Mover, "_move_entries", move_slowly)
+    ticket = site.begin(pipeline(totals(source=regroup("in", key="shop", partitions=3))), timeout_s=30)
+    site.loop.run_for(100)
+    assert "version 2 is moving group g from 1 to 3 partitions" in site.kit.status().detail
+    code, output = site._outcome(ticket)
+    assert code == 0
+    assert "group g grows from 1 to 3 partitions" in output
+    assert site.rollback()[0] == 0
+
+
+@pytest.mark.slow
+def test_a_stage_that_cannot_grow_fails_before_the_old_version_stops(site):
+    site.start_traffic()
+    assert site.deploy(pipeline(totals(source=[BY_SHOP, "more"])))[0] == 0
+    code, output = site.deploy(pipeline(totals(source=[regroup("in", key="shop", partitions=2), "more"])))
+    assert code == 1
+    assert "regroup that topic too" in output
+    assert "version 1 is still running" in output

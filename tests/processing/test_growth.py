@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import random
 from collections import Counter
 from collections.abc import Iterator
 from typing import Any
@@ -12,12 +13,16 @@ import pytest
 
 from raftlog import EventTime, KeyState, Record, State, agg, aio, joins, regroup, windows
 from raftlog.errors import ConfigError, GroupNotEmpty, NeedsUpgrade, StateMismatch
+from raftlog.processing import process_loop
 from raftlog.processing.growth import marker, mover
+from raftlog.processing.growth.growing import Grower
 from raftlog.processing.sources.task_source import source_for
 from raftlog.processing.stages import plan_stages
+from raftlog.processing.state_table import StateFormat
 from raftlog.record.partitioner import murmur2
 from raftlog.restoring.empty_rewind import EmptyRewind
 from raftlog.state.metadata import MetadataState
+from simulator.environment.loop import current_node
 from tests.processing.test_state import StateWorld
 
 pytestmark = pytest.mark.slow
@@ -315,12 +320,12 @@ def test_a_rollback_finishes_a_move_that_was_killed(world: GrowthWorld, monkeypa
     world.check()
 
 
-@pytest.mark.parametrize("method", ["_load", "_write_boundaries", "_copy", "_destinations", "_send_progress"])
+@pytest.mark.parametrize("method", ["_load", "_write_boundaries", "_copy", "_move_entries", "_send_progress"])
 def test_a_slow_mover_changes_nothing_after_another_has_finished(
     world: GrowthWorld, monkeypatch: Any, method: str
 ) -> None:
     world.with_backlog()
-    interruption = Interruption(monkeypatch, 1, "_move_entries" if method == "_destinations" else method)
+    interruption = Interruption(monkeypatch, 1, method)
     world.launch(8, "slow")
     run_until(world, lambda: interruption.is_held)
     world.loop.run_for(30)  # the worker of the other stage takes over
@@ -330,6 +335,23 @@ def test_a_slow_mover_changes_nothing_after_another_has_finished(
     world.loop.run_for(20)
     world.feed()
     world.loop.run_for(5)
+    world.check()
+
+
+def test_a_move_that_was_planned_long_ago_is_not_repeated(world: GrowthWorld, monkeypatch: Any) -> None:
+    async def hesitate(*arguments: Any, take_over: Any = Grower._take_over) -> None:
+        if current_node.get().name == "slow":
+            await asyncio.sleep(60)
+        await take_over(*arguments)
+
+    world.with_backlog()
+    monkeypatch.setattr(Grower, "_take_over", hesitate)
+    world.launch(8, "slow", until="end")
+    world.loop.run_for(1)
+    world.collect(8)
+    world.feed()
+    world.regroup_only()
+    world.loop.run_for(80)
     world.check()
 
 
@@ -363,6 +385,44 @@ def test_a_worker_that_wakes_during_a_move_steps_out_of_its_group(
     world.loop.resume("old")
     world.loop.run_for(40)
     assert world.sizes() == [8, 8]
+    world.check()
+
+
+def test_a_frozen_worker_does_not_send_a_retried_record_to_an_old_partition(
+    world: GrowthWorld, monkeypatch: Any
+) -> None:
+    is_fixed = False
+
+    def copy(record: Record) -> bytes:
+        if record.value == b"1" and home(record.key, 8) >= 2 and not is_fixed:
+            raise ValueError("not yet")
+        return record.value
+
+    async def freeze_once(producer: Any, sink: Any, items: Any, send: Any = process_loop.send_outputs) -> Any:
+        if sink == INTERNAL and not frozen:
+            frozen.append(True)
+            world.loop.pause("old")
+            await asyncio.sleep(0)
+        return await send(producer, sink, items)
+
+    def names(partitions: int | None) -> Any:
+        return regroup("in", copy, partitions=partitions), "out", "g"
+
+    frozen: list[bool] = []
+    settings = world.settings(retries=0, failures_max=1000)
+    world.feed()
+    world.feed()
+    assert world.process(collect, names=names(None), **settings).dead_letters > 0
+    is_fixed = True
+    monkeypatch.setattr(process_loop, "send_outputs", freeze_once)
+    world.start(collect, "old", names(None), **settings)
+    world.ask(lambda log: log.retry_dead_letters("in", "all"))
+    run_until(world, lambda: frozen)
+    world.loop.run_for(5)
+    work = plan_stages(*names(8), collect, "end", settings)[1]
+    world.ask(lambda log: aio.Processing(log._connected(), *work, source_for).wait())
+    world.loop.resume("old")
+    world.loop.run_for(60)
     world.check()
 
 
@@ -434,6 +494,37 @@ def test_an_open_table_never_lacks_a_key_and_follows_the_new_partitions(world: G
     world.collect(8)
     run_until(world, watcher.done)
     watcher.result()
+
+
+@pytest.mark.parametrize("is_compacted", [False, True])
+def test_a_table_is_right_in_whatever_order_it_reads_the_partitions(
+    world: GrowthWorld, is_compacted: bool
+) -> None:
+    def forget_some(record: Record, state: KeyState) -> None:
+        state.value = None if record.key in KEYS[:6] else [*state.value, int(record.value)]
+
+    world.feed()
+    world.collect(None)
+    world.feed()
+    world.collect(4)
+    world.feed()
+    world.collect(8, forget_some)
+    stored = world.records("g.state")
+    partitions = [[each for each in stored if each.partition == index] for index in range(8)]
+    if is_compacted:  # only the new partitions are, so the old ones still have values that were deleted since
+        partitions[2:] = [
+            [each for each in some if each.value and each is [it for it in some if it.key == each.key][-1]]
+            for some in partitions[2:]
+        ]
+    for seed in range(200):
+        rng, table_format = random.Random(seed), StateFormat("g", False, None, None)
+        builder, left = table_format.new_builder(), [list(each) for each in partitions]
+        while left := [each for each in left if each]:
+            some, count = rng.choice(left), rng.choice([1, 5, 100])
+            builder.apply(some[:count])
+            del some[:count]
+        assert builder.rows == dict.fromkeys(KEYS[6:], b"[0,1,2]")
+        assert not builder._homes, "the table keeps nothing for a move that it has read"
 
 
 def test_moved_state_has_a_format_that_earlier_releases_reject(world: GrowthWorld) -> None:

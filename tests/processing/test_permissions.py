@@ -54,6 +54,27 @@ def test_permissions_for_state_and_late_records(cluster: LocalCluster) -> None:
     assert (stats.records_out, stats.dead_letters, stats.late) == (1, 1, 1)
 
 
+def test_permissions_for_growing(cluster: LocalCluster) -> None:
+    def count(partitions: int) -> None:
+        def add(_record: raftlog.Record, state: raftlog.KeyState) -> None:
+            state.value = (state.value or 0) + 1
+
+        source = raftlog.regroup("orders", partitions=partitions)
+        log.process(source, None, "billing", add, until="end", state=raftlog.State()).wait(120)
+
+    cluster.log.allow("pipeline", ["read", "write", "create"], "topic", "billing.state")
+    with raftlog.connect(servers=cluster.servers, user="pipeline", password=PASSWORD) as log:
+        count(1)
+        with pytest.raises(raftlog.errors.PermissionDenied, match=r"ALTER topic 'billing\.state'"):
+            count(2)
+        count(1)  # the previous program still runs
+        cluster.log.allow("pipeline", "alter", "topic", "billing.state")
+        count(2)
+        with log.state("billing") as state:
+            assert dict(state.items()) == {b"k": 3}
+    assert len(cluster.log.describe_topic("billing.state").partitions) == 2
+
+
 def test_permissions_for_retrying_dead_letters(caplog: pytest.LogCaptureFixture) -> None:
     users = {"pipeline": PASSWORD, "operator": PASSWORD}
     with LocalCluster(users=users) as cluster:

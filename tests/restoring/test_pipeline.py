@@ -14,6 +14,7 @@ from raftlog.errors import (
     UnknownGroup,
     UnknownTopic,
 )
+from raftlog.processing.growth.mover import Mover
 from tests.restoring.restore_kit import (
     add,
     create_topics,
@@ -85,6 +86,39 @@ def test_stages_go_back_with_the_records_between_them_even_if_killed_at_any_step
         with pytest.raises(ConfigError, match="as a whole"):
             await log.rewind_group("raftlog.stage.sum.in", "good")
 
+    simulate(scenario)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_during_move", [False, True])
+def test_a_pipeline_goes_back_to_a_point_from_before_it_has_grown(is_during_move, monkeypatch):
+    def by_value(partitions):
+        return raftlog.regroup("in", key=lambda record: record.value, partitions=partitions)
+
+    async def mark_and_move(mover, parent, move=Mover._move_entries):
+        if is_during_move and parent == 1 and not marks:
+            marks.append(await logs[0].mark_point("good"))
+        await move(mover, parent)
+
+    async def scenario(log, site):
+        logs.append(log)
+        await create_topics(log, 2)
+        await write(log, "in", range(1, 13))
+        await total(log, add, by_value(None))
+        await write(log, "in", range(1, 13))
+        with pytest.raises(ProcessingFailed):
+            await total(log, lambda *_: 1 / 0, by_value(None), on_error="raise")
+        if not is_during_move:
+            await log.mark_point("good")
+        await total(log, spoil, by_value(6))
+        for partitions in (None, 4):
+            await log.rewind_group("sum", "good")
+            assert sorted(await total(log, add, by_value(partitions))) == list(range(2, 25, 2))
+            size = len((await log.describe_topic("sum.state")).partitions)
+            assert size == (6 if is_during_move else partitions or 2)
+
+    logs, marks = [], []
+    monkeypatch.setattr(Mover, "_move_entries", mark_and_move)
     simulate(scenario)
 
 

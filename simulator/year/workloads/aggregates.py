@@ -45,33 +45,21 @@ class Aggregates(Workload):
         self.site.create_topic(f"{_TOPIC}.dead", retention_ms=RETENTION)
         self._bad: list[bytes] = []
         self._results = self.add_outputs(_REVENUE, _REVENUE, decode=_start_and_results)
-        self._version, self._edited = 0, asyncio.Event()
-        self._with_idle_time.add(_REVENUE)
-        self.site.add_program(_REVENUE, self._run_versions)
+        self._version = 0
+        self._edit = self.add_edited_processor(_REVENUE, self._start_version)
 
-    async def _run_versions(self, log: aio.Log) -> None:
+    def _start_version(self, log: aio.Log) -> aio.Processing:
         time = raftlog.EventTime("1h", "at", idle="1s")
-        while True:
-            self._edited = asyncio.Event()
-            named = _AGGREGATES | {"changing": _CHANGING[self._version % 2]}
-            window = raftlog.windows.hopping("2h", "1h", named, key=lambda *_: _REVENUE.encode())
-            work = log.process(_TOPIC, OUTPUTS, _REVENUE, window, event_time=time, consumer=CONSUMER)
-            edit = asyncio.create_task(self._stop_when_edited(work))
-            try:
-                await work.wait()
-            finally:
-                edit.cancel()
-
-    async def _stop_when_edited(self, work: aio.Processing) -> None:
-        await self._edited.wait()
-        work.request_stop()
+        named = _AGGREGATES | {"changing": _CHANGING[self._version % 2]}
+        window = raftlog.windows.hopping("2h", "1h", named, key=lambda *_: _REVENUE.encode())
+        return log.process(_TOPIC, OUTPUTS, _REVENUE, window, event_time=time, consumer=CONSUMER)
 
     async def _change_aggregates(self) -> None:
         """Replace the version between two orders. The pauses let each version process some of them."""
         await asyncio.sleep(0.5)
         self.site.counts["changes of aggregates"] += 1
         self._version += 1
-        self._edited.set()
+        self._edit()
         await asyncio.sleep(0.5)
 
     async def feed(self) -> None:

@@ -1,4 +1,7 @@
-"""A pipeline of three stages: a regrouping by a field, a join with a table, and a window over all keys."""
+"""A pipeline with a regrouping by a field, a join with a table, and a window over all keys.
+
+The join and the window grow to more partitions early in the year, and later versions ask for fewer.
+"""
 
 from __future__ import annotations
 
@@ -7,14 +10,16 @@ from contextlib import ExitStack
 from typing import Final
 
 import raftlog
+from raftlog import aio
 from raftlog.record.types import Record
 from simulator.year.site import HOUR_MS
 from simulator.year.workloads.windows import EVENT_TIME
-from simulator.year.workloads.workload import Workload
+from simulator.year.workloads.workload import CONSUMER, OUTPUTS, Workload
 
 _PURCHASES: Final = "purchases"
 _PRICES: Final = "item-prices"
 _REVENUE: Final = "revenue"
+_PARTITIONS: Final = (None, 2, None, 1)
 
 
 def _price(purchase: Record[bytes], price: Record[bytes]) -> raftlog.Output:
@@ -39,11 +44,21 @@ class Regrouping(Workload):
         for topic in (_PURCHASES, _PRICES):
             self.site.create_topic(topic)
         self._revenue = self.add_outputs(_REVENUE, _REVENUE, decode=_start_and_total)
+        self._version = 0
+        self._edit = self.add_edited_processor(_REVENUE, self._start_version)
+
+    def _start_version(self, log: aio.Log) -> aio.Processing:
+        partitions = _PARTITIONS[self._version % len(_PARTITIONS)]
         paid = raftlog.regroup(
-            _PURCHASES, key="item", where=lambda purchase: b"gift" not in (purchase.value or b"")
+            _PURCHASES,
+            key="item",
+            where=lambda purchase: b"gift" not in (purchase.value or b""),
+            partitions=partitions,
         )
-        priced = raftlog.regroup([paid, _PRICES], raftlog.joins.as_of(_price))
-        self.add_processor(_REVENUE, priced, raftlog.windows.tumbling("1h", _add, 0), event_time=EVENT_TIME)
+        join = raftlog.joins.as_of(_price)
+        priced = raftlog.regroup([paid, raftlog.regroup(_PRICES)], join, partitions=partitions)
+        window = raftlog.windows.tumbling("1h", _add, 0)
+        return log.process(priced, OUTPUTS, _REVENUE, window, event_time=EVENT_TIME, consumer=CONSUMER)
 
     async def feed(self) -> None:
         now_ms = self.site.now_ms
@@ -57,3 +72,5 @@ class Regrouping(Workload):
             await self.producer.send(_PURCHASES, b'{"item": "%s"}' % item, key=customer, timestamp_ms=now_ms)
         await self.producer.send(_PURCHASES, b'{"item": "tea", "gift": true}', timestamp_ms=now_ms)
         await self.producer.flush()
+        self._version += 1
+        self._edit()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import itertools
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Hashable, Iterable
@@ -134,3 +135,30 @@ class Workload(ABC):
             await log.process(source, sink, name, function, **settings).wait()
 
         self.site.add_program(name, main)
+
+    def add_edited_processor(
+        self, name: str, start: Callable[[aio.Log], aio.Processing]
+    ) -> Callable[[], None]:
+        """Add a program that runs the pipeline which ``start`` returns. Its group has the same name.
+
+        Return a function that replaces the running version, by stopping it and calling ``start`` again.
+        """
+        edited = asyncio.Event()
+
+        async def stop_when_edited(work: aio.Processing) -> None:
+            await edited.wait()
+            work.request_stop()
+
+        async def main(log: aio.Log) -> None:
+            nonlocal edited
+            while True:
+                edited, work = asyncio.Event(), start(log)
+                edit = asyncio.create_task(stop_when_edited(work))
+                try:
+                    await work.wait()
+                finally:
+                    edit.cancel()
+
+        self._with_idle_time.add(name)
+        self.site.add_program(name, main)
+        return lambda: edited.set()
