@@ -30,6 +30,8 @@ class Feed:
     def __init__(self, log, path):
         self.path, self.at_ms, self.step_ms = path, START_MS, 1
         self.is_over = threading.Event()
+        self.burst = PAGES // 2
+        """How many more clicks each partition gets with the next ones."""
         self._log, self._count = log, 0
 
     def send(self, count):
@@ -47,7 +49,8 @@ class Feed:
 
     def run(self):
         while not self.is_over.wait(0.5):
-            self.send(100)
+            burst, self.burst = self.burst, 0
+            self.send(50 + burst)
 
 
 def program(partitions):
@@ -83,7 +86,7 @@ def test_one_deploy_grows_the_pipeline_of_the_readme(tmp_path):
         return {each.partition: each.committed or 0 for each in log.describe_group("count").offsets}
 
     def kill_the_mover():
-        until("the move has begun", marker)
+        until("the move has begun", marker, every_s=0.2)
         before, ticks = marker(), processor_ticks(nodes)
         until("the move advances", lambda: marker() != before)
         used = {pid: now - ticks[pid] for pid, now in processor_ticks(nodes).items() if pid in ticks}
@@ -103,14 +106,13 @@ def test_one_deploy_grows_the_pipeline_of_the_readme(tmp_path):
             with attached_to(nodes), raftlog.connect() as log, ThreadPoolExecutor(2) as pool:
                 log.create_topic("clicks", partitions=2)
                 feed = Feed(log, tmp_path / "clicks.json")
-                feed.send(PAGES // 2)
-                deploy(2)
-                for number in (2, 3):
-                    nodes.start(number, "--num-cpus=8")
-                until("the new nodes have brokers", lambda: len(log.describe_cluster().brokers) == 3)
-                feed.send(PAGES)  # a backlog
-                feeding, killing = pool.submit(feed.run), pool.submit(kill_the_mover)
+                feeding = pool.submit(feed.run)  # it never pauses, or idleness would close the window
                 try:
+                    deploy(2)
+                    for number in (2, 3):
+                        nodes.start(number, "--num-cpus=8")
+                    until("the new nodes have brokers", lambda: len(log.describe_cluster().brokers) == 3)
+                    feed.burst, killing = PAGES, pool.submit(kill_the_mover)  # a backlog
                     print(deploy(8))
                     assert "moving from 2 to 8 partitions" in killing.result(), "it died during the move"
                     until("eight workers run", lambda: len(log.describe_group("count").members) == 8)
