@@ -338,7 +338,9 @@ def test_a_slow_mover_changes_nothing_after_another_has_finished(
     world.check()
 
 
-def test_a_move_that_was_planned_long_ago_is_not_repeated(world: GrowthWorld, monkeypatch: Any, caplog: Any) -> None:
+def test_a_move_that_was_planned_long_ago_is_not_repeated(
+    world: GrowthWorld, monkeypatch: Any, caplog: Any
+) -> None:
     async def hesitate(*arguments: Any, take_over: Any = Grower._take_over) -> None:
         if current_node.get().name == "slow":
             await asyncio.sleep(60)
