@@ -333,7 +333,8 @@ class Supervisor:
             was_idle=slot.phase == "running" and self.stats.lag == 0,
         )
         log.warning("group %s: replacing worker %d: %s", self._work.group, slot.number, reason_of(error))
-        if slot.phase == "running":  # a function that kills its worker leaves no error of its own
+        # A function that kills its worker leaves no error of its own. During a move, it has not been called.
+        if slot.phase == "running" and not slot.report.stats.moving:
             self._last_error = reason_of(error)
         return replacements.backoff_s
 

@@ -6,7 +6,7 @@ import pickle
 import pytest
 from earlier_code import ROOT, code_of, run_with
 
-from raftlog import EventTime, regroup, windows
+from raftlog import EventTime, agg, regroup, windows
 from raftlog.processing.stages import plan_stages
 from raftlog.testing import LocalCluster
 
@@ -45,9 +45,8 @@ def test_open_windows_of_1_4_move_and_that_release_then_rejects_them(tmp_path):
 
 @pytest.mark.slow
 def test_a_worker_of_1_4_can_load_the_stages_of_a_pipeline_that_does_not_grow(tmp_path):
-    window = windows.tumbling("1m", lambda total, _: total + 1, 0)
-    work, _ = plan_stages(regroup("in", key="page"), "out", "g", window, None, {"event_time": EventTime(0)})[
-        0
-    ]
-    program = "import pickle, sys; print(len(pickle.load(sys.stdin.buffer).stages))"
-    assert run_with(code_of("971c611d", tmp_path), program, pickle.dumps(work)).strip() == b"2"
+    window = windows.tumbling("1m", agg.count())
+    stages = plan_stages(regroup("in", key="page"), "out", "g", window, None, {"event_time": EventTime(0)})
+    program = "import pickle, sys; print(*(len(work.stages) for work, _ in pickle.load(sys.stdin.buffer)))"
+    pickled = pickle.dumps([tuple(each) for each in stages])
+    assert run_with(code_of("971c611d", tmp_path), program, pickled).strip() == b"2 2"

@@ -37,6 +37,7 @@ class Pool:
         self.load_failure: Exception | None = None
         self.spared_loads = 0
         self.load_s = 0.5
+        self.moving = ""
         self.records_per_s = RECORDS_PER_S
 
     def start(
@@ -117,7 +118,7 @@ class FakeWorker:
         self.records += taken
         has_ended = self.is_stopped or (pool.until is not None and not pool.lag)
         self.is_closed = has_ended
-        stats = ProcessStats(self.records, succeeded=self.records)
+        stats = ProcessStats(self.records, succeeded=self.records, moving=pool.moving)
         return Report(stats, self.records / RECORDS_PER_S, has_ended)
 
     async def last_error(self) -> str | None:
@@ -447,3 +448,14 @@ def test_a_deployed_pool_reports_dying_workers_as_failed_calls(pool: Pool, gate:
     (loop,) = gate.report().loops
     assert (loop.state, loop.succeeded, loop.failed_calls) == ("running", 0, 1)
     assert "segmentation fault" in loop.error
+
+
+@pytest.mark.parametrize("moving", ["", "moving group g from 2 to 8 partitions"])
+def test_a_worker_that_dies_during_a_move_is_not_a_failed_call(pool: Pool, moving: str) -> None:
+    pool.moving = moving
+    pool.start((2, 2))
+    pool.sizes(5)
+    assert pool.supervisor.stats.moving == moving
+    pool.alive[0].kill()
+    pool.sizes(5)
+    assert (pool.supervisor._last_error is None) == bool(moving)

@@ -6,6 +6,7 @@ import pytest
 
 from raftlog import EventTime, Output, agg, regroup, windows
 from raftlog.processing.stages import plan_stages
+from raftlog.processing.state.idleness import SilenceBound
 from raftlog.processing.state.layout import forwarded_in
 from raftlog.state.metadata import MetadataState
 from raftlog.testing import ProcessDriver
@@ -70,7 +71,7 @@ def test_the_bound_passes_stateless_stages_and_adds_their_holds():
     stateless = regroup(regroup("a", earlier, hold="1s"), earlier, hold="2s", name="outer")
     stateful = regroup(regroup("b"), COUNT, name="counts")
     stages = plan_stages([stateless, stateful], "out", "g", COUNT, None, {"event_time": IDLE})
-    bounds = [work.silence_bound and work.silence_bound(0) for work, _ in stages]
+    bounds = [work.silence_bound and SilenceBound(*work.silence_bound)(0) for work, _ in stages]
     assert bounds == [4000, 3000, None, None, 1000]
 
 
