@@ -36,6 +36,7 @@ EXTRAS := $(BUT_TABLES),tables,test,lint,docs,release,examples
 BENCH  := .venv/.ready-bench
 NATS   := 2.15.3
 QUIX   := 3.28.1
+BYTEWAX := 0.21.1
 CONDA  := $(shell command -v micromamba || command -v mamba || command -v conda)
 LOWEST := .venv/floors
 FLOORS := $(BIN)/uv pip install --quiet --resolution lowest-direct -r pyproject.toml -e .
@@ -278,6 +279,8 @@ $(BENCH): $(READY)
 	@VIRTUAL_ENV="$(CURDIR)/.venv" $(BIN)/uv pip install --quiet -c constraints.txt -e '.[bench]'
 	@# Quix Streams needs an older confluent-kafka than the other benchmarks, so it gets a folder of its own.
 	@$(BIN)/uv pip install --quiet --python $(BIN)/python --target .venv/quix quixstreams==$(QUIX)
+	@# Bytewax has no wheels for the newest versions of Python. Without it, only the part `peers` fails.
+	-@$(BIN)/uv pip install --quiet --python $(BIN)/python --target .venv/quix --only-binary bytewax bytewax==$(BYTEWAX)
 	@command -v nats-server > /dev/null || ! command -v go > /dev/null || GOBIN="$(CURDIR)/$(BIN)" go install github.com/nats-io/nats-server/v2@v$(NATS)
 	@if test -n "$(CONDA)" && ! command -v redis-server > /dev/null && ! test -x $(BIN)/redis-server; then \
 	  "$(CONDA)" create --yes --quiet --prefix .venv/redis --channel conda-forge redis-server > /dev/null && \

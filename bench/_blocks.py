@@ -38,7 +38,7 @@ _LATENCY_COLUMNS: Final = {
     "end_to_end_p50_ms": "at the consumer, median ms",
     "end_to_end_p99_ms": "p99 ms",
 }
-_NAMES: Final = {"ray": "Ray", "celery": "Celery", "quixstreams": "Quix Streams"}
+_NAMES: Final = {"ray": "Ray", "celery": "Celery", "quixstreams": "Quix Streams", "bytewax": "Bytewax"}
 
 
 class Block(NamedTuple):
@@ -384,7 +384,7 @@ def windows(figures: Figures) -> str:
 
 
 def pipeline(figures: Figures) -> str:
-    """Show the README's pipeline beside Flink, and the speed of a join."""
+    """Show the README's pipeline beside Flink."""
 
     def compared(heading: str, rounds: Figures, titles: dict[str, str], digits: int) -> str:
         rows = []
@@ -401,12 +401,48 @@ def pipeline(figures: Figures) -> str:
     }
     backlog = f"a backlog of {figures['records']:,} records (higher is better)"
     steady = f"{figures['per_s']} records a second (lower is better)"
-    join = paragraph(
-        f"An [interval join](../process/joins.md) of two topics, in which every record has one partner, "
-        f"handles {mid(figures['join']['interval']['per_s'])} input records a second."
-    )
     tables = compared(backlog, figures["backlog"], rates, 3), compared(steady, figures["steady"], costs, 2)
-    return "\n\n".join([*tables, join])
+    return "\n\n".join(tables)
+
+
+def peers(figures: Figures) -> str:
+    """Show the README's pipeline beside Bytewax and Quix Streams."""
+    titles = {
+        "raftlog": "raftlog: exactly once, with replicated state",
+        "quix": "Quix Streams: exactly once, with replicated state",
+        "bytewax": "Bytewax: at least once, with snapshots on a local disk",
+        "bytewax, no recovery": "Bytewax: loses its state and position in a crash",
+    }
+    rows = [
+        [title, *(mid(figures["backlog"][name][key]) for key in ("per_s", "per_cpu_s", "windows"))]
+        for name, title in titles.items()
+    ]
+    heading = f"{figures['records']:,} clicks of {figures['minutes']} minutes"
+    return table([heading, "records/s", "records per second of processor time", "windows closed"], rows)
+
+
+def operators(figures: Figures) -> str:
+    """Show the cost of each kind of window and join."""
+    titles = {
+        "tumbling": '`tumbling("1m")`',
+        "tumbling, batch": 'the same with `early="batch"`',
+        "tumbling, early": "the same with `early=True`",
+        "tumbling, function": '`tumbling("1m")` with a function',
+        "hour": '`hopping("1h", "1m")`',
+        "day": '`hopping("24h", "1m")`',
+        "hour, function": '`hopping("1h", "1m")` with a function',
+        "session": '`session("10s")`',
+        "session, function": '`session("10s")` with a function',
+        "inner join": "`joins.interval`",
+        "left join": '`joins.interval` with `how="left"`',
+        "as_of join": "`joins.as_of`",
+    }
+    rows = [
+        [title, *(mid(figures[load][kind]["us"], 2) for load in ("backlog", "live"))]
+        for kind, title in titles.items()
+    ]
+    loads = f"a backlog of {figures['records']:,} records", f"live, {figures['per_s']} records a second"
+    return table(["the worker's processor time for each record, µs", *loads], rows)
 
 
 def live(figures: Figures) -> str:
@@ -638,6 +674,8 @@ BLOCKS: Final = {
     "models": section("models", models),
     "windows": section("windows", windows),
     "pipeline": section("pipeline", pipeline),
+    "peers": section("peers", peers),
+    "operators": section("operators", operators),
     "live": section("live", live),
     "state": section("state", state),
     "queues": section("queues", queues),

@@ -331,6 +331,36 @@ def many_keys(run: Run) -> None:
     _drain(run, ["clicks"], raftlog.windows.tumbling("1m", raftlog.agg.sum("user")), 5_000)
 
 
+def _by_page(run: Run, window: Any, apart_ms: float, count: int) -> None:
+    """Process clicks of 20 pages, and leave their last windows open."""
+    _create_topics(run, "clicks", "out")
+    with run.log.producer() as producer:
+        for each in clicks(count, apart_ms):
+            producer.send("clicks", each.value, b"%d" % (each.user % 20), timestamp_ms=each.timestamp_ms)
+    event_time = raftlog.EventTime("10s")
+    with run.measure(count):
+        run.log.process("clicks", "out", "g", window, until="end", event_time=event_time).wait(TIMEOUT_S)
+
+
+def hopping(run: Run) -> None:
+    """Add each record to a hopping window of 120 steps, ten of which pass."""
+    _by_page(run, raftlog.windows.hopping("2h", "1m", raftlog.agg.sum("user")), 600, 1_000)
+
+
+def sessions(run: Run) -> None:
+    """Add records to sessions of about a dozen records."""
+    _by_page(run, raftlog.windows.session("5s", raftlog.agg.sum("user")), 100, 2_000)
+
+
+def early_results(run: Run) -> None:
+    """Write the results of open windows. Releases before 1.5 can only write one for each record."""
+    try:
+        window = raftlog.windows.tumbling("1m", raftlog.agg.sum("user"), early="batch")
+    except raftlog.errors.ConfigError:
+        window = raftlog.windows.tumbling("1m", raftlog.agg.sum("user"), early=True)
+    _by_page(run, window, 100, 2_000)
+
+
 def join(run: Run) -> None:
     """Join each record with one of another topic."""
     _drain(
@@ -373,6 +403,9 @@ WORKLOADS: Final[dict[str, Callable[[Run], None]]] = {
     "pipeline-live": pipeline_live,
     "pipeline-idle": pipeline_idle,
     "many-keys": many_keys,
+    "hopping": hopping,
+    "sessions": sessions,
+    "early-results": early_results,
     "join": join,
     "queue-work": queue_work,
 }

@@ -1,4 +1,4 @@
-"""Measures the README's pipeline beside the same job on Apache Flink, and a join.
+"""Measures the README's pipeline beside the same job on Apache Flink.
 
 The pipeline runs with a backlog, and at a steady rate. Each contender has a process of its own, whose
 processor time is reported. All results of the pipeline are checked.
@@ -173,28 +173,6 @@ def compare_steady(log: Log, flink: Callable[..., Metrics], windows: int) -> Rou
     return alternate("steady", {"raftlog": ours, "flink": theirs}, 1)
 
 
-def join(log: Log, sources: list[str], records: int) -> Metrics:
-    """Join two topics in which each key occurs once, and check that every pair has a result."""
-    pairs = raftlog.joins.interval(lambda left, right: left.value + right.value, before=0, after="10s")
-    sink, event_time = new_topic(log), raftlog.EventTime("10s")
-    measured = timed(partial(log.process, sources, sink, sink, pairs, event_time=event_time), records)
-    with log.consumer(sink) as consumer:
-        if (found := sum(1 for _ in consumer.records(until="end"))) != records // 2:
-            raise ValueError(f"expected {records // 2:,} pairs, got {found:,}")
-    return measured
-
-
-def measure_join(log: Log, records: int, rounds: int) -> Rounds:
-    """Run an interval join on a backlog."""
-    sources = [new_topic(log), new_topic(log)]
-    with log.producer() as producer:
-        for number, each in enumerate(clicks(records)):
-            producer.send(
-                sources[number % 2], each.value, b"%d" % (number // 2), timestamp_ms=each.timestamp_ms
-            )
-    return alternate("join", {"interval": partial(in_new_process, join, log, sources, records)}, rounds)
-
-
 def main() -> None:
     """Measure and report."""
     parser = arguments(__doc__)
@@ -206,7 +184,6 @@ def main() -> None:
     figures = {"records": options.records, "per_s": STEADY_PER_S, "flink_version": on_flink.VERSION}
     with LocalCluster(kafka=True) as cluster:
         log = cluster.log
-        figures["join"] = measure_join(log, options.records // 10, options.rounds)
         with on_flink.job("ClickJob", str(log.kafka_servers), options.records, CHECKPOINT_S) as flink:
             figures["backlog"] = compare_backlogs(
                 log, flink, options.records, options.rounds, options.warm_ups

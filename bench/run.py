@@ -34,7 +34,9 @@ from contenders.on_kafka import SHARED, KafkaBrokers, SharedBrokers
 
 STOP_TIMEOUT_S: Final = 10.0
 QUIX: Final = str(Path(sys.prefix) / "quix")
-"""Where `make bench` installs Quix Streams, which needs an older confluent-kafka than the other parts."""
+"""Where `make bench` installs Bytewax and Quix Streams. The latter needs an older confluent-kafka than the
+other parts.
+"""
 _KAFKA: Final = ("Kafka", "Java", "confluent-kafka")
 _WARM_LIMIT_S: Final = 1500
 """The time limit of a part that warms up Kafka."""
@@ -100,6 +102,10 @@ PARTS: Final = {
         "windows.py flink --records 1000000", "--rounds 1 --records 20000 --warm-ups 0", ("Java",), 900
     ),
     "pipeline": Part("pipeline.py", "--rounds 1 --records 20000 --warm-ups 0 --windows 1", ("Java",), 900),
+    "peers": Part(
+        "peers.py", "--rounds 1 --records 10000", ("quixstreams", "bytewax"), 900, libraries=(QUIX,)
+    ),
+    "operators": Part("operators.py", "--rounds 1 --records 2000 --seconds 0.5", limit_s=900),
     "live": Part("live.py", "--rounds 1 --records 8000 --seconds 1 --pipelines 1", ("ray",), 600),
     "state": Part(
         "state.py --rounds 3 --records 100000",

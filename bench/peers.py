@@ -1,0 +1,169 @@
+"""Measures the README's pipeline beside the same job in Bytewax and in Quix Streams.
+
+All read the same backlog from one raftlog broker, in a process of their own, whose processor time is
+reported. The topic has one partition, because only raftlog keeps a watermark for each. All results are
+checked.
+"""
+
+from __future__ import annotations
+
+import tempfile
+import time
+from collections.abc import Callable
+from datetime import UTC, datetime, timedelta
+from functools import partial
+from pathlib import Path
+from typing import Any, Final
+from uuid import uuid4
+
+from _clicks import LATENESS_MS, WINDOW_MS, clicks, start_pipeline
+from _report import arguments, write
+from _rounds import Metrics, alternate, in_new_process
+from pipeline import check, timed, totals_of
+from state import Stopwatch, rates
+
+import raftlog
+from raftlog import Log
+from raftlog.testing import LocalCluster
+
+APART_MS: Final = 12
+COMMIT_S: Final = 1.0
+"""How often Quix Streams commits, and Bytewax takes a snapshot. raftlog commits more often."""
+
+
+def on_raftlog(log: Log, source: str, sink: str, records: int) -> Metrics:
+    """Run the README's pipeline, exactly once."""
+    return timed(partial(start_pipeline, log, source, sink), records)
+
+
+def on_bytewax(log: Log, source: str, sink: str, records: int, *, recovers: bool) -> Metrics:
+    """Run the job in Bytewax, with or without snapshots of its state."""
+    import bytewax.operators as op
+    import orjson
+    from bytewax.connectors.kafka import KafkaSink, KafkaSinkMessage, KafkaSource
+    from bytewax.dataflow import Dataflow
+    from bytewax.operators import windowing
+    from bytewax.recovery import RecoveryConfig, init_db_dir
+    from bytewax.testing import run_main
+
+    began: list[float] = []
+
+    def parse(message: Any) -> tuple[str, tuple[datetime, int]]:
+        if not began:
+            began.extend((time.process_time(), time.perf_counter()))
+        click = orjson.loads(message.value)
+        return click["page"], (datetime.fromtimestamp(message.timestamp[1] / 1000, UTC), click["user"])
+
+    def add(totals: list[Any], click: tuple[datetime, int]) -> list[Any]:
+        totals[0] += 1
+        totals[1].add(click[1])
+        return totals
+
+    def result(closed: tuple[str, tuple[int, list[Any]]]) -> Any:
+        page, (number, (count, users)) = closed
+        value = {"end": (number + 1) * WINDOW_MS, "value": {"clicks": count, "users": len(users)}}
+        return KafkaSinkMessage(page, orjson.dumps(value))
+
+    flow, servers = Dataflow("clicks"), [str(log.kafka_servers)]
+    messages = op.input("in", flow, KafkaSource(servers, [source], tail=False, batch_size=10_000))
+    clock = windowing.EventClock(lambda click: click[0], timedelta(milliseconds=LATENESS_MS))
+    minutes = windowing.TumblingWindower(timedelta(milliseconds=WINDOW_MS), datetime.fromtimestamp(0, UTC))
+    totals = windowing.fold_window(
+        "totals",
+        op.map("parse", messages, parse),
+        clock,
+        minutes,
+        lambda: [0, set()],
+        add,
+        lambda first, second: [first[0] + second[0], first[1] | second[1]],
+        ordered=False,
+    )
+    op.output("out", op.map("result", totals.down, result), KafkaSink(servers, sink))
+    with tempfile.TemporaryDirectory() as folder:
+        init_db_dir(Path(folder), 1)
+        recovery = RecoveryConfig(Path(folder)) if recovers else None
+        run_main(flow, epoch_interval=timedelta(seconds=COMMIT_S), recovery_config=recovery)
+    return rates(records, *began)
+
+
+def on_quix(log: Log, source: str, sink: str, records: int) -> Metrics | None:
+    """Run the job in Quix Streams, exactly once."""
+    from quixstreams import Application
+    from quixstreams.dataframe.windows import Aggregator, Count
+
+    class Distinct(Aggregator):
+        def initialize(self) -> list[int]:
+            return []
+
+        def agg(self, old: list[int], new: Any, timestamp: int) -> list[int]:
+            return old if new["user"] in old else [*old, new["user"]]
+
+        def result(self, value: list[int]) -> int:
+            return len(value)
+
+    watch = Stopwatch(2 * records)  # each record passes both stages
+
+    def tick(_: object) -> None:
+        watch.tick()
+        if watch.result is not None:
+            app.stop()
+
+    with tempfile.TemporaryDirectory() as folder:
+        app = Application(
+            log.kafka_servers,
+            consumer_group=uuid4().hex,
+            auto_offset_reset="earliest",
+            state_dir=folder,
+            processing_guarantee="exactly-once",
+            commit_interval=COMMIT_S,
+            loglevel="ERROR",
+        )
+        by_page = app.dataframe(app.topic(source)).update(tick).group_by("page").update(tick)
+        totals = by_page.tumbling_window(WINDOW_MS, LATENESS_MS).agg(clicks=Count(), users=Distinct("user"))
+        totals.final().apply(lambda each: {"end": each["end"], "value": each}).to_topic(app.topic(sink))
+        app.run()
+    return watch.result and {name: rate / 2 for name, rate in watch.result.items()}
+
+
+def main() -> None:
+    """Measure and report."""
+    parser = arguments(__doc__)
+    parser.add_argument("--records", type=int, default=100_000)
+    parser.add_argument("--rounds", type=int, default=3)
+    options = parser.parse_args()
+    expected = totals_of(some := clicks(options.records, APART_MS))
+
+    def run(contender: Callable[..., Metrics | None]) -> Metrics:
+        log.create_topic(sink := uuid4().hex)
+        measured: Metrics = in_new_process(contender, log, "clicks", sink, options.records)
+        with log.consumer(sink, value_deserializer=raftlog.serde.json) as consumer:
+            results = list(consumer.records(until="end"))
+        # The systems leave different windows open at the end, so only the closed ones are compared.
+        check(
+            results,
+            {window: expected[window] for window in ((each.key, each.value["end"]) for each in results)},
+        )
+        return measured | {"windows": len(results)}
+
+    contenders: dict[str, Callable[..., Metrics | None]] = {
+        "raftlog": on_raftlog,
+        "quix": on_quix,
+        "bytewax": partial(on_bytewax, recovers=True),
+        "bytewax, no recovery": partial(on_bytewax, recovers=False),
+    }
+    with LocalCluster(kafka=True) as cluster:
+        (log := cluster.log).create_topic("clicks")
+        with log.producer() as producer:
+            for each in some:
+                producer.send("clicks", each.value, b"%d" % each.user, timestamp_ms=each.timestamp_ms)
+        rounds = alternate(
+            "peers", {name: partial(run, each) for name, each in contenders.items()}, options.rounds
+        )
+    write(
+        options.json,
+        {"records": options.records, "minutes": options.records * APART_MS // 60_000, "backlog": rounds},
+    )
+
+
+if __name__ == "__main__":
+    main()
