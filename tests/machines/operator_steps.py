@@ -16,7 +16,7 @@ HEAD = 10
 MACHINES = (HEAD, 11, 12)
 RAY_UP = "cd raftlog && ray up --yes --log-style=pretty cluster.yaml"
 CHECK = "python ~/raftlog-checkout/deploy/machines/listed.py check"
-_TAGS = {"1.3": RELEASES["1.3.0"], "1.4": "971c611d"}
+_TAGS = {"1.3": RELEASES["1.3.0"], "1.4": RELEASES["1.4.0"]}
 """The releases whose cluster.yaml differs so much from today's that tests move a cluster from it."""
 
 
