@@ -110,8 +110,7 @@ class GroupReader:
         return records
 
     def _warn_if_unused(self) -> None:
-        """Warn once if the group has no partition for this worker. Separate programs have no pool to do it.
-        """
+        """Warn once if the group has no partition for this worker, which may not belong to a pool."""
         core = self._consumer._core
         if core.in_group.member.has_full_assignment and not core.in_group.member.target:
             self._may_warn = False

@@ -277,8 +277,7 @@ class Mover:
             await self._send_progress(range(self._move.target))
 
     async def _read(self, place: TopicPartition, start: int | None) -> AsyncGenerator[list[Record], None]:
-        """Yield a partition's records up to its present end, and show the other workers that this one lives.
-        """
+        """Yield a partition's records up to its present end, and store the marker now and then."""
         end = (await offsets_at(self._cluster, place.topic, OFFSET_LATEST))[place]
         async with aclosing(read_batches(self._cluster, place, start, end, needs_tombstones=True)) as batches:
             async for records in batches:
