@@ -9,7 +9,7 @@ import asyncio
 import logging
 from collections.abc import Iterable
 from contextlib import suppress
-from typing import Final
+from typing import Final, NamedTuple
 
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.coordinators import GROUPS_TOPIC, coordinator
@@ -57,28 +57,35 @@ async def _fetch_commits(
     }
 
 
-async def find_copied_ends(cluster: ClusterClient, name: str) -> dict[TopicPartition, int] | None:
-    """Return the offsets up to which a mirror has written a topic, or None if the mirror has yet to catch up
-    with Kafka for the first time. The result is empty if the topic has no mirror.
-    """
+class Copied(NamedTuple):
+    """How far a mirror has written a topic."""
+
+    ends: dict[TopicPartition, int]
+    incomplete: set[int]
+    """The partitions in which the mirror has yet to catch up with Kafka for the first time."""
+
+
+async def find_copied(cluster: ClusterClient, name: str) -> Copied:
+    """Return how far a mirror has written a topic. Both fields are empty if the topic has no mirror."""
+    no_mirror = Copied({}, set())
     # Looking up a coordinator would create the groups' topic, which a mere reader should not do.
     if not (
         GROUPS_TOPIC in cluster.cache.topics
         or await cluster.list_topics([GROUPS_TOPIC], timeout=LOOKUP_TIMEOUT_S)
     ):
-        return {}
+        return no_mirror
     topic = await cluster.topic(name, timeout=LOOKUP_TIMEOUT_S)
     try:
         commits = await _fetch_commits(cluster, topic, topic.topic_id)
     except PermissionDenied:  # only brokers before release 1.4 deny this request to a reader of the topic
-        return {}
+        return no_mirror
     if commits is None:
-        return {}
+        return no_mirror
     # Count Kafka's partitions, because the mirror may still have to add some of them to this topic.
     count = max((note.start_partitions for _, note in commits.values()), default=1)
-    if not all(index in commits and commits[index][1].complete_ms for index in range(count)):
-        return None
-    return {TopicPartition(name, index): offset for index, (offset, _) in commits.items()}
+    complete = {index for index, (_, note) in commits.items() if note.complete_ms}
+    ends = {TopicPartition(name, index): offset for index, (offset, _) in commits.items()}
+    return Copied(ends, set(range(count)) - complete)
 
 
 async def warn_if_half_copied(cluster: ClusterClient, topics: Iterable[str]) -> None:
@@ -86,7 +93,7 @@ async def warn_if_half_copied(cluster: ClusterClient, topics: Iterable[str]) -> 
     with suppress(RaftlogError, TimeoutError):
         async with asyncio.timeout(_WARNING_TIMEOUT_S):
             for name in topics:
-                if await find_copied_ends(cluster, name) is None:
+                if (await find_copied(cluster, name)).incomplete:
                     log.warning(
                         "this read may miss records of %r, because group %s has not yet copied the whole "
                         "topic from Kafka. Call log.mirror(..., until='end').wait() first",

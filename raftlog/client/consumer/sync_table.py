@@ -109,7 +109,8 @@ class Table(TableView):
 
         Args:
             record: The ``result()`` of a delivery to wait for. With None, wait for all existing records.
-            timeout: The timeout in seconds, or None to wait without a limit.
+            timeout: The timeout in seconds, or None to wait without a limit. If this is the table's first
+                use, the timeout begins after the table is loaded.
 
         Raises:
             RequestTimeout: The table did not catch up in time. It keeps loading, so you can call this method

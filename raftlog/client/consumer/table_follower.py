@@ -22,7 +22,7 @@ from raftlog.client.cluster.retry import BACKOFF, is_retriable
 from raftlog.client.cluster.waiting import Deadline, Waiters, wait_until
 from raftlog.client.consumer.compaction_check import compacted_beyond
 from raftlog.client.consumer.core import ConsumerCore
-from raftlog.client.consumer.mirrors import find_copied_ends
+from raftlog.client.consumer.mirrors import find_copied
 from raftlog.client.consumer.missed_tombstones import MissedTombstones, raise_missed
 from raftlog.client.consumer.offsets import LOOKUP_TIMEOUT_S, check_timeout
 from raftlog.client.consumer.table_view import Format, Rows
@@ -89,11 +89,13 @@ class TableFollower:
         self._waiting = Waiters()
         """Callbacks to call when a position advances."""
         self._taken = 0
-        """The total number of records read so far."""
+        """The number of records read so far. While the load waits for a mirror, only the incomplete
+        partitions count, or a busy partition would keep the wait for a blocked one from timing out.
+        """
         self._topic_id: bytes | None = None
         """The id of the topic that the visible rows come from."""
-        self._awaits_mirror = False
-        """Whether the first load is waiting for a mirror that has not yet caught up with Kafka."""
+        self._awaited: set[int] = set()
+        """The partitions in which the first load is waiting for a mirror to catch up with Kafka."""
         self._task = cluster.spawn(self._run())
 
     # -- reading ---------------------------------------------------------------------------------------------
@@ -143,13 +145,14 @@ class TableFollower:
                 taken = core.take(RECORDS_PER_STEP)
                 core.assignment.undo = None
                 builder.apply(taken)
-                self._taken += len(taken)
+                awaited = self._awaited
+                self._taken += sum(each.partition in awaited for each in taken) if awaited else len(taken)
                 if not is_copied and has_reached(core, ends):
                     # A mirror's commit may become visible before its records do, so the end offsets of the
                     # topic could still be lower than those of the mirror.
-                    copied = await find_copied_ends(self._cluster, self._topic)
-                    is_copied, self._awaits_mirror = copied is not None, copied is None
-                    least = await core.assignment.end_offsets() if copied is None else copied
+                    copied, self._awaited = await find_copied(self._cluster, self._topic)
+                    is_copied = not self._awaited
+                    least = copied if is_copied else await core.assignment.end_offsets()
                     ends |= {name: max(end, ends.get(name, 0)) for name, end in least.items()}
                 if self._core is None and refreshes_left and has_reached(core, ends):
                     ends, refreshes_left = await core.assignment.end_offsets(), refreshes_left - 1
@@ -199,15 +202,17 @@ class TableFollower:
 
     def _load_timeout_error(self) -> RequestTimeout:
         problem = f"table {self._topic!r} is not loaded, and no record has arrived for {LOOKUP_TIMEOUT_S:g} s"
-        if not self._awaits_mirror:
+        if not self._awaited:
             cause = "" if self._last_error is None else f": {self._last_error}"
             return RequestTimeout(problem + cause, indeterminate=False)
         group = mirror_group(self._topic)
         delete = shell_command("raftlog groups delete", group, cluster=self._cluster.name)
         return RequestTimeout(
-            f"{problem}: group {group} has not yet copied the whole topic from Kafka",
+            f"{problem} in partition {min(self._awaited)}: group {group} has not yet copied the whole topic "
+            "from Kafka",
             indeterminate=False,
-            hint=f"check that the mirror is running; if you have stopped it for good, run {delete}",
+            hint="the mirror may be stopped, may be failing, which its log shows, or may be waiting for an "
+            f"open transaction in Kafka. If you have stopped it for good, run {delete}",
         )
 
     async def catch_up(self, record: RecordMetadata | BatchRange | None, timeout: float | None) -> None:

@@ -63,7 +63,8 @@ async def prepare_destination(cluster: ClusterClient, mirror: Mirror) -> None:
     if isinstance(mirror.start, int) and mirror.start > cluster.runtime.wall_ms() + _CLOCK_SKEW_MS:
         raise ConfigError(
             f"start must not be in the future, got {mirror.start} milliseconds since the epoch",
-            hint="pass start='latest' to copy only new records",
+            # After accept=, only a time says where to continue, so "latest" would copy the history again.
+            hint="pass an earlier time" if mirror.accept else "pass start='latest' to copy only new records",
         )
     with closing(mirror()) as kafka:
         shape = (

@@ -61,8 +61,10 @@ def require_accepted_topic(mirror: Mirror, old_id: str, new_id: str) -> str:
         raise StateMismatch(
             problem,
             hint=f"check the address and the name, or pass accept={value!r} to log.mirror. The mirror then "
-            "appends all records of the new topic, unless start= is a time, which says where to continue. If "
-            "the topic has moved with its history, pass the time of the move",
+            "appends all records of the new topic, unless start= is a time, in which case it skips to the "
+            "first record with that timestamp or a later one. If the topic has moved, wait until its whole "
+            "history has arrived, and pass a time after the timestamps of the old records and before those "
+            "of all new ones",
             accept=value,
         )
     return problem
@@ -183,8 +185,9 @@ class MirroredPartition:
         assert note is not None, "the first note has just been built"
         position, invalid, self._invalid = note.position, self._invalid, None
         if position.topic_id != topic_id:
-            self._note_accepted(require_accepted_topic(self._mirror, position.topic_id, topic_id))
+            problem = require_accepted_topic(self._mirror, position.topic_id, topic_id)
             at = check.start if isinstance(self._mirror.start, int) and check.start is not None else first
+            self._note_accepted(problem, at)
             position, note = KafkaPosition(topic_id, at, at), replace(note, start_offset=at)
         elif invalid is not None and position.record_end >= first:
             position = self._after_invalid_offset(note, invalid, check, first)
@@ -259,9 +262,12 @@ class MirroredPartition:
                 f"accept={value!r} to log.mirror",
                 accept=value,
             )
-        self._note_accepted(problem)
+        self._note_accepted(problem, offset)
         return KafkaPosition(position.topic_id, offset, offset)
 
-    def _note_accepted(self, problem: str) -> None:
+    def _note_accepted(self, problem: str, offset: int) -> None:
         self._unreached.clear()
-        log.warning("group %s: continuing as accept= permits: %s", mirror_group(self.view.topic), problem)
+        log.warning(
+            "group %s: continuing at Kafka's offset %d of partition %d, as accept= permits: %s",
+            *(mirror_group(self.view.topic), offset, self.view.index, problem),
+        )

@@ -123,9 +123,10 @@ def test_latest_is_rejected_if_a_deleted_group_had_the_only_position_of_a_partit
 
 
 @pytest.mark.slow
-def test_a_start_in_the_future_is_rejected(world):
-    with pytest.raises(ConfigError, match="future"):
-        world.copy(start=world.loop.wall_ms() + 3_600_000)
+@pytest.mark.parametrize(("accept", "advice"), [(None, "start='latest'"), ("topic-x", "an earlier time")])
+def test_a_start_in_the_future_is_rejected(world, accept, advice):
+    with pytest.raises(ConfigError, match=f"future.*{advice}"):
+        world.copy(start=world.loop.wall_ms() + 3_600_000, accept=accept)
 
 
 @pytest.mark.slow

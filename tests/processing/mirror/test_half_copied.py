@@ -49,6 +49,18 @@ def test_a_table_names_a_mirror_that_has_stopped_halfway(world, half_copied):
 
 
 @pytest.mark.slow
+def test_a_busy_partition_does_not_prolong_the_wait_for_a_blocked_one(world, half_copied):
+    async def load(log):
+        loading = asyncio.create_task(size_of_table(log))
+        for _ in range(8):
+            world.produce(1, [1])
+            await asyncio.sleep(5)
+        return loading.exception()
+
+    assert f"in partition 0: group {GROUP} {WARNING}" in str(world.ask(load))
+
+
+@pytest.mark.slow
 def test_a_table_does_not_wait_for_a_mirror_that_has_caught_up_once(world):
     world.produce(1, [0])
     world.copy()
