@@ -34,6 +34,10 @@ file_mounts:
 rsync_exclude: ["/.*", /build, /dist, "*.egg-info", __pycache__]
 
 setup_commands:
+  - >-
+    ! find ~/raftlog-checkout -type d -name 'broker-[0-9]*' 2> /dev/null | grep . ||
+    { echo "ERROR: ray up replaces ~/raftlog-checkout, but it holds the data above. Stop the cluster, move the data out of
+    that folder on every machine, and set data_dir to its new place."; exit 1; }
   # Ray never deletes files that it has uploaded, so releases would mix. The head therefore moves each upload into an empty folder.
   - >-
     cd ~/.raftlog-upload && if test -e pyproject.toml;

@@ -100,6 +100,10 @@ setup_commands:
   # Ray never deletes files that it has uploaded, so releases would mix. The head therefore moves each upload into one
   # archive, which is all that the workers receive, and every machine unpacks that archive into an empty folder.
   - cd ~/.raftlog-upload && if test -e pyproject.toml; then rm -f all.tar && tar -cf all.tar --remove-files -- *; fi
+  - >-
+    ! find ~/raftlog-checkout -type d -name 'broker-[0-9]*' 2> /dev/null | grep . ||
+    { echo "ERROR: ray up replaces ~/raftlog-checkout, but it holds the data above. Stop the cluster, move the data out of
+    that folder on every machine, and set data_dir to its new place."; exit 1; }
   - rm -rf ~/raftlog-checkout && mkdir ~/raftlog-checkout && tar -xmf ~/.raftlog-upload/all.tar -C ~/raftlog-checkout
   - python3 -c 'import ensurepip' 2> /dev/null || (sudo apt-get update -q && sudo apt-get install -y -q python3-venv)
   - bash ~/raftlog-checkout/deploy/machines/prepare.sh python3 ~/raftlog-checkout/deploy/aws-options.yaml

@@ -101,7 +101,7 @@ def set_up_worker(config: Config, worker: str) -> str:
     head_ip, worker_ip = map(socket.gethostbyname, (machines(config)[0], worker))
     kinds = "initialization_commands", "worker_setup_commands", "worker_start_ray_commands"
     try:
-        copy_to(config, worker, CHECKOUT, "--delete")
+        copy_to(config, worker, CHECKOUT, "--delete", "--filter=protect broker-[0-9]*/***")
         for path in (*config["file_mounts"], *config["cluster_synced_files"]):
             if Path(path).expanduser().exists():
                 copy_to(config, worker, path, *(f"--exclude={each}" for each in config["rsync_exclude"]))

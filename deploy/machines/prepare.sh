@@ -13,8 +13,13 @@ require_own_unit
 token_in_use=$state/auth_token
 if [[ -s $token_in_use ]] && pgrep --euid "$EUID" --exact raylet > /dev/null && ! cmp --silent "$token_in_use" ~/.ray/auth_token; then
   cp "$token_in_use" ~/.ray/auth_token
-  fail "your computer's ~/.ray/auth_token differs from the running cluster's. Copy that file from the head, and try again." \
-    "To change the cluster's token, stop Ray on all machines first."
+  fail "your computer's ~/.ray/auth_token differs from the running cluster's. Copy that file from this machine, and try" \
+    "again. To change the cluster's token, stop Ray on all machines first."
+fi
+
+# A relative data_dir would lie beside the options file, in the folder that each `ray up` replaces.
+if grep -qsE "^data_dir:\s*[\"']?[^\"'/~\$#[:space:]]" "$options"; then
+  fail "data_dir in $(basename "$options") must begin with / or ~, because \`ray up\` replaces the folder of that file."
 fi
 
 bash "$here/venv.sh" "$python"

@@ -151,7 +151,9 @@ start() {
     # If this machine becomes the head again, it must not revive the Ray cluster that it has left.
     if names_new_head "$@"; then rm -f "$state/ray-head/versions"; fi
     mv "$state"/new/* "$state"
-    rm -f "$state/has-new-python" "$state/environment" # settings.sh has taken over the latter, which is from release 1.4.
+    rm -f "$state/has-new-python"
+    # settings.sh has taken over the variables of release 1.4, but the file may have the only copy of one that was overridden.
+    [[ ! -e $state/environment ]] || mv "$state/environment" "$state/environment.previous"
     sync -f "$state"
   fi
   rm -r "$state/new"

@@ -27,6 +27,13 @@ if "$venv/bin/python" -c 'import pip' 2> /dev/null; then
       "stop-when-safe\` on this machine, delete $venv, and run \`ray up\`."
   exit 0
 fi
+# If the Python is still there and has the same version, the failure may pass, and a broker may be using the packages.
+if [[ -e $venv/bin/ray && -x $venv/bin/python ]]; then
+  version=$("$venv/bin/python" -c 'import sys; print(*sys.version_info[:2], sep=".")' 2> /dev/null) || true
+  [[ $version && $version != "$wanted" ]] ||
+    fail "\`$venv/bin/python -c 'import pip'\` fails. If that lasts, run \`bash $here/service.sh stop\` on this machine," \
+      "delete $venv, and run \`ray up\`."
+fi
 [[ ! -e $venv ]] || say "rebuilding $venv, because its Python no longer works. Packages that you installed by hand are lost."
 [[ ! -d $state ]] || touch "$state/has-new-python" # A node that still runs on the deleted files has to restart.
 "$python" -m venv --clear "$venv"

@@ -8,6 +8,7 @@ import sys
 from pathlib import Path
 
 import pytest
+import yaml
 
 SCRIPTS = Path(__file__).parents[2] / "deploy" / "machines"
 PREPARE = f"bash {SCRIPTS}/prepare.sh {sys.executable} /options.yaml"
@@ -93,6 +94,29 @@ def test_another_minor_version_of_python_is_rejected_with_advice(home: Path) -> 
     (home / "raftlog-venv/pyvenv.cfg").write_text("version = 3.10.4\n")
     assert "was built with Python 3.10, but" in run(home, PREPARE, code=1)
     assert (home / "raftlog-venv/bin/raftlog").exists()
+
+
+def test_a_virtual_environment_whose_python_fails_for_another_reason_is_kept(home: Path) -> None:
+    (home / "raftlog-venv/bin/python").write_text("#!/bin/sh\nexit 1\n")
+    (home / "raftlog-venv/bin/ray").touch()
+    assert "If that lasts" in run(home, PREPARE, code=1)
+    assert (home / "raftlog-venv/bin/ray").exists()
+
+
+@pytest.mark.parametrize(("value", "code"), [("data", 1), ("'./data'", 1), ('"~/data"', 0), ("$DISK/x", 0)])
+def test_a_relative_data_directory_is_rejected(home: Path, value: str, code: int) -> None:
+    (home / "options.yaml").write_text(f"data_dir: {value}\n")
+    output = run(home, f"bash {SCRIPTS}/prepare.sh {sys.executable} ~/options.yaml", code=code)
+    assert ("must begin with / or ~" in output) == bool(code)
+
+
+@pytest.mark.parametrize("name", ["cluster.yaml", "deploy/aws.yaml"])
+def test_the_setup_stops_before_it_replaces_a_checkout_that_holds_data(home: Path, name: str) -> None:
+    commands = yaml.safe_load((SCRIPTS.parents[1] / name).read_text())["setup_commands"]
+    guard = commands[next(at for at, each in enumerate(commands) if "rm -rf ~/raftlog-checkout" in each) - 1]
+    run(home, guard)
+    (home / "raftlog-checkout/deploy/data/broker-0").mkdir(parents=True)
+    assert "move the data out of that folder" in run(home, guard, code=1)
 
 
 @pytest.mark.slow
