@@ -130,6 +130,9 @@ class TableFollower:
         builder = self._format.new_builder()
         try:
             await core.start()
+            # The cached metadata may lack added partitions, whose rows would then be missing at first.
+            await core.refresh_partition_counts()
+            core.read_added()
             core.seek_to_beginning(())
             ends, refreshes_left = await core.assignment.end_offsets(), _END_REFRESHES_MAX
             topic_id = next((each.view.topic_id for each in core.assignment.partitions.values()), None)
