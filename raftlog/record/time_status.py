@@ -45,7 +45,9 @@ def explain_lateness(by_ms: int, lateness_ms: int, has_idle: bool) -> str:
     if lateness_ms:
         remedy = f'EventTime(lateness="{format_duration(math.ceil(lateness_ms / 1000))}")'
     text = f"late by up to {format_rounded_duration(by_ms / 1000)}, and {remedy} would have counted them"
-    return text + (", unless idle= closed their windows: in that case, remove it too" if has_idle else "")
+    if has_idle:
+        text += ". If they came after a pause, idle= has closed their windows: raise idle above that pause"
+    return text
 
 
 class PartitionTime(msgspec.Struct, frozen=True, array_like=True):

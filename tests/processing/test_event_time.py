@@ -83,7 +83,7 @@ def test_late_records_after_an_idle_upstream_partition_mention_idle(stages, capl
     stages.write(at(0), partition=1)
     stages.loop.run_for(2.0)
     (message,) = [each for each in caplog.messages if "second.late" in each]
-    assert "unless idle= closed their windows" in message
+    assert "raise idle above that pause" in message
 
 
 @pytest.mark.quick_cases("1s-8")

@@ -66,9 +66,7 @@ def test_the_advice_behind_a_regroup_has_the_pipelines_lateness_and_mentions_idl
     for times in ([60_000], [500]):
         world.write(at(*times))
         world.process(COUNT, names=(regroup("in"), "out", "g"), event_time=EventTime("10s", idle="1h"))
-    assert (
-        'late by up to 49s, and EventTime(lateness="1m") would have counted them, unless idle=' in caplog.text
-    )
+    assert 'late by up to 49s, and EventTime(lateness="1m") would have counted them. If they' in caplog.text
 
 
 @pytest.mark.parametrize("ping", [b'{"type":"ping"}', b'{"type":"ping","at":"soon"}', None])

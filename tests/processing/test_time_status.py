@@ -121,6 +121,13 @@ def test_the_reports_of_workers_are_combined():
     assert reports.describe(6.0 + RECENT_S) == TimeStatus([PartitionTime(0, 1), PartitionTime(1, 7)], 4, 0, 0)
 
 
+def test_a_rewind_ends_the_report_of_late_records():
+    reports, late = TimeReports(), LateRecords(5, 0, 900, 1000)
+    reports.add("before", TimeStatus([PartitionTime(0, 1, late=late)], 5, 10, 5, late), 0.0)
+    reports.add("after", TimeStatus([PartitionTime(0, 1)], 0, 10), 1.0)
+    assert reports.describe(2.0) == TimeStatus([PartitionTime(0, 1)], 0, 10)
+
+
 def test_a_partition_that_moves_keeps_its_late_records_and_they_count_once():
     reports, old, new = TimeReports(), LateRecords(5, 1, 900, 1000), LateRecords(1, 0, 10, 110)
     reports.add("a", TimeStatus([PartitionTime(0, 1, late=old), PartitionTime(1, 1, late=old)], 10), 0.0)

@@ -24,6 +24,14 @@ class TimeReports:
 
     def add(self, worker: str, status: TimeStatus, now: float) -> None:
         """Record a worker's report."""
+        # The count of a partition drops only when the group is rewound, and the earlier counts are then void.
+        known = self._partitions
+        if any(
+            each.late.count < known[each.partition][0].late.count
+            for each in status.partitions
+            if each.partition in known
+        ):
+            self._counts.clear()
         for each in status.partitions:
             name = each.waiting_for and each.waiting_for[:_NAME_CHARS_MAX]
             self._partitions[each.partition] = replace(each, waiting_for=name), now

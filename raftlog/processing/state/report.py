@@ -255,7 +255,9 @@ class TimeReport:
         if self._work.regrouped:
             return (
                 "a quiet partition holds the pipeline back until EventTime(idle=...) has passed, or for ever "
-                "without that setting; otherwise check that the earlier stages are working"
+                "without that setting; otherwise check that the earlier stages are working, that the "
+                "partition's records have a valid time, and that no regrouping function writes later "
+                "timestamps than it reads"
             )
         if not self._follows_upstream:
             return "set EventTime(idle=...) to continue without quiet partitions"
