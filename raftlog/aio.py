@@ -326,7 +326,7 @@ class Log(
         warn_if_actor_options(stages[-1].work)
 
         def start(stage: PlannedStage) -> Processing:
-            return Processing(self._connected(), *stage, source_for, stages if stage is stages[0] else ())
+            return Processing(self._connected(), *stage, source_for, stages)
 
         processing = (
             start(stages[0]) if len(stages) == 1 else AioPipelineProcessing(self._connected(), stages, start)

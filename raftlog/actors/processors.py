@@ -26,7 +26,7 @@ from raftlog.client.work.work import ProcessStats, Work
 from raftlog.errors import Closed, RequestTimeout
 from raftlog.net.network import ignore_exception
 from raftlog.processing.caller import Caller, NeedsMainThread
-from raftlog.processing.gating import check_before_gate, gated_outcome
+from raftlog.processing.gating import check_before_start, gated_outcome
 from raftlog.processing.meter import Backlog, measure_backlog, renew_offsets, showing_progress
 from raftlog.processing.outcome import STOP_S, Processing
 from raftlog.processing.stages import PlannedStage
@@ -212,7 +212,7 @@ class ActorProcessing(Processing):
         function: The user's function or class. It is pickled and sent to each worker.
         workers: The minimum and maximum number of workers.
         reserves_cpu: Whether each actor reserves a CPU by default, so that Ray's autoscaler adds nodes.
-        checked: The stages to validate during a deploy, before the old version is stopped.
+        checked: The stages to validate before a deploy stops the old version, or before the pipeline grows.
     """
 
     def __init__(
@@ -262,9 +262,9 @@ class ActorProcessing(Processing):
         measuring = measure_backlog(client.cluster, self._work)
         return asyncio.wrap_future(asyncio.run_coroutine_threadsafe(measuring, client.io.loop))
 
-    async def _check(self, gated: GatedLoop) -> None:
+    async def _check(self, gated: GatedLoop | None) -> None:
         client = self._log._connected()
-        checking = check_before_gate(client.cluster, gated, self._checked, self._ended.done)
+        checking = check_before_start(client.cluster, gated, self._work, self._checked, self._ended.done)
         await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(checking, client.io.loop))
 
     async def _recommit(self, backlog: Backlog) -> None:

@@ -77,28 +77,40 @@ def join_gate(
     return gate.join(loop_id_of(work), stop, progress)
 
 
-async def check_before_gate(
-    cluster: ClusterClient, gated: GatedLoop, stages: Sequence[PlannedStage], is_stopped: Callable[[], bool]
+async def check_before_start(
+    cluster: ClusterClient,
+    gated: GatedLoop | None,
+    work: Work,
+    stages: Sequence[PlannedStage],
+    is_stopped: Callable[[], bool],
 ) -> None:
     """Raise if a pipeline's topics are missing or its stored state is incompatible.
 
-    This check runs before a deploy stops the old version of the program.
+    This check runs before a deploy stops the old version of the program, and before a pipeline grows.
 
     Args:
-        stages: the stages to check. The pipeline's first stage passes all stages, and the later stages pass
-            none. With ``until``, the later stages start only after the old version has stopped, which is too
-            late for them to check themselves.
+        work: the stage that is about to start.
+        stages: all stages of its pipeline.
     """
+    # In a deployment, the first stage checks them all. With ``until``, the later stages start only after the
+    # old version has stopped, which is too late for them to check themselves.
+    if not stages or (gated is not None and work.group != stages[0].work.group):
+        return
+    # Any stage may add partitions to the others. That is final, so a program that would fail must not do it.
+    if gated is None and not any(each.partitions for each in work.stages):
+        return
     await look_up_topics(cluster, [name for each in stages for name in topics_of(each.work)], is_stopped)
-    while stages and not is_stopped():
+    while not is_stopped():
         try:
-            gated.warnings = tuple(await preview_pipeline(cluster, stages))
+            warnings = tuple(await preview_pipeline(cluster, stages))
         except RaftlogError as error:
             if not error.retriable:
                 log.warning("group %s cannot start: %s", stages[-1].work.group, error)
                 raise
             await asyncio.sleep(BACKOFF.most_s)
         else:
+            if gated is not None:
+                gated.warnings = warnings
             return
 
 

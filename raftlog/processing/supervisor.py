@@ -144,13 +144,15 @@ class Supervisor:
         self._busy_s = 0.0
         self._loading_s = 0.0
         self.gated: GatedLoop | None = None
-        self._check: Callable[[GatedLoop], Awaitable[None]] | None = None
+        self._check: Callable[[GatedLoop | None], Awaitable[None]] | None = None
         self._gate_passed = asyncio.Event()
         self._last_error: str | None = None
         """In a deployment, why no record has succeeded yet."""
         self._has_placed = False
 
-    def join_gate(self, stop: Callable[[], object], check: Callable[[GatedLoop], Awaitable[None]]) -> None:
+    def join_gate(
+        self, stop: Callable[[], object], check: Callable[[GatedLoop | None], Awaitable[None]]
+    ) -> None:
         """In a deployment, make the worker pool wait until the program's old version has stopped.
 
         The pool is reported as ready as soon as one worker has loaded. The cluster may have no room for the
@@ -381,9 +383,10 @@ class Supervisor:
         return True
 
     async def _wait_at_gate(self, slot: _Slot) -> None:
-        if self.gated is not None and self._check is not None and not self._gate_passed.is_set():
+        if self._check is not None and not self._gate_passed.is_set():
             await self._check(self.gated)
-            await self.gated.wait_async(lambda: slot.is_leaving or self._is_stopping)
+            if self.gated is not None:
+                await self.gated.wait_async(lambda: slot.is_leaving or self._is_stopping)
             if not (slot.is_leaving or self._is_stopping):
                 self._gate_passed.set()
 

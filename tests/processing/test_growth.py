@@ -197,6 +197,35 @@ def test_a_plain_side_of_a_join_must_be_regrouped_too(world: GrowthWorld) -> Non
     assert world.values() == ["$"] * len(KEYS)
 
 
+@pytest.mark.parametrize("until", ["end", None])
+def test_a_program_that_does_not_fit_the_state_adds_no_partitions(world: GrowthWorld, until: Any) -> None:
+    def run(size: str, partitions: int | None, until: Any) -> None:
+        names = regroup("in", partitions=partitions), "out", "g"
+        world.process(windows.tumbling(size, agg.count()), until, names, event_time=EventTime(0))
+
+    world.feed()
+    run("1m", None, "end")
+    with pytest.raises(StateMismatch, match="tumbling"):
+        run("2m", 8, until)
+    assert world.sizes() == [2, 2]
+
+
+def test_a_log_that_knew_fewer_partitions_loads_a_whole_table(world: GrowthWorld) -> None:
+    async def grow() -> None:
+        async with world.log("other") as log, log.producer() as producer:
+            await log.add_partitions("in", 2, allow_key_reorder=True)
+            await producer.send("in", b"new", b"key", partition=3)
+
+    async def look_before_and_after(log: aio.Log) -> dict[bytes, Any]:
+        async with log.table("in"):
+            pass
+        await world.loop.run_as("other", grow())
+        async with log.table("in") as table:
+            return dict(table.items())
+
+    assert world.ask(look_before_and_after) == {b"key": b"new"}
+
+
 def test_a_pipeline_without_regroup_ends_with_more_partitions_after_one_rewind(world: GrowthWorld) -> None:
     world.feed()
     world.process(collect, state=State())
@@ -435,6 +464,7 @@ def test_no_move_begins_while_the_previous_program_runs(world: GrowthWorld, capl
     world.launch(8, "new")
     world.feed()
     run_until(world, lambda: world.loop.run_for(1) or "waiting to add partitions" in caplog.text)
+    assert "stop the program that still runs" in caplog.text
     assert world.sizes() == [2, 2]
     world.check()
     world.loop.kill("old")

@@ -39,7 +39,7 @@ from raftlog.util.commands import shell_command
 
 log = logging.getLogger("raftlog.client")
 
-_WARNING_S: Final = 60.0
+_WARNING_S: Final = 15.0
 
 
 async def needed_move(cluster: ClusterClient, stage: Stage, topics: Mapping[str, TopicRow]) -> Move | None:
@@ -62,7 +62,7 @@ async def needed_move(cluster: ClusterClient, stage: Stage, topics: Mapping[str,
             f"{problem}, because all its sources must grow together, and {plain[0]!r} is a plain topic with "
             f"{counts[plain[0]]} partitions",
             hint=f'regroup that topic too: pass raftlog.regroup("{plain[0]}") in its place. If the group '
-            f"already has state, also stop all workers and run {rewind}; {REPLAY_EFFECTS}",
+            f"has built state from that topic, also stop all workers and run {rewind}; {REPLAY_EFFECTS}",
         )
     if state in topics and await sources_of_state(cluster, stage.group):
         counts[state] = len(topics[state].partitions)
@@ -129,9 +129,9 @@ class Grower:
         seen, changed_at, warn_at = None, -inf, clock() + _WARNING_S
         try:
             while not self._is_stopped() and (move := await self._find_move(group, wanted)) is not None:
-                self._stats.moving = str(move)
-                if move.records is not None and move != seen:
-                    seen, changed_at = move, clock()
+                if move != seen:
+                    self._stats.moving, seen = str(move), move
+                    changed_at = changed_at if move.records is None else clock()
                 try:
                     if clock() - changed_at >= PATIENCE_S:
                         await self._take_over(move, wanted)
@@ -139,9 +139,12 @@ class Grower:
                 except ProducerFenced:
                     changed_at = clock()
                 except (GroupNotEmpty, TransactionAborted, DeliveryFailed, MissedTombstones) as error:
+                    if is_blocked := isinstance(error, GroupNotEmpty):
+                        self._stats.moving = f"waiting for the previous workers of group {group} to stop"
                     if clock() >= warn_at:
                         warn_at = inf
-                        log.warning("group %s: waiting to add partitions: %s", group, error)
+                        cause = "stop the program that still runs this pipeline" if is_blocked else error
+                        log.warning("group %s: waiting to add partitions: %s", group, cause)
                 await asyncio.sleep(CHECK_S)
         except Stopped:
             log.warning("a worker has stopped while %s; the next one will continue", self._stats.moving)
