@@ -168,7 +168,7 @@ class PaneWindows(NamedFixedWindows):
         """Close a window without an output. Its dead letter keeps its result."""
         self._close_window(scope, slot, (scope.timer(slot) or 0) + 1)
 
-    def dead_letter_value(self, scope: Scope, slot: bytes) -> bytes:
+    def failed_timer_value(self, scope: Scope, slot: bytes) -> bytes:
         """Return the failed window as a list of [start, end, result]. The result is null if it overflows."""
         parts = self._close_window(scope, slot, end := (scope.timer(slot) or 0) + 1)
         try:

@@ -194,9 +194,9 @@ class WindowOperator(Window, Operator):
         """
         self._store(scope, slot, self._split(self._codec.decode(slot, scope.get(slot)))[1])
 
-    def dead_letter_value(self, scope: Scope, slot: bytes) -> bytes:
+    def dead_letter_value(self, slot: bytes, value: bytes) -> bytes:
         """Return the failed window as a list of [start, end, aggregate]."""
-        return self._codec.encode_list(self._split(self._codec.decode(slot, scope.get(slot)))[0])
+        return self._codec.encode_list(self._split(self._codec.decode(slot, value))[0])
 
     def on_retried_window(self, scope: Scope, value: bytes) -> list[Output]:
         """Return the outputs for a dead-lettered window that the user has retried."""
