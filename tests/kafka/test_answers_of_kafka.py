@@ -287,6 +287,11 @@ def test_names_of_groups_and_transactions_may_be_long(cluster: LocalCluster, cli
     Member(cluster, name).leave()
     with cluster.log.consumer(TOPIC, group=name) as consumer:
         consumer.poll(timeout=0)
+    # The first lookup creates the coordinators, which an earlier test may not have done.
+    until(
+        "transactions have coordinators",
+        lambda: not client.ask("find_coordinator", 2, key="t", key_type=1).error_code,
+    )
     for length, expected in ((1_000, ErrorCode.none), (1_001, ErrorCode.invalid_request)):
         answer = client.ask(
             "init_producer_id",

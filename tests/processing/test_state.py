@@ -444,9 +444,9 @@ def test_state_of_a_newer_release(world: StateWorld) -> None:
     world.add("a")
     world.count()
     progress = json.loads(world.records("g.state")[-1].value)
-    world.write([(b"p", json.dumps({"version": 4}).encode(), 0)], "g.state")
+    world.write([(b"p", json.dumps({"version": 5}).encode(), 0)], "g.state")
     world.add("a")
-    assert "install the newer release" in mismatch(world, "has format version 4, but this release reads 3")
+    assert "install the newer release" in mismatch(world, "has format version 5, but this release reads 4")
     world.write([(b"p", json.dumps(progress).encode(), 0)], "g.state")
     world.count()
     assert world.values() == ["a1", "a2"]
