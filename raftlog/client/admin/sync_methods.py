@@ -157,7 +157,7 @@ class BlockingMethods(ABC):
         few seconds. Consumers read them too, unless they were created with ``assign``.
 
         The change is rejected for a compacted topic that has records, for the source of a pipeline with
-        state, and for a queue's results topic if results would be lost.
+        state or of a table with upserts, and for a queue's results topic if results would be lost.
 
         Args:
             name: The topic's name.
