@@ -88,7 +88,8 @@ def stage_of(topic: str) -> str:
 def group_of_state(topic: str) -> str | None:
     """Return the group whose state topic would have this name, or None if it is no such name.
 
-    The result is wrong for a group whose name is so long that :func:`state_topic_of` has shortened it.
+    :func:`state_topic_of` shortens very long group names. For such a topic, this function returns the
+    shortened name, which no group has.
     """
     return topic.removesuffix(_STATE_SUFFIX) if topic.endswith(_STATE_SUFFIX) else None
 
