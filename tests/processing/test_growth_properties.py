@@ -166,8 +166,8 @@ def test_a_growing_pipeline_equals_duckdb(name: str, seed: int, monkeypatch: pyt
         replace_program(6)
         world.loop.run_for(30)
         is_feeding = False
-        # A killed mover's transaction can block the workers for a minute. Idleness closes the last windows.
-        world.loop.run_for(70)
+        # This is less than a plain producer's transaction timeout, for which a killed mover must not block.
+        world.loop.run_for(40)  # idleness alone closes the last windows
         feeder.result()
         assert len(world.ask(lambda log: log.describe_topic("g.state")).partitions) == 6
         assert world.records("g.late") == []

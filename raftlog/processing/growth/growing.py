@@ -192,8 +192,12 @@ class Grower:
         views = [await cluster.topic(name, timeout=CALL_TIMEOUT_S) for name in sources]
         state_view = await cluster.topic(state, timeout=CALL_TIMEOUT_S) if has_state else None
         partitioner = DefaultPartitioner(cluster.runtime.random, self._work.producer_config().partitioner)
-        # The id begins like those of the pipeline's workers, so that their permission covers it.
-        config = ProducerConfig(transactional_id=f"{self._work.pipeline[:200]}-raftlog.mover")
+        config = ProducerConfig(
+            # The id begins like those of the pipeline's workers, so that their permission covers it.
+            transactional_id=f"{self._work.pipeline[:200]}-raftlog.mover",
+            # If this mover is killed, workers that join wait until its open transaction has timed out.
+            transaction_timeout_ms=max(self._work.config.transaction_timeout_ms, round(PATIENCE_S * 1000)),
+        )
         log.info("%s", move)
         async with Producer(cluster, config) as producer:
             await Mover(cluster, producer, partitioner, move, views, state_view, self._note_progress).run()
