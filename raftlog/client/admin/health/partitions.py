@@ -139,7 +139,7 @@ def _unreadable_records(
         )
     else:
         command = unclean_election_command(topic.name, survey.cluster.name)
-        otherwise = f"if the fault is permanent, {command} accepts the loss"
+        otherwise = f"if the fault is permanent, {command} accepts this loss and any later one"
     return Problem(
         "repair",
         "failing" if is_down else "attention",
@@ -171,7 +171,7 @@ def missing_records(survey: Survey) -> Iterator[Problem]:
                     "no other replica has them",
                     f"{skip} reads the remaining records, and "
                     f"{unclean_election_command(topic.name, cluster)} lets "
-                    "all consumers skip the lost ones",
+                    "all consumers skip the lost ones, and any that are lost later",
                 )
 
 
