@@ -105,44 +105,47 @@ def section(part: str, content: Callable[[Figures], str]) -> Block:
 
 
 def headline(results: Results) -> str:
-    """Return a table of the main figures, each with the machine on which it was measured."""
-    latency, throughput, failover, kafka, pipeline = (
-        results[name]["figures"] for name in BLOCKS["headline"].parts
-    )
-    rates, faults, backlog = throughput["rates"]["tcp"], failover["faults"], pipeline["backlog"]
+    """Return a table of the main figures, each beside the last release's, and with its machine."""
+    value_bytes = number(results["throughput"]["figures"]["value_bytes"], 1)
     kafka_version = results["kafka"]["conditions"]["versions"]["Kafka"]
+    titles = {
+        "throughput": f"one Python process sends, or reads, JSON of {value_bytes} bytes",
+        "latency": "one record is replicated, synced and acknowledged",
+        "failover": "writes resume after the leader is killed, or falls silent",
+        "kafka": f"throughput beside Kafka {kafka_version} with the same client, if both sync, or neither",
+        "pipeline": "the pipeline above beside Apache Flink, with one broker and records of 100 bytes",
+    }
+    earlier = {part: results[part]["last_release"] for part in titles if "last_release" in results[part]}
     rows = [
-        (
-            "throughput",
-            f"one Python process sends, or reads, JSON of {number(throughput['value_bytes'], 1)} bytes",
-            f"{mid(rates['send'], 2)} or {mid(rates['poll'], 2)} records/s",
-        ),
-        (
-            "latency",
-            "one record is replicated, synced and acknowledged",
-            f"{mid(latency['latency']['raftlog']['ack_p50_ms'], 2)} ms",
-        ),
-        (
-            "failover",
-            "writes resume after the leader is killed, or falls silent",
-            f"{mid(faults['killed']['stall_ms'], 2)} or {mid(faults['silent']['stall_ms'], 2)} ms",
-        ),
-        (
-            "kafka",
-            f"throughput beside Kafka {kafka_version} with the same client, if both sync, or neither",
-            f"{kafka_ratios(kafka, 'synced')}, or {kafka_ratios(kafka, 'unsynced')} times",
-        ),
-        (
-            "pipeline",
-            "the pipeline above beside Apache Flink, with one broker and records of 100 bytes",
-            f"{ratio(backlog['raftlog']['per_s'], backlog['flink']['per_s']):.2f} times",
-        ),
+        [
+            title,
+            main_figure(part, results[part]["figures"]),
+            main_figure(part, earlier[part]["figures"]) if part in earlier else "not measured",
+            machine(results[part]["conditions"]),
+        ]
+        for part, title in titles.items()
     ]
-    versions = " and ".join(sorted({results[part]["conditions"]["versions"]["raftlog"] for part, *_ in rows}))
-    return table(
-        [f"raftlog {versions}", "median", "machine"],
-        [[what, figure, machine(results[part]["conditions"])] for part, what, figure in rows],
-    )
+    now = " and ".join(sorted({results[part]["conditions"]["versions"]["raftlog"] for part in titles}))
+    before = " and ".join(sorted({each["version"] for each in earlier.values()})) or "the release before"
+    return table(["medians", f"raftlog {now}", f"{before}, in the same run", "machine"], rows)
+
+
+def main_figure(part: str, figures: Figures) -> str:
+    """Return the figure of a part that the README shows."""
+    match part:
+        case "throughput":
+            rates = figures["rates"]["tcp"]
+            return f"{mid(rates['send'], 2)} or {mid(rates['poll'], 2)} records/s"
+        case "latency":
+            return f"{mid(figures['latency']['raftlog']['ack_p50_ms'], 2)} ms"
+        case "failover":
+            faults = figures["faults"]
+            return f"{mid(faults['killed']['stall_ms'], 2)} or {mid(faults['silent']['stall_ms'], 2)} ms"
+        case "kafka":
+            return f"{kafka_ratios(figures, 'synced')}, or {kafka_ratios(figures, 'unsynced')} times"
+        case _:
+            backlog = figures["backlog"]
+            return f"{ratio(backlog['raftlog']['per_s'], backlog['flink']['per_s']):.2f} times"
 
 
 def kafka_ratios(figures: Figures, durability: str) -> str:

@@ -16,7 +16,6 @@ import argparse
 import json
 import math
 import os
-import runpy
 import subprocess
 import sys
 import tempfile
@@ -30,8 +29,8 @@ from statistics import median
 from typing import Any, Final, TypeAlias
 
 from _regress_workloads import WORKLOADS
+from _releases import LAST_COMMIT, ROOT, CannotCompare, unpack
 
-ROOT: Final = Path(__file__).resolve().parents[1]
 TOLERANCE: Final = 0.1
 SEEDS: Final = 1
 SLACK: Final = {"sends": 10, "syncs": 6, "wake-ups": 30, "bytes sent": 4096, "bytes written": 4096}
@@ -43,10 +42,6 @@ _COLUMNS: Final = ("brokers instructions", "client instructions", "elapsed µs")
 
 Runs: TypeAlias = Sequence[dict[str, Any]]
 """The runs of one workload, one for each seed. See ``regress_worker.run_once``."""
-
-
-class CannotCompare(Exception):
-    """One of the two versions could not be unpacked or run."""
 
 
 @dataclass(frozen=True)
@@ -99,21 +94,6 @@ def grown_functions(baseline: Runs, current: Runs) -> list[tuple[str, float]]:
     return (Counter(current[0]["profile"]) - Counter(baseline[0]["profile"])).most_common(PROFILE_LINES)
 
 
-def unpack(commit: str, folder: Path) -> Path:
-    """Write the package ``raftlog`` of a commit into a new folder, and return the folder."""
-    archive = subprocess.run(
-        ["git", "archive", commit, "raftlog"], cwd=ROOT, capture_output=True, check=False
-    )
-    if archive.returncode:
-        raise CannotCompare(
-            f"cannot read commit {commit}: {archive.stderr.decode().strip()}; in a shallow clone, run "
-            "`git fetch --unshallow --tags`"
-        )
-    folder.mkdir()
-    subprocess.run(["tar", "-x", "-C", folder], input=archive.stdout, check=True)
-    return folder
-
-
 @contextmanager
 def counting(code: Path, workloads: Sequence[str], seeds: int) -> Iterator[Iterator[Runs]]:
     """Start the workloads with the package ``raftlog`` in ``code``, and yield an iterator over their runs."""
@@ -142,10 +122,9 @@ def counting(code: Path, workloads: Sequence[str], seeds: int) -> Iterator[Itera
 
 def parse_arguments(arguments: Sequence[str] | None) -> argparse.Namespace:
     """Parse the command line. The names of the chosen workloads are in the attribute ``workloads``."""
-    last_release = runpy.run_path(str(ROOT / "tools" / "release" / "earlier.py"))["LAST_RELEASE"]
     parser = argparse.ArgumentParser(description="Fail if the working tree costs more than the last release.")
     parser.add_argument(
-        "--baseline", default=last_release, metavar="COMMIT", help="compare with this commit (%(default)s)"
+        "--baseline", default=LAST_COMMIT, metavar="COMMIT", help="compare with this commit (%(default)s)"
     )
     parser.add_argument(
         "--tolerance", type=float, default=TOLERANCE, help="the allowed increase of a cost (%(default)s)"

@@ -28,6 +28,7 @@ from typing import Any, Final, NamedTuple
 
 import page
 from _conditions import ROOT, conditions
+from _releases import LAST_COMMIT, LAST_VERSION, unpack
 from _report import console, write
 from contenders.base import running
 from contenders.on_kafka import SHARED, KafkaBrokers, SharedBrokers
@@ -52,6 +53,7 @@ class Part(NamedTuple):
         limit_s: The time after which it counts as failed.
         libraries: Folders that precede the environment's own packages.
         shares_kafka: Whether it uses the same Kafka brokers as the part before, which are warm already.
+        with_last_release: Whether it is run again at once with the code of the last release.
     """
 
     command: str
@@ -60,6 +62,7 @@ class Part(NamedTuple):
     limit_s: float = 300
     libraries: tuple[str, ...] = ()
     shares_kafka: bool = False
+    with_last_release: bool = False
 
 
 # Of the parts that share Kafka, `producers` is first and `process` is last. Consumers and transactions leave
@@ -78,6 +81,7 @@ PARTS: Final = {
         ("ray", "NATS", "nats-py", *_KAFKA),
         _WARM_LIMIT_S,
         shares_kafka=True,
+        with_last_release=True,
     ),
     "kafka": Part(
         "kafka_clients.py",
@@ -85,6 +89,7 @@ PARTS: Final = {
         ("ray", *_KAFKA),
         _WARM_LIMIT_S,
         shares_kafka=True,
+        with_last_release=True,
     ),
     "process": Part(
         "process.py",
@@ -93,15 +98,21 @@ PARTS: Final = {
         _WARM_LIMIT_S,
         shares_kafka=True,
     ),
-    "throughput": Part("throughput.py", "--rounds 1 --seconds 0.1", ("ray",)),
-    "failover": Part("failover.py", "--rounds 1", ("ray",)),
+    "throughput": Part("throughput.py", "--rounds 1 --seconds 0.1", ("ray",), with_last_release=True),
+    "failover": Part("failover.py", "--rounds 1", ("ray",), with_last_release=True),
     "network": Part("network.py", "--rounds 1 --calls 20 --seconds 0.02 --warm-up 0", _KAFKA, _WARM_LIMIT_S),
     "models": Part("models.py", "--scale 0.125", ("ray", "onnxruntime")),
     # With fewer records, Flink would finish before its first checkpoint.
     "windows": Part(
         "windows.py flink --records 1000000", "--rounds 1 --records 20000 --warm-ups 0", ("Java",), 900
     ),
-    "pipeline": Part("pipeline.py", "--rounds 1 --records 20000 --warm-ups 0 --windows 1", ("Java",), 900),
+    "pipeline": Part(
+        "pipeline.py",
+        "--rounds 1 --records 20000 --warm-ups 0 --windows 1",
+        ("Java",),
+        900,
+        with_last_release=True,
+    ),
     "peers": Part(
         "peers.py", "--rounds 1 --records 10000", ("quixstreams", "bytewax"), 900, libraries=(QUIX,)
     ),
@@ -138,18 +149,30 @@ def run_part(part: Part, *, is_quick: bool, variables: Mapping[str, str]) -> dic
     """Run a part's script with further environment variables, and return its result. Raise if it fails."""
     found = conditions(part.uses, part.libraries)
     command = f"{part.command} {part.quick}" if is_quick else part.command
-    script, *options = shlex.split(command)
     began = time.monotonic()
+    result = {"command": command, "conditions": found, "figures": run_script(part, command, ROOT, variables)}
+    if part.with_last_release:
+        console.rule(f"the same with raftlog {LAST_VERSION}")
+        with tempfile.TemporaryDirectory(prefix="raftlog-release-") as folder:
+            figures = run_script(part, command, unpack(LAST_COMMIT, Path(folder) / "code"), variables)
+        result["last_release"] = {"version": LAST_VERSION, "figures": figures}
+    return result | {"seconds": time.monotonic() - began}
+
+
+def run_script(part: Part, command: str, code: Path, variables: Mapping[str, str]) -> Any:
+    """Run a script with the package ``raftlog`` in the folder ``code``, and return its figures."""
+    script, *options = shlex.split(command)
     # The folder takes all that the script leaves if it is killed. Ray's sockets need its name to be short.
     with tempfile.TemporaryDirectory(prefix="bench", ignore_cleanup_errors=True) as folder:
         output = Path(folder) / "figures.json"
         environment = os.environ | {
             **variables,
             "TMPDIR": folder,
-            "PYTHONPATH": os.pathsep.join([str(ROOT), *part.libraries]),
+            "PYTHONPATH": os.pathsep.join([str(code), *part.libraries]),
         }
         process = subprocess.Popen(
-            [sys.executable, Path(__file__).parent / script, *options, "--json", output],
+            [sys.executable, Path(__file__).resolve().parent / script, *options, "--json", output],
+            cwd=code,  # Ray's workers import from the driver's working directory first.
             env=environment,
             start_new_session=True,
         )
@@ -158,8 +181,7 @@ def run_part(part: Part, *, is_quick: bool, variables: Mapping[str, str]) -> dic
                 raise RuntimeError(f"{script} exited with status {status}")
         finally:
             stop(process)
-        figures = json.loads(output.read_text())
-    return {"command": command, "seconds": time.monotonic() - began, "conditions": found, "figures": figures}
+        return json.loads(output.read_text())
 
 
 def stop(process: subprocess.Popen[bytes]) -> None:

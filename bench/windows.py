@@ -24,6 +24,7 @@ from statistics import median
 from typing import Any, Final, NamedTuple
 from uuid import uuid4
 
+from _releases import ROOT, unpack
 from _report import arguments, console, write
 from _rounds import Metrics, Rounds, alternate, in_new_process
 from contenders import on_flink
@@ -33,7 +34,6 @@ import raftlog
 from raftlog import Log
 from raftlog.testing import LocalCluster
 
-ROOT: Final = Path(__file__).parents[1]
 RELEASE_1_2: Final = "f24dd41e"
 KEY_COUNTS: Final = (1000, 100_000)
 CHECKPOINT_S: Final = 1.0
@@ -185,9 +185,7 @@ def compare_with_flink(log: Log, records: int, rounds: int, warm_ups: int) -> di
 def unpacked(commit: str) -> Iterator[Path]:
     """Yield a temporary folder with the package as of this commit."""
     with tempfile.TemporaryDirectory() as folder:
-        packed = subprocess.check_output(["git", "-C", ROOT, "archive", commit, "raftlog"])
-        subprocess.run(["tar", "-x", "-C", folder], input=packed, check=True)
-        yield Path(folder)
+        yield unpack(commit, Path(folder) / "release")
 
 
 def in_release(code: Path, contender: str, log: Log, *given: Any) -> Metrics:
