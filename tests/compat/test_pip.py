@@ -1,9 +1,10 @@
 """pip installs exactly the checkout's files, whatever was built in the clone before."""
 
 import pytest
+from earlier_code import ROOT
 from installations import CURRENT, Clone, Installation
 
-from tools.release.checkout import changes, version
+from tools.release.checkout import version
 from tools.release.earlier import LAST_RELEASE, RELEASES
 
 
@@ -20,6 +21,7 @@ def test_an_upgrade_removes_stale_modules_and_a_rollback_brings_none_back(tmp_pa
     assert (clone.folder / "raftlog.egg-info").exists()
     assert clone.run(user.python, "-c", "import raftlog; print(raftlog.__version__)").strip() == version()
 
-    assert "$ rm -rf build\n" in changes()
-    clone.run("rm", "-rf", "build")
     user.install(clone, LAST_RELEASE)
+    assert "$ rm -rf build\n" in (ROOT / "changelog/1.4.0.md").read_text()
+    clone.run("rm", "-rf", "build")
+    user.install(clone, RELEASES["1.3.0"])

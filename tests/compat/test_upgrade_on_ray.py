@@ -12,7 +12,9 @@ import tempfile
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator
+from itertools import product
 from pathlib import Path
+from typing import Any
 
 import pytest
 from earlier_code import ROOT
@@ -21,6 +23,7 @@ from ray_nodes import BIN, RayNodes
 from waiting import until
 
 from raftlog.state.metadata import FEATURE_LEVEL_MAX
+from raftlog.testing import LocalCluster
 from tools.release.checkout import changes, version
 from tools.release.earlier import LAST_RELEASE, RELEASES
 
@@ -48,10 +51,13 @@ def poll(what: str, condition: Callable[[], object]) -> None:
 class Upgrade:
     """A Ray cluster with a fault-tolerant head, on which nodes and commands can run either release.
 
-    Each node has a virtual environment of its own, into which pip installs from one clone.
+    Each node has a virtual environment of its own, into which pip installs from one clone. The programs
+    mirror a topic from the Kafka port of the cluster ``kafka``.
     """
 
-    def __init__(self, folder: Path, sessions: str) -> None:
+    def __init__(self, folder: Path, sessions: str, kafka: LocalCluster) -> None:
+        self._kafka = kafka
+        kafka.log.create_topic("payments", partitions=1)
         self.old = LAST_RELEASE
         self.new = CURRENT
         self.archive = (folder / "archive").as_uri()
@@ -148,9 +154,6 @@ class Upgrade:
             case ["raftlog", "shutdown"]:
                 here.raftlog("shutdown")
             case ["pip", "install", "--upgrade", "."]:
-                if release == self.old:
-                    for preparation in commands_under(r"Back to [\d.]+"):
-                        self._clone.run(*preparation)
                 for node in nodes:
                     self._installed[node].install(self._clone, release)
             case ["ray", "stop"]:  # The real command would stop all nodes on this machine.
@@ -170,21 +173,24 @@ class Upgrade:
         self.written += numbers
 
     def count_clicks(self, release: str) -> None:
-        """Send 47 seconds of clicks, and count them by the minute. The last windows stay open."""
+        """Send 47 seconds of clicks and payments, and process them. The last windows stay open."""
         seconds = range(len(self._clicks), len(self._clicks) + 47)
         clicks = [(f"user-{second % 7}", f"page-{second % 5}", second) for second in seconds]
+        with self._kafka.log.producer() as producer:
+            producer.send_batch("payments", [b"%d" % second for second in seconds])
         self._run_pipeline(release, "batch", "end", clicks)
         self._clicks += clicks
 
     def _run_pipeline(self, release: str, name: str, until: str, clicks: list[tuple[str, str, int]]) -> None:
-        done = self.of(release).run("python", str(COUNT_CLICKS), name, until, input=json.dumps(clicks))
+        command = ("python", str(COUNT_CLICKS), name, self._kafka.kafka_servers, until)
+        done = self.of(release).run(*command, input=json.dumps(clicks))
         assert done.returncode == 0, done.stderr
 
     def deploy(self) -> None:
         """Deploy a second pipeline over the same clicks, with the old release."""
         (code := self._folder / "code").mkdir()
         shutil.copy(COUNT_CLICKS, code)
-        command = ("python", COUNT_CLICKS.name, "live")
+        command = ("python", COUNT_CLICKS.name, "live", self._kafka.kafka_servers)
         self.of(self.old).raftlog("deploy", "live", "--working-dir", str(code), "--", *command)
 
     def check_deployment(self, release: str) -> None:
@@ -205,30 +211,46 @@ class Upgrade:
         poll("the program has processed all clicks", has_caught_up)
         poll("the deployment is running", is_running)
 
-    def drain_and_check_counts(self, release: str) -> None:
-        """Close the windows of both pipelines, and assert that each was written once, with all its clicks."""
-        raftlog = self.of(release).raftlog
-        raftlog("deployments", "delete", "live", "--yes")
+    def drain_and_check_results(self, release: str) -> None:
+        """Close the windows of both programs, and assert that each result was written once, and is right."""
+        self.of(release).raftlog("deployments", "delete", "live", "--yes")
+        by_user, by_page = (
+            Counter((click[column], click[2] // 60 * 60) for click in self._clicks) for column in (0, 1)
+        )
+        hopping = Counter(
+            (user, second // 5 * 5 - back) for user, _, second in self._clicks for back in range(0, 240, 5)
+        )
+        pairs = [
+            (user, [clicked, viewed])
+            for (user, _, clicked), (viewer, _, viewed) in product(self._clicks, repeat=2)
+            if user == viewer and abs(clicked - viewed) <= 10
+        ]
+        counts = {"users": by_user, "pages": by_page, "regrouped": by_page, "hopping": hopping}
         for name in ("batch", "live"):
             self._run_pipeline(release, name, "drain", [])
-            for column, topic in ((0, f"{name}-users"), (1, f"{name}-pages"), (1, f"{name}-regrouped")):
-                lines = raftlog("consume", topic, "--format", "%k %v").splitlines()
-                windows = [
-                    (key, json.loads(window)) for key, window in (line.split(" ", 1) for line in lines)
-                ]
-                written = sorted(((key, window["start"]), window["value"]) for key, window in windows)
-                expected = Counter((click[column], click[2] // 60 * 60_000) for click in self._clicks)
-                assert written == sorted(expected.items()), topic
+            for topic, expected in counts.items():
+                windows = self._read(f"{name}-{topic}")
+                written = sorted(((key, each["start"] // 1000), each["value"]) for key, each in windows)
+                assert written == sorted(expected.items()), f"{name}-{topic}"
+            assert sorted(self._read(f"{name}-pairs")) == sorted(pairs)
+            assert self.nodes.values(f"{name}-payments") == [second for *_, second in self._clicks]
+
+    def _read(self, topic: str) -> list[tuple[str, Any]]:
+        lines = self.nodes.raftlog("consume", topic, "--format", "%k %v").splitlines()
+        return [(key, json.loads(value)) for key, value in (line.split(" ", 1) for line in lines)]
 
 
 @pytest.fixture
 def upgrade(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Upgrade]:
-    """A running cluster of the last release, with a restored topic, open windows and a deployment."""
+    """A running cluster of the last release, with a restored topic, open state and a deployment."""
     monkeypatch.chdir(tmp_path)  # Ray's processes would otherwise import raftlog from the checkout.
     # raftlog would otherwise remember the cluster of the previous test, and refuse to start with other data.
     monkeypatch.setenv("RAFTLOG_STATE_DIR", str(tmp_path / "state"))
-    with tempfile.TemporaryDirectory(prefix="ray-", ignore_cleanup_errors=True) as sessions:
-        upgrade = Upgrade(tmp_path, sessions)
+    with (
+        tempfile.TemporaryDirectory(prefix="ray-", ignore_cleanup_errors=True) as sessions,
+        LocalCluster(brokers=1, kafka=True) as kafka,
+    ):
+        upgrade = Upgrade(tmp_path, sessions, kafka)
         try:
             upgrade.start_old_cluster()
             upgrade.restore_orders(upgrade.old)
@@ -253,7 +275,7 @@ def test_programs_of_both_releases_work_during_the_upgrade(upgrade):
     upgrade.write(old)
     upgrade.count_clicks(old)
     upgrade.check_deployment(new)
-    upgrade.drain_and_check_counts(new)
+    upgrade.drain_and_check_results(new)
     assert of(old).values("orders") == of(new).values("orders") == upgrade.written
     of(old).raftlog("shutdown")
     assert of(old).raftlog("start", *DATA).count("alive") == len(WORKERS)
@@ -271,19 +293,18 @@ def test_an_upgrade_can_be_rolled_back_until_the_feature_level_is_raised(upgrade
         upgrade.write(release)
         upgrade.check_points(release)
         upgrade.restore_orders(release)
-    upgrade.drain_and_check_counts(upgrade.old)
+    upgrade.drain_and_check_results(upgrade.old)
 
 
 def test_a_stopped_cluster_can_be_upgraded_and_rolled_back_while_ray_keeps_running(upgrade):
-    # This release has the same feature level as the last one, so `raftlog upgrade` does not prevent a return.
-    for release in (upgrade.new, upgrade.old, upgrade.new):
-        upgrade.change_stopped_cluster(release, is_final=release == upgrade.new)
+    for release, is_final in ((upgrade.new, False), (upgrade.old, False), (upgrade.new, True)):
+        upgrade.change_stopped_cluster(release, is_final=is_final)
         upgrade.count_clicks(release)
         upgrade.check_deployment(release)
         upgrade.write(release)
         upgrade.check_points(release)
         upgrade.restore_orders(release)
-    upgrade.drain_and_check_counts(upgrade.new)
+    upgrade.drain_and_check_results(upgrade.new)
     assert upgrade.of(upgrade.new).values("orders") == upgrade.written
 
 

@@ -1,8 +1,9 @@
 """Counts clicks by the minute: for each user, and for each page with hand-built stages and with ``regroup``.
+It also counts them in hopping windows, joins them with views, and mirrors Kafka's topic ``payments``.
 
-This program is written for release 1.3.0. ``count_clicks.py NAME UNTIL`` sends the clicks that stdin lists,
-and processes all clicks. Without UNTIL, the program keeps running as a deployment, and notes in the topic
-``runs`` which version it has imported.
+This program is written for release 1.4.0. ``count_clicks.py NAME KAFKA UNTIL`` sends the clicks that stdin
+lists, with a view for each, and processes all records. Without UNTIL, the program keeps running as a
+deployment, and notes in the topic ``runs`` which version it has imported.
 """
 
 import json
@@ -10,10 +11,11 @@ import sys
 
 import raftlog
 
-name, until = sys.argv[1], sys.argv[2] if len(sys.argv) > 2 else None
+name, kafka, until = sys.argv[1], sys.argv[2], sys.argv[3] if len(sys.argv) > 3 else None
 log = raftlog.connect()
 log.create_topic("runs", exist_ok=True)
-for topic in ("clicks", f"{name}-users", f"{name}-by-page", f"{name}-pages", f"{name}-regrouped"):
+results = [f"{name}-{each}" for each in ("users", "by-page", "pages", "regrouped", "hopping", "pairs")]
+for topic in ("clicks", "views", *results):
     log.create_topic(topic, partitions=3, exist_ok=True)
 
 with log.producer() as producer:
@@ -22,21 +24,34 @@ with log.producer() as producer:
     else:
         for user, page, second in json.load(sys.stdin):
             producer.send("clicks", page.encode(), key=user.encode(), timestamp_ms=second * 1000)
+            producer.send("views", page.encode(), key=user.encode(), timestamp_ms=second * 1000)
 
 
 def key_by_page(click):
     return raftlog.Output(b"click", key=click.value)
 
 
+def seconds_of(click, view):
+    return json.dumps([click.timestamp_ms // 1000, view.timestamp_ms // 1000]).encode()
+
+
+mirror = log.mirror(
+    f"{name}-payments", {"bootstrap.servers": kafka}, source="payments", until=until and "end"
+)
 count = raftlog.windows.tumbling("1m", lambda clicks, record: clicks + 1, initial=0)
 named_count = raftlog.windows.tumbling("1m", raftlog.agg.count())
+hopping = raftlog.windows.hopping("4m", "5s", raftlog.agg.count())
+join = raftlog.joins.interval(seconds_of, before="10s", after="10s")
 for source, sink, fn, event_time in (
     ("clicks", f"{name}-users", count, raftlog.EventTime("20s")),
     ("clicks", f"{name}-by-page", key_by_page, raftlog.EventTime("20s", forward=True)),
     (f"{name}-by-page", f"{name}-pages", count, raftlog.EventTime("upstream")),
     (raftlog.regroup("clicks", key_by_page), f"{name}-regrouped", named_count, raftlog.EventTime("20s")),
+    ("clicks", f"{name}-hopping", hopping, raftlog.EventTime("20s")),
+    (["clicks", "views"], f"{name}-pairs", join, raftlog.EventTime("20s")),
 ):
     stage = log.process(source, sink, sink, fn, event_time=event_time, until=until)
     if until is not None:
         stage.wait()
+mirror.wait()
 stage.wait()
