@@ -54,6 +54,8 @@ RUN_JEPSEN := $(BIN)/python -m tests.jepsen $(if $(JARS),--jars $(JARS))
 NO_RAY := RAY_ENABLE_AUTO_CONNECT=0
 # Use 1.5 workers per core, because storage tests wait for the disk. The maximum is 8, because each takes up to 1 GB.
 WORKERS := -n $(shell n=$$(($$(nproc) * 3 / 2)); echo $$((n < 8 ? n : 8)))
+# `make test` has one worker per core. Each worker collects all tests, and the tests on Ray use the time that the workers leave.
+QUICK_WORKERS := -n $(shell n=$$(nproc); echo $$((n < 8 ? n : 8)))
 
 # Every command that a test runs, and every Ray worker, imports much of the environment, so let Python cache bytecode. Ray's
 # own modules are compiled in advance, because its processes wait only 15 seconds for each other to start.
@@ -151,7 +153,7 @@ core: $(READY)  ## Run the Raft core's tests, which must cover all of its branch
 
 quick: $(READY)  ## Run the quick tests that need no Ray
 	$(SAY) "pytest: the quick tests without Ray"
-	@$(NO_RAY) $(PYTEST) $(WORKERS) --dist worksteal -m "not slow and not ray" --ignore=tests/raft --ignore=tests/style
+	@$(NO_RAY) $(PYTEST) $(QUICK_WORKERS) --dist worksteal -m "not slow and not ray" --ignore=tests/raft --ignore=tests/style
 
 on-ray: $(READY)  ## Test each main guarantee once on a real Ray cluster
 ifeq ($(RAY),yes)

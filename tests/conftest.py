@@ -15,6 +15,7 @@ import pytest
 import typer.main
 import typer.testing
 from hypothesis import HealthCheck, settings
+from hypothesis.internal.conjecture import providers
 
 from tests.random_inputs import MORE, recombined
 
@@ -55,6 +56,10 @@ def pytest_configure(config: pytest.Config) -> None:
     # Cache Typer's command tree. Typer would rebuild it for every command that a test runs, which takes
     # longer than most commands do.
     typer.testing._get_command = typer.main.get_command = cache(typer.main.get_command)
+    if config.getoption("hypothesis_profile") in (None, "same"):
+        # Hypothesis parses every imported module of the project for constants to use in examples. That is
+        # slow in a new clone, and a change to any module could change the examples of an unrelated test.
+        providers.is_local_module_file = lambda path: False
 
 
 @pytest.hookimpl(wrapper=True)

@@ -20,10 +20,12 @@ SENDING: Final = re.compile(r"(^|[._])((ask|send)(_\w+)?|(query|request)_\w+|cal
 LEADER: Final = re.compile(r"^_?(known_|current_|find_)?leaders?(_of)?$")
 
 
-def sources(*packages: str) -> Iterator[tuple[str, ast.Module]]:
+def sources(*packages: str, containing: str) -> Iterator[tuple[str, ast.Module]]:
+    """Yield the packages' files that contain a string. Parsing all files would be slow."""
     for package in packages:
         for path in sorted((PACKAGE / package).rglob("*.py")):
-            yield str(path.relative_to(PACKAGE)), ast.parse(path.read_text())
+            if containing in (text := path.read_text()):
+                yield str(path.relative_to(PACKAGE)), ast.parse(text)
 
 
 def files_that_name_the_broker() -> list[str]:
@@ -32,7 +34,7 @@ def files_that_name_the_broker() -> list[str]:
     """
     return [
         file
-        for file, tree in sources("")
+        for file, tree in sources("", containing="raftlog.broker.broker")
         if any(
             isinstance(node, ast.ImportFrom)
             and node.module == "raftlog.broker.broker"
@@ -46,7 +48,8 @@ def choices_between_brokers() -> list[str]:
     """Return the functions that compare a broker id with their own, and then either respond locally or send a
     request.
     """
-    return [f"{file}: {name}" for file, tree in sources("broker", "kafka") for name in choices_in(tree)]
+    trees = sources("broker", "kafka", containing="broker_id")
+    return [f"{file}: {name}" for file, tree in trees for name in choices_in(tree)]
 
 
 def choices_in(tree: ast.AST) -> list[str]:
@@ -59,7 +62,8 @@ def choices_in(tree: ast.AST) -> list[str]:
 
 def notions_of_who_leads() -> list[str]:
     """Return the functions that look up a leader's broker id, and the tables that cache it."""
-    return [f"{file}: {name}" for file, tree in sources("broker", "kafka") for name in notions_in(tree)]
+    trees = sources("broker", "kafka", containing="leader")
+    return [f"{file}: {name}" for file, tree in trees for name in notions_in(tree)]
 
 
 def notions_in(tree: ast.AST) -> list[str]:

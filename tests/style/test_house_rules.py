@@ -94,7 +94,7 @@ def test_checks_that_guard_data_also_run_in_optimised_programs() -> None:
     refuse(
         f"{path.relative_to(ROOT)}:{each.lineno}: write ensure(…)"
         for path in SOURCES
-        if path.is_relative_to(ROOT / "raftlog")
+        if path.is_relative_to(ROOT / "raftlog") and "assert" in path.read_text()
         for each in guards(ast.parse(path.read_text()))
     )
 
