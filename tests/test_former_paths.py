@@ -7,16 +7,20 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 import raftlog
 from raftlog.compat.former_paths import MOVED
 
 
+@pytest.mark.slow
 def test_already_loaded_modules_are_importable_under_their_original_paths() -> None:
     program = [f"import {now}" for now in MOVED.values()]
     program += [f"import {first}; assert {first} is {now}" for first, now in MOVED.items()]
     subprocess.run([sys.executable, "-c", "\n".join(program)], check=True)
 
 
+@pytest.mark.slow
 def test_stale_files_at_the_original_paths_are_never_imported(tmp_path: Path) -> None:
     shutil.copytree(Path(raftlog.__file__).parent, tmp_path / "raftlog")
     for first in MOVED:

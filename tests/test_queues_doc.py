@@ -153,6 +153,7 @@ def test_the_fastapi_recipe_works_on_its_tasks(log, monkeypatch):
     assert log.describe_queue("mails").size == 0
 
 
+@pytest.mark.quick_cases("False")
 @pytest.mark.parametrize("fails", [False, True])
 def test_a_chord_is_done_once_however_often_its_program_runs(log, fails):
     with ThreadPoolExecutor(1) as pool, log.queue("videos") as queue:

@@ -79,6 +79,7 @@ async def names(bucket: Bucket, folder: str, after: str = "") -> list[str]:
     return [each.name async for part in bucket.list(folder, after) for each in part]
 
 
+@pytest.mark.quick_cases("folder")
 def test_an_object_is_created_once(bucket: Bucket) -> None:
     async def main() -> None:
         await bucket.create("cuts/7", b"first")
@@ -113,6 +114,7 @@ def test_one_of_many_concurrent_creations_of_an_object_succeeds(bucket: Bucket) 
     asyncio.run(main())
 
 
+@pytest.mark.quick_cases("folder")
 def test_objects_are_read_in_part_and_as_a_whole(bucket: Bucket) -> None:
     data = bytes(range(256)) * 65_536  # This is large enough for a multipart upload.
 
@@ -132,6 +134,7 @@ def test_objects_are_read_in_part_and_as_a_whole(bucket: Bucket) -> None:
     asyncio.run(main())
 
 
+@pytest.mark.quick_cases("folder")
 def test_an_object_is_written_in_pieces_of_any_size(bucket: Bucket) -> None:
     rng = random.Random(1)
     pieces = [rng.randbytes(rng.choice([0, 1, 1000, 300_000])) for _ in range(100)]
@@ -429,6 +432,7 @@ def test_a_full_or_unwritable_folder_is_not_reported_as_a_missing_object(
                 asyncio.run(work)
 
 
+@pytest.mark.slow
 def test_a_hanging_share_does_not_block_the_event_loops_threads(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -236,6 +236,7 @@ def test_a_slow_down_response_causes_a_backoff(bucket: ObjectStoreBucket, store:
     assert len(store.requests) <= 2
 
 
+@pytest.mark.slow_cases("Google")
 def test_a_repeatedly_interrupted_read_resumes(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(object_store, "_READING", {"max_retries": 0})
     data = bytes(range(256)) * 1000

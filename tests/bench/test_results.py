@@ -57,7 +57,7 @@ def writes(figures):
     return f"import json, sys, pathlib; pathlib.Path(sys.argv[-1]).write_text(json.dumps({figures!r}))"
 
 
-@pytest.mark.quick_cases("exits", "is not installed")
+@pytest.mark.quick_cases("is not installed")
 @pytest.mark.parametrize(
     ("source", "options"),
     [

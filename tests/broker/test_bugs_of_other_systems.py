@@ -198,7 +198,7 @@ def written_at_last(world: World, encoded: bytes) -> int:
             world.loop.run_for(0.02)
 
 
-@pytest.mark.quick_cases("3")
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
 def test_5_membership_changes_during_a_network_partition(seed: int) -> None:
     """nats-io/nats-server#7545: acknowledged messages were lost when the membership changed during a network

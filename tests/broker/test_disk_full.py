@@ -170,6 +170,7 @@ def leaders(world: World, topic: str) -> set[int]:
     }
 
 
+@pytest.mark.slow
 def test_a_leader_with_a_full_disk_transfers_leadership_to_a_broker_with_free_space() -> None:
     """Idle partitions are transferred too. The preferred leader gets them back once it has space."""
     with World(partitions=6) as world:

@@ -136,6 +136,7 @@ def test_a_queue_skips_a_gap(after_loss: Archived) -> None:
     after_loss.cluster.close()
 
 
+@pytest.mark.quick_cases("compacted")
 @pytest.mark.parametrize(
     "topic", [{"cleanup_policy": "compact"}, {"local_retention_bytes": 0}], ids=["compacted", "archived"]
 )

@@ -76,6 +76,7 @@ def test_user_without_permission_is_not_told_that_there_is_no_archive(cluster: L
     assert (told.exit_code, "has no archive" in told.stderr) == (0, True)
 
 
+@pytest.mark.quick_cases("security --login required-alter_security")
 @pytest.mark.parametrize(
     ("command", "method"),
     [("acls allow bob read topics", "allow"), ("security --login required", "alter_security")],

@@ -208,6 +208,7 @@ def test_line_without_a_key_stops_produce_after_writing_the_earlier_lines(run: R
     assert sorted(ok(run("consume", topic)).split()) == ["1", "2"]
 
 
+@pytest.mark.slow
 def test_consume_from_selects_the_starting_position(run: Run, topic: str) -> None:
     ok(run("produce", topic, "-p", "0", input="".join(f"a{i}\n" for i in range(10))))
     ok(run("produce", topic, "-p", "1", input="".join(f"b{i}\n" for i in range(5))))
@@ -275,6 +276,7 @@ def test_start_shows_the_brokers(run: Run) -> None:
     until_passes(are_shown)
 
 
+@pytest.mark.slow
 def test_status_lists_under_replicated_partitions(cluster: LocalCluster, run: Run, topic: str) -> None:
     cluster.kill_broker(2)
     try:
@@ -300,6 +302,7 @@ def test_upgrade_raises_the_feature_level_to_what_all_brokers_support(run: Run) 
     assert f"feature level {FEATURE_LEVEL_MAX}" in done.output
 
 
+@pytest.mark.slow
 def test_negative_from_counts_records_and_not_transaction_markers(
     run: Run, topic: str, cluster: LocalCluster
 ) -> None:

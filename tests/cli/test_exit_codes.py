@@ -143,6 +143,7 @@ def test_invalid_value_is_reported_before_contacting_the_cluster(command: list[s
     assert result.stderr.count("\n") == 1
 
 
+@pytest.mark.slow
 def test_an_internal_error_prints_one_line_unless_a_traceback_is_requested() -> None:
     code = (
         "from raftlog.cli import main, status\n"
@@ -158,6 +159,7 @@ def test_an_internal_error_prints_one_line_unless_a_traceback_is_requested() -> 
     assert "Traceback" in result.stderr
 
 
+@pytest.mark.slow
 def test_stray_prints_of_other_code_stay_out_of_the_output() -> None:
     """When a node dies, Ray's listener prints to sys.stdout regardless of its logging settings."""
     code = (

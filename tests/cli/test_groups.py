@@ -147,7 +147,7 @@ def test_names_and_metadata_are_printed_as_they_are(run: Run, cluster: LocalClus
     assert rows(described, "marked")[0][-1] == metadata
 
 
-@pytest.mark.slow_cases("none")
+@pytest.mark.slow
 @pytest.mark.parametrize("order", ["partition", "none"])
 def test_describe_shows_a_processor_and_keeps_its_error_as_text(run, cluster, monkeypatch, order):
     activity = Activity("waiting", 150, "texts[0] offset 2", "OSError: [bold]down[/x]\x1b[2J\nforged", 30)

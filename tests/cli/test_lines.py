@@ -144,6 +144,7 @@ class Pipe(io.BytesIO):
         return False
 
 
+@pytest.mark.quick_cases("pipe")
 @pytest.mark.parametrize(
     ("kind", "said", "partitions", "written"),
     [

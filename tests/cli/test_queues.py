@@ -6,6 +6,8 @@ import json
 from collections.abc import Callable
 from typing import Any
 
+import pytest
+
 from raftlog import Log
 from raftlog.client.admin import health
 from raftlog.client.admin.descriptions import ClusterDescription
@@ -54,6 +56,7 @@ def test_queues_are_listed_described_reset_and_deleted(run: Run, cluster: LocalC
     assert "has no queue" in gone.output
 
 
+@pytest.mark.slow
 def test_dead_letters_are_revived_once(run: Run, cluster: LocalCluster) -> None:
     ok(run("topics", "create", "films"))
     with Log(cluster.bootstrap) as log, log.queue("films", retries=0) as queue:

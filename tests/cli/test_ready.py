@@ -104,6 +104,7 @@ def test_waiting_automatic_start_is_reported_even_by_a_new_and_empty_pod(volume,
     assert probe(waiting) == (4, "not ready: only 1 of 3 disks are there")
 
 
+@pytest.mark.quick_cases("False")
 @pytest.mark.parametrize("tls", [False, True])
 def test_running_broker_is_reached_without_ray(volume, tls) -> None:
     with LocalCluster(data_dir=volume, tls=tls):

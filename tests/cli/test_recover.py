@@ -251,6 +251,7 @@ def test_a_damaged_copy_is_kept(three: Path) -> None:
         wait_for_replicas(cluster, "orders", [1])
 
 
+@pytest.mark.slow
 def test_data_of_a_newer_release_is_rejected_and_left_unchanged(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -68,6 +68,7 @@ def test_drain_without_a_destination_is_reported(run: Run) -> None:
     assert run("drain", "1", "--undo").stderr == ""
 
 
+@pytest.mark.slow
 def test_a_drained_broker_holds_nothing() -> None:
     with LocalCluster(brokers=2) as cluster:
 

@@ -46,6 +46,7 @@ def _without_rules(cluster: LocalCluster) -> Iterator[None]:
         log.set_quota(dict.fromkeys(quota.limits), user=quota.user, client_id=quota.client_id)
 
 
+@pytest.mark.slow
 def test_users(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     assert "ann" in ok(run("users", "add", "ann", input="secret\n"))
     assert "`raftlog users passwd`" in refused(run("users", "add", "ann", input="secret\n"))

@@ -11,6 +11,7 @@ from raftlog.client.admin import health
 from raftlog.testing.local_cluster import LocalCluster
 
 
+@pytest.mark.quick_cases("scrub-")
 @pytest.mark.parametrize(("kind", "said"), [("repair", "still waiting: the summary\n"), ("scrub", "")])
 def test_a_blocked_repair_is_explained(
     cluster: LocalCluster,

@@ -168,6 +168,7 @@ def as_jsonl(times: list[str]) -> str:
     return "".join(json.dumps({"at": time}) + "\n" for time in times)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("flag", "write"), [("--csv", as_csv), ("--jsonl", as_jsonl)])
 def test_the_command_checks_a_whole_file_before_it_writes(run, flag, write):
     topic = f"dated{flag}"
@@ -186,6 +187,7 @@ def test_the_command_checks_a_whole_file_before_it_writes(run, flag, write):
     assert written == [*["2024-06-05"] * 1000, "2024-06-13", "2024-05-06"]
 
 
+@pytest.mark.quick_cases("options0")
 @pytest.mark.parametrize("options", [("--csv", "--time-format", "%Y"), ("--jsonl", "--spaces", "trim")])
 def test_an_option_that_would_have_no_effect_is_rejected(run, options):
     done = run("produce", "any", *options, input="")

@@ -24,6 +24,7 @@ def ok(result: Any) -> str:
     return str(result.stdout)
 
 
+@pytest.mark.slow
 def test_transactions_list_describe_abort(run: Run, cluster: LocalCluster) -> None:
     assert "payment" not in ok(run("transactions", "list", "--all"))
     ok(run("topics", "create", "ledger", "--partitions", "2"))

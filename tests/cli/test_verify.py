@@ -107,7 +107,7 @@ def segment(folder: Path) -> Path:
     return max(folder.rglob("*.seg"), key=lambda path: path.stat().st_size)
 
 
-@pytest.mark.quick_cases("segment")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "find", [segment, lambda folder: folder / "IDENTITY", lambda folder: folder / "MANIFEST"]
 )
@@ -129,6 +129,7 @@ def test_flipped_bit_is_reported_and_exits_1(data_dir: Path, find: Callable[[Pat
     assert verify(data_dir).exit_code == 0
 
 
+@pytest.mark.slow
 def test_verify_leaves_a_running_broker_alone(data_dir: Path) -> None:
     with LocalCluster(brokers=3, data_dir=data_dir):
         result = verify(data_dir)

@@ -86,6 +86,7 @@ async def process(log, producer, partition):
         raise error.__cause__ from None
 
 
+@pytest.mark.slow_cases("process")
 @pytest.mark.parametrize("use", [send, send_batch, send_with_a_new_producer, assign, commit_offsets, process])
 def test_a_partition_can_be_used_as_soon_as_another_client_has_added_it(use):
     with IdleWorld() as world:

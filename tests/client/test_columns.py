@@ -56,6 +56,7 @@ async def rows(consumer: aio.Consumer, count: int, **arguments: Any) -> list[dic
     return found
 
 
+@pytest.mark.slow_cases(1)
 @pytest.mark.parametrize("per_batch", [1, 10, 63, 64, 500])
 def test_all_rows_are_read_in_order_within_each_partition(world: SimWorld, per_batch: int) -> None:
     partitions = world.cluster.create(TOPIC, 3)

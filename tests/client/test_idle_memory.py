@@ -55,7 +55,7 @@ def test_polling_an_idle_topic_does_not_leak(world: SimWorld) -> None:
     consume(world, work)
 
 
-@pytest.mark.quick_cases("delivery")
+@pytest.mark.slow
 @pytest.mark.parametrize("what", ["room", "flush", "delivery"])
 def test_waiting_during_an_outage_does_not_leak(world: SimWorld, what: str) -> None:
     (partition,) = world.cluster.create(TOPIC)

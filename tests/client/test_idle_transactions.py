@@ -107,6 +107,7 @@ def test_only_the_newest_expired_ids_are_kept(world, monkeypatch):
     assert world.values("out") == [b"a", b"b"]
 
 
+@pytest.mark.quick_cases("out")
 @pytest.mark.parametrize("early_topic", ["out", "other"])
 def test_producer_that_was_suspended_in_a_transaction_blocks_no_reader(world, early_topic):
     producer = open_producer(world)
@@ -164,7 +165,7 @@ def feed(world):
     world.wait(45)
 
 
-@pytest.mark.quick_cases("idle-join")
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", PROCESSORS)
 def test_processor_continues(world, away, kind):
     source, function, settings = PROCESSORS[kind]
@@ -177,7 +178,7 @@ def test_processor_continues(world, away, kind):
     assert len(world.values("out")) == 2
 
 
-@pytest.mark.quick_cases("suspended")
+@pytest.mark.slow
 def test_fenced_processor_stays_out_after_its_successor_has_expired(world, away):
     def start(node):
         log = world.log_of(node)

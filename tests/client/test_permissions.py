@@ -205,6 +205,7 @@ def test_group_without_permission_is_denied(world: AnnsWorld) -> None:
     assert world.refused(read_one(GROUP)) == ("READ", GROUP)
 
 
+@pytest.mark.slow
 def test_member_resumes_once_group_permission_is_restored(world: AnnsWorld) -> None:
     read, of_group = acl(READ, Resource.TOPIC, TOPIC), acl(READ, Resource.GROUP, GROUP)
     world.permit(read, of_group)

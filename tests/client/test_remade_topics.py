@@ -35,7 +35,7 @@ async def write_all(producer: aio.Producer, value: bytes) -> list[int]:
     return [(await each).partition for each in sent]
 
 
-@pytest.mark.quick_cases("all-the program itself", "0-another one")
+@pytest.mark.quick_cases("all-the program itself")
 @pytest.mark.parametrize("who", ["the program itself", "another one"])
 @pytest.mark.parametrize("acks", ["all", 0])
 def test_a_producer_writes_to_the_new_topic(who: str, acks: object) -> None:

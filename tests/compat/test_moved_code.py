@@ -66,6 +66,7 @@ def names_defined_in(path: Path) -> list[str]:
     return [name for name in names if not name.startswith("_")]
 
 
+@pytest.mark.quick_cases("1.2.0")
 @pytest.mark.parametrize("version", RELEASES)
 def test_module_paths_of_each_release_still_import(version: str, tmp_path: Path) -> None:
     released = modules_in(code_of(RELEASES[version], tmp_path / "release"))
@@ -76,6 +77,7 @@ def test_module_paths_of_each_release_still_import(version: str, tmp_path: Path)
         importlib.import_module(path)
 
 
+@pytest.mark.quick_cases("0.1.0")
 @pytest.mark.parametrize("version", RELEASES)
 def test_the_imports_of_each_releases_examples_still_work(version: str, tmp_path: Path) -> None:
     """Users copy the examples, which import some modules that the manual does not promise."""
@@ -130,6 +132,7 @@ for name, (released, returned) in pickle.load(sys.stdin.buffer).items():
     assert run_with(last_release, program, pickle.dumps(pairs)).decode().splitlines() == []
 
 
+@pytest.mark.slow
 def test_objects_travel_to_and_from_the_last_release(last_release: Path) -> None:
     program = """
 import pickle, sys

@@ -7,6 +7,7 @@ import pickle
 import subprocess
 import sys
 
+import pytest
 from earlier_code import code_of
 
 from raftlog.actors.broker_processes import ClusterSpec
@@ -42,6 +43,7 @@ def test_last_release_unpickles_objects_with_newer_fields(tmp_path):
     assert len(answers) == 5
 
 
+@pytest.mark.slow
 def test_table_and_queue_pickle_under_their_original_module_paths(tmp_path):
     """Both modules have moved since 1.0.0, and an earlier release can import only the original paths."""
     environment = {**os.environ, "PYTHONPATH": str(code_of(LAST_RELEASE, tmp_path))}

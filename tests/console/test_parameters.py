@@ -184,6 +184,7 @@ def test_a_wrong_parameter_is_refused(client: Browser, path: str, name: str) -> 
         assert is_rejected(answer, name, value), (value[:50], answer)
 
 
+@pytest.mark.slow_cases("/api/plan/send-record-topic")
 @pytest.mark.parametrize(
     ("path", "name"), [(path, name) for path, names in BAD_POST_FIELDS.items() for name in names]
 )

@@ -79,7 +79,7 @@ async def pages(
             await log.close()
 
 
-@pytest.mark.quick_cases("70-True-True")
+@pytest.mark.slow
 @pytest.mark.parametrize("newest", [False, True])
 @pytest.mark.parametrize(("count", "many"), [(9, False), (1000, False), (70, True)])
 def test_pages_contain_each_record_once_in_time_order(
@@ -161,7 +161,7 @@ class FakeCompactedLog:
         return memoryview(found), []
 
 
-@pytest.mark.slow_cases("True")
+@pytest.mark.slow
 @pytest.mark.parametrize("newest", [False, True])
 def test_offset_gaps_are_skipped_in_few_fetches(newest: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(record_scan, "SEARCH_BYTES", 4_000)

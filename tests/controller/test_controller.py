@@ -315,6 +315,7 @@ def test_two_controllers_converge(controlled_cluster: Callable[..., ControlledCl
     assert sorted(world.held.values()) == [6, 6, 6, 6]
 
 
+@pytest.mark.slow
 def test_a_topic_gets_more_partitions_and_another_replication_factor(
     controlled_cluster: Callable[..., ControlledCluster],
 ) -> None:

@@ -137,6 +137,7 @@ def test_a_change_of_the_feature_level_is_logged(caplog: pytest.LogCaptureFixtur
     ]
 
 
+@pytest.mark.slow
 def test_a_drain_is_reported_by_a_running_controller(caplog: pytest.LogCaptureFixture) -> None:
     cluster = SimCluster(7, 4, config=BrokerConfig(preferred_leader_after_ms=200))
     cluster.start()

@@ -62,7 +62,7 @@ def change_something(state, rng):
     state._apply_command(rng.choice(commands))
 
 
-@pytest.mark.quick_cases(*range(2))
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("seed", range(10))
 def test_incremental_state_equals_a_full_scan(seed):
     rng, state, agenda = random.Random(seed), image(8, (0, 1, 2)), WorkTracker()

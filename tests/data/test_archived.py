@@ -115,6 +115,7 @@ def test_all_committed_records_of_a_lost_cluster(tmp_path: Path) -> None:
     assert numbers(read_archive([late])) == [95, 96, 97, 98]
 
 
+@pytest.mark.slow
 def test_uncommitted_records_are_visible_only_until_they_move_to_a_volume(tmp_path: Path) -> None:
     """The archive keeps recent records in files called tails, and later moves the committed ones to volumes.
 
@@ -147,6 +148,7 @@ def test_uncommitted_records_are_visible_only_until_they_move_to_a_volume(tmp_pa
     assert late.start == late.end
 
 
+@pytest.mark.slow
 def test_records_removed_after_dataset_creation_raise_an_error(tmp_path: Path) -> None:
     async def write(log: aio.Log) -> None:
         await log.create_topic("orders", config=SMALL | {"retention_bytes": 64 << 10})
@@ -211,6 +213,7 @@ def test_first_records_are_fetched_together_with_the_index(
             assert first_bytes < volume.length or len(counting.places) == 2
 
 
+@pytest.mark.slow_cases(0)
 @pytest.mark.parametrize("minute", [0, 1, 77, COUNT - 1, COUNT])
 def test_bounds_by_time(archive: str, minute: int) -> None:
     at = EPOCH + timedelta(minutes=minute)
@@ -357,6 +360,7 @@ def test_stream_also_prefers_the_archive_to_brokers(running: LocalCluster, asked
     assert asked == []
 
 
+@pytest.mark.slow
 def test_reader_without_archive_access_falls_back_to_brokers_and_logs_once(
     running: LocalCluster, asked: list[int], monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

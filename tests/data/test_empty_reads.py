@@ -73,6 +73,7 @@ class TestWithoutRay:
         batch = next(batches)
         assert (columns(batch), batch.column("amount")) == (["amount"], [1])
 
+    @pytest.mark.quick_cases("delta")
     @kinds("delta", "iceberg")
     def test_an_empty_read_adds_no_columns_to_a_table(self, feed: Feed) -> None:
         feed.send('{"a": 1}', '{"a": 2, "unwritten": 1}')

@@ -142,6 +142,7 @@ def test_the_job_rejects_an_image_that_does_not_fit_the_values(tmp_path, monkeyp
         reconcile.check_image(ray_version, path)
 
 
+@pytest.mark.quick_cases("values0")
 @needs_helm
 @pytest.mark.parametrize(
     "values",
@@ -266,6 +267,7 @@ def test_each_hook_has_its_program_and_permissions_before_it_starts():
             assert int(needed["helm.sh/hook-weight"]) < int(job["helm.sh/hook-weight"])
 
 
+@pytest.mark.slow_cases("values9-part of its pods' names")
 @needs_helm
 @pytest.mark.parametrize(
     ("values", "message"),
@@ -298,6 +300,7 @@ def test_wrong_values_are_rejected(values, message):
         objects(**values)
 
 
+@pytest.mark.quick_cases("values0")
 @needs_helm
 @pytest.mark.parametrize(
     "values",
@@ -321,6 +324,7 @@ sys.exit(int(sys.stdin.readline()))
 """
 
 
+@pytest.mark.quick_cases("False-3")
 @pytest.mark.parametrize(("is_deleted", "exit_code"), [(True, 0), (False, 3)])
 def test_a_container_fails_if_ray_crashes_but_not_if_its_pod_is_deleted(tmp_path, is_deleted, exit_code):
     cluster = next(yaml.safe_load_all((DEPLOY / "kuberay/raycluster.yaml").read_text()))

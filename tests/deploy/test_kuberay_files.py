@@ -344,6 +344,7 @@ def test_the_alerts_are_up_to_date():
     assert (KUBERAY / "monitoring.yaml").read_text() == make_kuberay.monitoring(), REGENERATE
 
 
+@pytest.mark.quick_cases("raycluster-rocksdb.yaml")
 @pytest.mark.parametrize("name", make_kuberay.MANIFESTS)
 def test_a_manifest_is_up_to_date(name):
     text = (KUBERAY / name).read_text()

@@ -167,6 +167,7 @@ def test_on_aws_broker_instances_and_their_disks_are_never_reclaimed() -> None:
     assert any("mount /data" in command for command in config["initialization_commands"])
 
 
+@pytest.mark.quick_cases("cluster.yaml")
 @each_file
 def test_uncommenting_one_line_enables_the_archive(path: Path, tmp_path: Path) -> None:
     text = re.sub(r"^( *)# (- .*RAFTLOG_ARCHIVE|IamInstanceProfile)", r"\1\2", path.read_text(), flags=re.M)

@@ -63,6 +63,7 @@ def test_the_first_installation_creates_one_cluster_with_a_user(new_world):
         assert world.options == world.objects[STATE]["data"]["options.yaml"] == release().options
 
 
+@pytest.mark.slow
 def test_the_kafka_port_can_be_opened_later(new_world):
     for world in interrupted_everywhere(new_world, lambda world: world.helm(release(kafka=False)), install):
         assert world.is_login_required
@@ -96,6 +97,7 @@ def test_rolling_back_from_an_image_that_cannot_be_pulled_stops_no_broker(world)
     assert world.deleted == ["headgroup", "headgroup"]
 
 
+@pytest.mark.slow
 def test_the_last_broker_is_drained_before_its_group_and_pod_are_removed(new_world):
     def shrink(world):
         world.setup(release()).prepare()
@@ -129,6 +131,7 @@ def test_the_users_workers_are_replaced_last_and_removed_with_their_group(world)
     assert (set(world.revisions()), world.drained) == (set(GROUPS), set())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", [{"ray_version": "2.62.0"}, {"head_state": "none"}])
 def test_some_changes_recreate_the_raycluster_with_the_same_data(new_world, change):
     wanted = release(**change)

@@ -93,6 +93,7 @@ def test_the_digest_depends_only_on_what_would_run(tmp_path):
     assert len(seen) == 6
 
 
+@pytest.mark.quick_cases("UNPACKED_BYTES_MAX")
 @pytest.mark.parametrize("limit", ["ZIP_BYTES_MAX", "UNPACKED_BYTES_MAX"])
 def test_a_large_folder_is_rejected_with_its_largest_entries(tmp_path, monkeypatch, limit):
     monkeypatch.setattr(folders, limit, 1 << 20)

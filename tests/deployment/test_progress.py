@@ -48,6 +48,7 @@ def has_every_result_once(site):
 # -- deploys -------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("steps", "cause"),
     [
@@ -198,6 +199,7 @@ def test_a_loop_that_has_reached_its_end_needs_no_further_progress(site):
 # -- renamed and removed groups ------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "pause_s", [0, pytest.param(10, marks=slow)], ids=["before the gate", "after the gate"]
 )
@@ -252,6 +254,7 @@ def running_replicas(site):
     return next(each[1][0] for each in samples if each[0] is catalogue.DEPLOYMENT_RUNNING)
 
 
+@pytest.mark.slow
 def test_a_hung_program_is_stalled_but_not_killed(deployments):
     deployments.deploy("works")
     (job,) = deployments.ray.live()

@@ -39,6 +39,7 @@ def test_a_new_version_takes_over_and_an_unchanged_one_does_nothing(running):
     assert problems(running) == []
 
 
+@pytest.mark.quick_cases("exits-FileNotFoundError: weights.bin")
 @pytest.mark.parametrize(
     ("behaviour", "cause"),
     [
@@ -137,6 +138,7 @@ def test_stop_first_stops_the_old_version_and_brings_it_back_after_a_failure(run
     assert (running.ray.working(), running.status().state) == ([3], "running")
 
 
+@pytest.mark.slow
 def test_a_second_deploy_is_rejected_unless_it_replaces_the_first(running):
     running.start_deploy("raises", code="same")
     assert not running.start_deploy("raises", code="same").is_changed
@@ -149,6 +151,7 @@ def test_a_second_deploy_is_rejected_unless_it_replaces_the_first(running):
     assert running.outcome(2).error == "version 3 was deployed in its place"
 
 
+@pytest.mark.slow
 def test_a_repeated_request_changes_nothing(running):
     running.deploy("works")
     running.deploy("works")
@@ -232,6 +235,7 @@ def test_deployments_of_another_cluster_are_held(running):
     assert running.status("other").state == "paused"
 
 
+@pytest.mark.slow
 def test_five_versions_are_kept_and_unused_packages_are_deleted(running):
     for _ in range(6):
         running.deploy("exits")

@@ -90,7 +90,7 @@ PROCESSORS = {
 }
 
 
-@pytest.mark.quick_cases("timers-2000")
+@pytest.mark.slow
 @pytest.mark.parametrize(("kind", "keys"), [("timers", 2000), *((kind, 20_000) for kind in PROCESSORS)])
 def test_the_work_does_not_grow_with_the_number_of_keys_in_state(kind: str, keys: int) -> None:
     async def start():
@@ -118,7 +118,7 @@ def test_the_work_does_not_grow_with_the_number_of_keys_in_state(kind: str, keys
         assert_all_flat(young, measure())
 
 
-@pytest.mark.slow_cases("1000")
+@pytest.mark.slow
 @pytest.mark.parametrize("steps", [60, 1000])
 def test_the_work_for_a_step_does_not_grow_with_the_number_of_earlier_steps(steps: int) -> None:
     async def open_run():
@@ -136,7 +136,7 @@ def test_the_work_for_a_step_does_not_grow_with_the_number_of_earlier_steps(step
         assert_all_flat(young, {"one more step": cluster.count(add_steps, then_s=0.5)})
 
 
-@pytest.mark.slow_cases("1000")
+@pytest.mark.slow
 @pytest.mark.parametrize("occurrences", [30, 1000])
 def test_the_work_of_a_schedule_does_not_grow_with_its_past_occurrences(occurrences: int) -> None:
     with aging_cluster() as cluster:

@@ -66,7 +66,7 @@ def abandon_ids(cluster: AgingCluster, how_many: int) -> None:
     log_commands(cluster, "__transactions", list(map(PutTransaction, copies)))
 
 
-@pytest.mark.slow_cases("20000")
+@pytest.mark.slow
 @pytest.mark.parametrize("groups", [1000, 20_000])
 def test_the_work_does_not_grow_with_the_number_of_abandoned_groups(groups: int) -> None:
     def measure() -> dict[str, Work]:
@@ -110,7 +110,7 @@ def test_all_abandoned_groups_expire_although_each_round_checks_only_some() -> N
         cluster.loop.run_until(lambda: not state.groups, 30.0)
 
 
-@pytest.mark.slow_cases("20000")
+@pytest.mark.slow
 @pytest.mark.parametrize("ids", [2000, 20_000])
 def test_the_work_does_not_grow_with_the_number_of_transactional_ids(ids: int) -> None:
     def measure() -> dict[str, Work]:

@@ -61,7 +61,7 @@ class Tasks:
 KINDS = ("results", "delayed", "dead letters", "custom ids")
 
 
-@pytest.mark.quick_cases("dead letters-80")
+@pytest.mark.slow
 @pytest.mark.parametrize(("kind", "how_many"), [("dead letters", 80), *((kind, 1000) for kind in KINDS)])
 def test_the_work_does_not_grow_with_the_number_of_earlier_tasks(kind: str, how_many: int, caplog) -> None:
     caplog.set_level(logging.CRITICAL, "raftlog")

@@ -36,6 +36,7 @@ class Churn:
             await self.log.delete_topic(name)
 
 
+@pytest.mark.quick_cases("True")
 @pytest.mark.parametrize("has_new_names", [True, False])
 def test_nothing_is_kept_for_deleted_topics(has_new_names: bool) -> None:
     with aging_cluster() as cluster:

@@ -42,7 +42,7 @@ def measure(volumes):
     return volume, cut, retention
 
 
-@pytest.mark.quick_cases("1001-20175")
+@pytest.mark.slow
 @pytest.mark.parametrize(("young", "aged"), [(1001, 20_175), (1001, 100_100), (990, 100_000)])
 def test_a_volume_a_cut_and_retention_cost_the_same_at_any_age(young, aged):
     """The list's length varies between two bundlings. It is shortest with 1,001 volumes, and almost longest

@@ -44,6 +44,7 @@ def ask(world, is_at_leader, name, version, **values):
     return world.cluster.run(asked, node="tool")
 
 
+@pytest.mark.quick_cases("False")
 @pytest.mark.parametrize("is_at_leader", [True, False])
 def test_retried_topic_creation_does_not_report_already_exists(world, monkeypatch, is_at_leader):
     sent = lose_first_answer(monkeypatch, CreateTopicRequest)

@@ -92,6 +92,7 @@ def test_dead_letters_go_to_the_leader_of_their_partition(world: World) -> None:
     assert leaders == {True, False}
 
 
+@pytest.mark.quick_cases("False")
 @pytest.mark.parametrize("is_killed", [False, True])
 def test_record_is_dead_lettered_after_its_last_delivery_attempt(world: World, is_killed: bool) -> None:
     set_group(world, errors_deadletterqueue_copy_record_enable="true")
@@ -187,6 +188,7 @@ def test_writing_many_dead_letters_uses_bounded_memory(world: World, monkeypatch
     assert most < 10
 
 
+@pytest.mark.quick_cases("dlq.closed")
 @pytest.mark.parametrize("topic", ["dlq.missing", "dlq.closed"])
 def test_topic_that_has_not_opted_in_gets_no_dead_letters(
     world: World, topic: str, caplog: pytest.LogCaptureFixture

@@ -166,10 +166,7 @@ CLIENTS = [send_with_kafka_python, send_with_confluent, send_with_aiokafka]
 
 
 @pytest.mark.quick_cases(
-    "send_with_confluent-PLAIN",
-    "send_with_confluent-OAUTHBEARER",
-    "send_with_aiokafka-PLAIN",
-    "send_with_aiokafka-OAUTHBEARER",
+    "send_with_aiokafka-OAUTHBEARER", "send_with_aiokafka-PLAIN", "send_with_confluent-OAUTHBEARER"
 )
 @pytest.mark.parametrize("mechanism", [*SCRAM, "PLAIN", "OAUTHBEARER"])
 @pytest.mark.parametrize("send", CLIENTS)

@@ -184,6 +184,7 @@ def test_apaches_java_client(cluster: Doubtful, tmp_path: Path, monkeypatch: pyt
     assert not cluster.heard
 
 
+@pytest.mark.quick_cases("expired")
 def test_client_without_certificate_verification_reaches_the_broker(cluster: Doubtful) -> None:
     """The other tests assert that the broker receives no requests. This test shows that the fixture does
     record a request when one arrives.

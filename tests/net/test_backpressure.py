@@ -169,7 +169,7 @@ def test_drain_waits_while_the_buffer_is_high_and_ends_with_the_connection(world
     world.until(second.done)
 
 
-@pytest.mark.slow_cases("2")
+@pytest.mark.quick_cases(0)
 def test_frames_above_the_limit_of_the_other_side_are_refused(world: RpcWorld) -> None:
     world.serve(limits=Limits(frame_bytes_max=100 * KIB))
     connection = world.dial()

@@ -514,7 +514,7 @@ def test_garbage_from_a_server_closes_the_connection_and_no_request_hangs(
     assert connection.closed
 
 
-@pytest.mark.slow_cases("2")
+@pytest.mark.quick_cases(0)
 def test_a_producer_id_request_has_its_own_types(world: RpcWorld) -> None:
     world.serve()
     world.handler.hold = True

@@ -176,6 +176,7 @@ def test_a_proxy_that_strips_tls_from_one_side_is_detected(run) -> None:
     run(main)
 
 
+@pytest.mark.quick_cases("uvloop")
 def test_files_are_read_again_when_they_change(
     run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -255,6 +256,7 @@ def test_clock_skew_does_not_block_peers_that_know_the_secret(
     run(main)
 
 
+@pytest.mark.quick_cases("uvloop")
 def test_silent_and_half_open_connections_do_no_harm(run, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(first_byte, "WAITING_MAX", 20)
 

@@ -126,7 +126,7 @@ def test_an_idle_connection_costs_one_call_per_hold_period(world: TunnelWorld) -
     assert world.calls.under_way == 1
 
 
-@pytest.mark.quick_cases(*range(2))
+@pytest.mark.quick_cases(0)
 @pytest.mark.parametrize("seed", range(10))
 def test_everything_arrives_once_and_in_order(seed: int) -> None:
     with TunnelWorld(seed, Limits(connection_bytes=200_000, write_buffer_bytes=50_000)) as world:

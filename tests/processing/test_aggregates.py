@@ -201,6 +201,7 @@ def test_bad_records_are_not_retried(world, settings):
     assert values_of(world.records()) == [3]
 
 
+@pytest.mark.quick_cases("y-at-2")
 @pytest.mark.parametrize("count", [2, pytest.param(300, marks=pytest.mark.slow)])
 @pytest.mark.parametrize(("field", "time"), [("y", "at"), ("x", "y")])
 def test_a_misspelt_field_ends_a_run_and_can_be_corrected(world, count, field, time):
@@ -237,6 +238,7 @@ def test_records_of_another_source_do_not_show_that_a_name_is_right(world, caplo
     assert "dead letter:" not in caplog.text
 
 
+@pytest.mark.quick_cases("function")
 @pytest.mark.parametrize(
     "window", [SUM, windows.tumbling("1s", lambda n, _: n + 1, 0)], ids=["named", "function"]
 )

@@ -102,7 +102,7 @@ def test_large_outputs_or_large_state_end_a_transaction(
     assert sizes[:5] == [5, 20, 5, 5, 40]
 
 
-@pytest.mark.quick_cases("fails-plain", "is slow-state")
+@pytest.mark.quick_cases("fails-plain")
 @with_and_without_state
 @pytest.mark.parametrize("trouble", ["fails", "is slow"])
 def test_transactions_shrink_after_trouble_with_a_commit(
@@ -165,6 +165,7 @@ def test_a_stop_finishes_only_the_current_batch(world: StateWorld, state: Any) -
     assert world.values() == NUMBERS[:40]
 
 
+@pytest.mark.quick_cases("plain")
 @with_and_without_state
 def test_finished_batches_are_committed_before_a_rebalance(
     world: StateWorld, sizes: list[int], state: Any, monkeypatch: pytest.MonkeyPatch

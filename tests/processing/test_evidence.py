@@ -94,7 +94,7 @@ def test_tombstones_do_not_show_that_a_deserializer_works(world):
     assert world.keys("in.dead") == []
 
 
-@pytest.mark.quick_cases("as_of-{}")
+@pytest.mark.slow
 @pytest.mark.parametrize("bad_value", [b"<html>", b"{}"])
 @pytest.mark.parametrize("make", [lambda f: joins.interval(f, before="1m", after="1m"), joins.as_of])
 def test_a_join_continues_after_six_bad_records(world, make, bad_value):
@@ -124,7 +124,7 @@ def test_a_trial_that_lacks_state_does_not_restart_the_search(world):
     assert world.loop.time() - began < 3
 
 
-@pytest.mark.quick_cases("plain")
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["plain", "threads", "state", "no order", "key order"])
 def test_health_gives_advice_that_gets_past_a_run_of_bad_records(mode):
     async def reject(record):
@@ -169,6 +169,7 @@ def test_records_are_no_witnesses_for_timers(world, error):
     assert (world.keys(), world.keys("in.dead")) == (list(range(30)), [])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("keys", [1, pytest.param(3, marks=pytest.mark.slow)])
 def test_windows_are_kept_while_their_key_function_is_broken(world, keys):
     def count(key_of):

@@ -24,6 +24,7 @@ def reports(world):
     return world.ask(find)
 
 
+@pytest.mark.quick_cases("session")
 @pytest.mark.parametrize("kind", [windows.tumbling, windows.session])
 def test_a_field_is_reported_until_it_has_had_a_value_in_any_run(world, caplog, kind):
     for batch in (rows([1]), [TIPPED], rows([1])):
@@ -46,6 +47,7 @@ def test_health_reports_a_field_until_any_worker_has_seen_it():
         assert reports(world) == []
 
 
+@pytest.mark.quick_cases("join1")
 @pytest.mark.parametrize(
     "join", [joins.as_of(pair, how="left"), joins.interval(pair, before="1s", after="1s")]
 )

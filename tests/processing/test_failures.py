@@ -376,6 +376,7 @@ def test_a_pause_counts_as_waiting_although_a_call_in_flight_succeeds():
         assert pipeline.activity().state == "waiting"
 
 
+@pytest.mark.slow
 def test_a_retry_delay_is_shown_and_holds_up_only_its_partition_if_there_are_threads():
     with Pipeline("threads") as pipeline:
         pipeline.bad = {0}

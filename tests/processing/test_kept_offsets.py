@@ -109,6 +109,7 @@ def test_the_group_is_deleted_with_its_topic(world):
     assert not world.machine.kept
 
 
+@pytest.mark.slow
 def test_a_running_worker_protects_its_group_after_the_upgrade(caplog):
     kept_offsets._warn_once.cache_clear()
     with World(level=8) as world:

@@ -53,6 +53,7 @@ def test_the_named_lateness_is_the_least_that_counts_every_record(function, sett
     assert late_in(function, late.lateness_ms - 1, times, **settings).by_ms == 1
 
 
+@pytest.mark.quick_cases("aggregate0")
 @pytest.mark.parametrize("aggregate", [(agg.count(),), (agg.distinct("x"),), (add_one, 0)])
 def test_a_record_that_misses_some_hopping_windows_is_counted_and_warned_of(world, caplog, aggregate):
     world.write((b"k", b'{"x":1}', each) for each in (9000, 20_000, 15_500, 15_600, 19_999, 20_500, 0))

@@ -116,6 +116,7 @@ def test_lookups_stay_frequent_if_a_later_stage_may_have_active_inputs(source, t
     assert idleness.lookup_interval_ms(first, 10**6, owns_all=owns_all) == interval_ms
 
 
+@pytest.mark.slow
 def test_a_quiet_pipeline_rarely_commits_and_loses_nothing_when_it_wakes(world):
     steps, past = [], world.loop.wall_ms() - 3_000_000
     world.write(clicks(past))

@@ -62,6 +62,7 @@ def stop_over_a_deletion(world):
     world.expire_tombstones()
 
 
+@pytest.mark.slow
 def test_a_join_removes_the_deleted_row_for_good(world, caplog):
     stop_over_a_deletion(world)
     assert join_once(world) == ([b"none", b"old"], 1)
@@ -171,7 +172,7 @@ def copy_keys(world, settings, records_max=None):
     return work.stats.skipped
 
 
-@pytest.mark.slow_cases("exactly-once")
+@pytest.mark.quick_cases("at-least-once")
 @MODES
 def test_a_processor_counts_missed_tombstones_as_skipped_records(world, settings):
     assert copy_keys(world, settings) == 0

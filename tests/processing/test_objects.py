@@ -80,6 +80,7 @@ def test_the_error_for_an_object_names_its_own_type(world, made, name):
         world.process(lambda record: made)
 
 
+@pytest.mark.quick_cases("False")
 @pytest.mark.parametrize("inherits", [True, False])
 def test_outputs_inherit_metadata_only_on_request(inherits):
     async def write(log):

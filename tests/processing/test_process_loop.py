@@ -592,6 +592,7 @@ def test_a_dead_letter_fits_although_the_limit_of_its_source_was_raised() -> Non
         assert [len(record.value) for record in world.records("grown.dead")] == [50_000, 500_000]
 
 
+@pytest.mark.slow
 def test_a_dead_letter_too_large_for_any_topic_holds_only_the_location() -> None:
     """A record can exceed every topic's size limit if another client wrote it in a compressed batch."""
     value = bytes(BATCH_BYTES_LIMIT + 1)

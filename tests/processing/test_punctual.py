@@ -169,7 +169,7 @@ def load_history(world, places):
     world.loop.run_for(10)
 
 
-@pytest.mark.quick_cases("ab")
+@pytest.mark.slow
 @pytest.mark.parametrize("workers", ["a", "ab"])
 def test_sorted_history_is_not_late_behind_an_idle_regrouping(world, workers):
     for node in workers:
@@ -211,6 +211,7 @@ def test_a_fast_clock_makes_no_other_record_late(window):
     assert sum(json.loads(each.value)["value"] for each in driver.outputs) == 140
 
 
+@pytest.mark.quick_cases("window0-1-first record")
 @pytest.mark.parametrize(
     ("times", "late", "watermark"),
     [
@@ -246,6 +247,7 @@ def test_looking_ahead_extracts_each_time_once(world):
 # -- the worker's clock --------------------------------------------------------------------------------------
 
 
+@pytest.mark.quick_cases("3600000-fired1")
 @pytest.mark.parametrize(("ahead_ms", "fired"), [(YEAR, ["fired"]), (HOUR, [])])
 def test_timers_follow_a_clock_that_is_set_back_by_more_than_three_hours(world, ahead_ms, fired):
     def set_timer(record, state):

@@ -144,6 +144,7 @@ def test_a_serde_and_a_timestamp_function_are_given_once(world: World) -> None:
     assert (stats.records_in, stats.records_out, stats.late, stats.dead_letters) == (20, 2, 0, 0)
 
 
+@pytest.mark.quick_cases("True-settings0")
 @pytest.mark.parametrize("settings", [{}, pytest.param({"event_time": ON_TIME}, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("is_json", [True, False])
 def test_a_field_becomes_the_key(world: World, settings: Any, is_json: bool) -> None:
@@ -219,6 +220,7 @@ def test_a_missing_source_is_named_and_leaves_no_topics(world: World) -> None:
     assert not any("g." in each for each in world.topics())
 
 
+@pytest.mark.slow
 def test_committed_records_are_deleted_and_the_topics_go_with_the_group(world: World) -> None:
     world.write([(b"a", b"x", 0)])
     world.process(by_value, names=(regroup("in"), "out", "g.other"))
@@ -240,6 +242,7 @@ def test_committed_records_are_deleted_and_the_topics_go_with_the_group(world: W
     assert world.ask(lambda log: log.groups()) == ["g.other", "raftlog.stage.g.other.in"]
 
 
+@pytest.mark.slow
 def test_a_stage_is_not_reset_or_deleted_alone_and_a_deleted_pipeline_starts_afresh(world: World) -> None:
     world.write([(b"a", b"x", 0)])
     world.count(names=NAMES)
@@ -323,7 +326,7 @@ def test_a_stopped_stage_that_was_idle_holds_the_join_back(world: World) -> None
     assert world.values() == ["x+x"]
 
 
-@pytest.mark.quick_cases("ab")
+@pytest.mark.slow
 @pytest.mark.parametrize("workers", ["a", "ab"])
 def test_in_a_replay_an_idle_partition_follows_the_others(world: World, workers: str) -> None:
     hourly = windows.tumbling("1h", lambda n, _: n + 1, 0, key=lambda *_: b"all")
@@ -369,7 +372,7 @@ def test_a_table_in_key_order_is_loaded_before_anything_is_joined(world: World, 
     assert world.records("g.late") == []
 
 
-@pytest.mark.quick_cases("regrouped")
+@pytest.mark.slow
 @pytest.mark.parametrize("table", ["prices", regroup("prices")], ids=["plain", "regrouped"])
 def test_latest_skips_the_stream_but_not_the_table(world: World, table: Any) -> None:
     world.create("prices", 2)
@@ -439,6 +442,7 @@ def test_a_drain_says_how_many_timers_it_has_left(world: World, caplog: pytest.L
     assert "the drain has left 3 timers unfired" in caplog.text
 
 
+@pytest.mark.quick_cases("source1")
 @pytest.mark.parametrize("source", ["in", BY_VALUE])
 def test_a_worker_downloads_only_its_own_topics_when_others_are_created(world: World, source, monkeypatch):
     world.create("unrelated")

@@ -82,6 +82,7 @@ def test_a_second_field_in_place_of_the_name_gets_a_warning():
     assert first_stage(regroup("in", ["shop", "item"])).work.group == "raftlog.stage.g.in-by-shop-and-item"
 
 
+@pytest.mark.quick_cases("field")
 @pytest.mark.parametrize("fn", ["shop", lambda sale: Output(sale.value, b"a")], ids=["field", "function"])
 def test_a_filter_keeps_the_state(world, caplog, fn):
     same = {"key": fn} if fn == "shop" else {"fn": fn}
@@ -102,6 +103,7 @@ def test_a_key_function_converts_once_and_its_replacement_gets_a_warning(world, 
     assert caplog.text.count("came from the function by_shop, and now come from by_item") == 1
 
 
+@pytest.mark.quick_cases("by_shop-key")
 @pytest.mark.parametrize(("fn", "meant"), [(by_shop, "key"), (lambda _: False, "where")])
 def test_a_function_with_bare_results_gets_one_warning(world, caplog, fn, meant):
     world.write([(b"old", SALE, 0)] * 2)
@@ -151,6 +153,7 @@ def paid_sales(key):
     return regroup("in", key=key, where=lambda sale: sale.value["price"] > 0), "out", "g"
 
 
+@pytest.mark.quick_cases("<lambda>-8-settings0")
 @pytest.mark.parametrize("settings", [{}, {"event_time": ON_TIME}])
 @pytest.mark.parametrize(("key", "kept"), [("shpo", 8), (["item", "shpo"], 1), (lambda _: None, 8)])
 def test_a_misspelt_key_behind_a_filter_ends_a_run_and_can_be_corrected(world, settings, key, kept):

@@ -59,6 +59,7 @@ def state_of(world):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(1, 10))
 def test_runs_give_the_same_records_dead_letters_and_watermarks(seed, monkeypatch):
     monkeypatch.setattr(Copier, "copy", copy := Mock(wraps=Copier.copy))
@@ -71,6 +72,7 @@ def test_runs_give_the_same_records_dead_letters_and_watermarks(seed, monkeypatc
     assert in_runs == regrouped(seed)
 
 
+@pytest.mark.quick_cases("True")
 @pytest.mark.parametrize("is_limit_new", [False, True])
 def test_only_the_result_that_is_too_large_for_the_sink_becomes_a_dead_letter(is_limit_new, monkeypatch):
     def bytes_max(check):

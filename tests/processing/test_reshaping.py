@@ -35,6 +35,7 @@ def world() -> Iterator[World]:
         yield world
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("settings", [{}, {"event_time": EventTime("1h")}])
 def test_without_state_a_pipeline_continues_through_every_change_of_shape(
     world: World, settings: Any
@@ -48,6 +49,7 @@ def test_without_state_a_pipeline_continues_through_every_change_of_shape(
     assert world.ask(lambda log: log.groups()) == ["g"]
 
 
+@pytest.mark.slow
 def test_workers_that_start_together_hand_the_offsets_over_once(world: World) -> None:
     world.write([(b"a", b"old", 0)])
     world.process(by_value)
@@ -58,6 +60,7 @@ def test_workers_that_start_together_hand_the_offsets_over_once(world: World) ->
     assert sorted(world.values()) == ["new", "old"]
 
 
+@pytest.mark.quick_cases("shapes0")
 @pytest.mark.parametrize("shapes", [("in", BY_VALUE), (BY_VALUE, "in")])
 def test_state_that_cannot_carry_over_is_left_to_the_former_program(world: World, shapes: Any) -> None:
     before, after = ((each, "out", "g") for each in shapes)
@@ -291,6 +294,7 @@ def test_a_version_that_has_only_written_dead_letters_is_taken_back(world: World
     assert not any("stage" in each for each in world.topics())
 
 
+@pytest.mark.slow
 def test_a_stop_lets_the_later_stages_finish(world: World) -> None:
     async def run_briefly(log: aio.Log) -> None:
         began = asyncio.Event()

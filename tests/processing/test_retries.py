@@ -52,7 +52,7 @@ def world():
         yield world
 
 
-@pytest.mark.quick_cases("batches and threads-raises", "key order-raises")
+@pytest.mark.quick_cases("batches and threads-raises")
 @cases()
 def test_a_processor_that_starts_later_runs_each_retry_once(mode, kind):
     with Pipeline(mode) as pipeline:

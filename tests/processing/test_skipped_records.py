@@ -135,6 +135,7 @@ def test_a_loss_is_stored_before_the_worker_commits_beyond_it(world, monkeypatch
     assert world.kinds() == ["skipped"]
 
 
+@pytest.mark.quick_cases("True")
 @pytest.mark.parametrize("keeps", [False, True])
 def test_retention_stores_the_tasks_that_it_takes_from_a_queue(world, keeps):
     async def open_queue():

@@ -396,6 +396,7 @@ def test_offsets_that_are_behind_the_state_are_handled(
     assert world.values()[2:] == values
 
 
+@pytest.mark.quick_cases("invalid progress")
 @pytest.mark.parametrize("cause", ["recreated", "foreign key", "invalid progress"])
 def test_state_that_must_be_rebuilt_is_detected(world: StateWorld, cause: str) -> None:
     world.add("a")
@@ -440,6 +441,7 @@ def test_a_state_topic_that_is_deleted_while_the_pipeline_runs(world: StateWorld
     assert world.values() == ["a1", "a1"]
 
 
+@pytest.mark.slow
 def test_state_of_a_newer_release(world: StateWorld) -> None:
     world.add("a")
     world.count()

@@ -182,7 +182,7 @@ def test_loading_waits_for_the_progress_record_that_compaction_has_moved(world: 
     world.ask(load)
 
 
-@pytest.mark.slow_cases("function1-settings1-False-windows=True")
+@pytest.mark.quick_cases("function2-settings2-False-as_of")
 @pytest.mark.parametrize(
     ("function", "settings", "has_windows", "advice"),
     [

@@ -96,6 +96,12 @@ def normalised(results):
     return sorted((*window, sorted(times)) for *window, times in results)
 
 
+@pytest.mark.slow_cases(
+    "(20, 5, 0)-new format-default",
+    "(20, 5, 0)-new format-own serde",
+    "(23, 7, 2)-new format-own serde",
+    "(23, 7, 2)-upgraded-own serde",
+)
 @pytest.mark.parametrize("encoding", [serde.json, TEXT], ids=["default", "own serde"])
 @pytest.mark.parametrize("upgrade_at", [0, 60, None], ids=["new format", "upgraded", "old format"])
 @pytest.mark.parametrize(
@@ -136,6 +142,7 @@ def test_results_and_late_records_follow_the_rules_of_flink(shape, upgrade_at, e
         assert not engine.part.store.entries
 
 
+@pytest.mark.slow_cases("window1")
 @pytest.mark.parametrize(
     "window",
     [

@@ -161,6 +161,7 @@ def test_edge_cases_of_queue_arguments(world):
 # -- attempts and delays -------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_task_that_never_started_does_not_count_against_its_keys_rate(wide):
     async def use(queue):
         done = []
@@ -189,6 +190,7 @@ def test_a_task_that_started_and_was_released_counts_against_its_keys_rate(world
     assert on_queue(world, use, key_rate_limit=1 / 60) == []
 
 
+@pytest.mark.slow
 def test_a_new_leader_distinguishes_lost_workers_from_other_failures(world):
     world.put(b"raises", b"slow", b"kills")
     held = []
@@ -324,6 +326,7 @@ def test_a_transaction_reports_a_deleted_result_topic_and_the_retry_recreates_it
 # -- schedules -----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_retried_and_extra_tasks_of_a_schedule_never_overlap(wide):
     async def use(log):
         queue = log.queue(TOPIC, order="key")

@@ -17,6 +17,7 @@ def world() -> Iterator[QueueWorld]:
         yield world
 
 
+@pytest.mark.slow
 def test_running_workers_process_tasks_of_added_partitions(world: QueueWorld) -> None:
     """The new partitions' leaders deliver tasks before the workers know that these partitions exist."""
     done: list[bytes] = []

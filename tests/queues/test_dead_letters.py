@@ -130,7 +130,7 @@ def test_concurrent_retries_revive_each_dead_letter_once_while_a_broker_dies(mon
         assert sorted(values(world.read(TOPIC))) == letters
 
 
-@pytest.mark.slow_cases("staged-True", "written-False", "committed-True")
+@pytest.mark.quick_cases("committed-False")
 @pytest.mark.parametrize("is_killed", [False, True])
 @pytest.mark.parametrize("moment", ["staged", "written", "committed"])
 def test_an_interrupted_retry_is_completed_by_the_next(is_killed, moment):

@@ -77,6 +77,7 @@ def test_a_caller_uses_the_default_group_once_it_exists(world):
     assert world.use(use) == b"made"
 
 
+@pytest.mark.quick_cases("worker")
 @pytest.mark.parametrize("first", ["caller", "worker"])
 def test_a_caller_gets_the_results_of_the_only_group_but_cannot_cancel_its_tasks(world, first):
     async def use(log):

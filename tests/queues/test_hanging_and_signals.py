@@ -40,6 +40,7 @@ def hang(monkeypatch):
     over.set()
 
 
+@pytest.mark.quick_cases("aio")
 @pytest.mark.parametrize("face", ["blocking", "aio"])
 def test_the_only_thread_is_replaced_when_its_task_exceeds_the_limit(log, topic, hang, face, caplog):
     settings, workers = {"time_limit": 0.2, "retries": 2}, []
@@ -90,6 +91,7 @@ def test_a_task_stops_running_alone_when_it_is_lost(log, topic, hang, monkeypatc
         working.result(PATIENCE_S)
 
 
+@pytest.mark.quick_cases("interrupt")
 @pytest.mark.parametrize("error", [SystemExit(2), KeyboardInterrupt()], ids=["exit", "interrupt"])
 def test_an_exit_in_a_subtask_fails_only_its_task(log, topic, error):
     async def convert(value):

@@ -45,6 +45,7 @@ def attempts(world):
     return world.replica(world.leader()).machine.queues.queue("workers").returned
 
 
+@pytest.mark.quick_cases("0.001")
 @pytest.mark.parametrize("seconds", [0.006, 0.001])
 def test_a_paused_worker_keeps_only_its_started_tasks(world, seconds):
     fill(world, 300)
@@ -96,6 +97,7 @@ def test_resumed_worker_continues_with_tasks_that_no_other_worker_took(world):
     assert done == [b"only"]
 
 
+@pytest.mark.slow
 def test_paused_brokers_do_not_revoke_a_started_task(world):
     done, leader = [], f"broker-{world.leader()}"
     start(world, "ann", done, seconds=20)
@@ -218,6 +220,7 @@ def test_short_tasks_are_done_once_while_leaders_change(world):
     assert Counter(Counter(done).values()) == {1: 900}
 
 
+@pytest.mark.slow
 def test_task_from_a_newly_elected_leader_is_done_once():
     with QueueWorld(3, partitions=3, latency=(0.0001, 0.0002)) as world:
         done = []

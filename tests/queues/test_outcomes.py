@@ -79,6 +79,7 @@ def transactions(monkeypatch):
     return added
 
 
+@pytest.mark.slow
 def test_only_a_large_result_needs_a_transaction(world, transactions):
     values = [b"", b"small", *[bytes(SMALL_RESULT_BYTES // 2)] * 40, bytes(SMALL_RESULT_BYTES)]
     ids = world.put(*values)
@@ -98,7 +99,7 @@ def test_before_the_upgrade_results_are_written_in_transactions(monkeypatch, tra
         assert (len(transactions), bool(outbox(world))) == (1, False)
 
 
-@pytest.mark.quick_cases("kill")
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["hand over", "kill", "restart all"])
 def test_each_result_is_in_the_topic_once_whatever_happens_to_leaders(world, fault):
     ids = on_queue(world, lambda queue: queue.put_many([b"%d" % each for each in range(200)]))
@@ -141,6 +142,7 @@ def test_task_counts_as_running_until_its_result_is_readable(world, monkeypatch)
     assert results_of(world, [first, second]) == [b"aa", b"bb"]
 
 
+@pytest.mark.slow
 def test_results_are_still_written_after_their_topic_is_deleted(world):
     start_doubling(world)
     for value in (b"a", b"b", b"c"):
@@ -324,6 +326,7 @@ def test_new_ids_do_not_evict_the_id_of_a_waiting_task(world, monkeypatch):
     assert len(world.read(TOPIC)) == 5
 
 
+@pytest.mark.quick_cases("False")
 @pytest.mark.parametrize("own_ids_only", [True, False])
 def test_waiting_task_keeps_its_id_without_blocking_the_eviction_of_others(monkeypatch, own_ids_only):
     monkeypatch.setattr(PartitionState, "PRODUCERS_MAX", 6)

@@ -152,6 +152,7 @@ def test_task_of_a_killed_worker_is_redelivered_after_a_second(world: QueueWorld
     assert begun[1][2] - killed < 1.5
 
 
+@pytest.mark.slow
 def test_a_task_that_fails_is_tried_again_and_becomes_a_dead_letter(world: QueueWorld) -> None:
     (task_id,) = world.put(b"bad", key=b"k", headers=[("h", b"1")])
     tried: list[tuple[int, float]] = []

@@ -43,7 +43,7 @@ def what_is_left(world: QueueWorld) -> list[bytes]:
     return world.run(take(), "next")
 
 
-@pytest.mark.quick_cases("done-0.0", "result-15.0", "dead letter-0.0", "transaction-0.0")
+@pytest.mark.quick_cases("done-0.0")
 @pytest.mark.parametrize("after_s", [0.0, pytest.param(1.0, marks=pytest.mark.slow), 15.0])
 @pytest.mark.parametrize("end", ["done", "result", "dead letter", "transaction"])
 def test_late_settlement_does_not_finish_a_task_of_the_recreated_topic(

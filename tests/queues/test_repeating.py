@@ -73,7 +73,7 @@ def test_workers_get_tasks_on_time_without_a_process_that_puts_them():
         assert schedule.last_task == f"0-{last.offset}-{last.timestamp_ms}"
 
 
-@pytest.mark.slow_cases("1")
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [1, 2])
 def test_one_task_per_occurrence_while_leaders_are_killed_partitioned_and_restarted(seed):
     with QueueWorld(3, seed=seed) as world:
@@ -284,6 +284,7 @@ def test_schedule_values_are_visible_only_with_read_permission():
             assert (row.schedule.value, row.schedule.headers) == shown
 
 
+@pytest.mark.quick_cases("False")
 @pytest.mark.parametrize("knows_requests", [True, False])
 def test_schedules_need_their_feature_level(monkeypatch, knows_requests):
     monkeypatch.setattr(MetadataState, "level_max", 6)

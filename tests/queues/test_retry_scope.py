@@ -52,6 +52,7 @@ def consume(world, group):
     world.use(use)
 
 
+@pytest.mark.quick_cases("none")
 @pytest.mark.parametrize("order", ["none", "key", "priority"])
 def test_a_dead_letter_runs_again_in_its_own_group_only(world, order):
     fail_in_mail(world, key=b"k")

@@ -79,6 +79,7 @@ def test_tasks_show_as_delayed_before_any_worker_connects_even_in_new_partitions
         world.use(use)
 
 
+@pytest.mark.quick_cases("none")
 @pytest.mark.parametrize("results", ["keep", "none"])
 def test_a_failed_task_is_retried_once_or_removed(results):
     async def use(log):

@@ -20,6 +20,7 @@ async def everything(queue) -> list:
     return [task async for task in queue]
 
 
+@pytest.mark.slow
 def test_stop_releases_unstarted_tasks_and_lets_started_ones_finish(world: QueueWorld) -> None:
     async def use() -> None:
         async with world.log("ann") as log, log.queue(TOPIC) as queue, log.queue(TOPIC) as other:
@@ -51,6 +52,7 @@ def test_stop_releases_unstarted_tasks_and_lets_started_ones_finish(world: Queue
     world.run(use(), "ann")
 
 
+@pytest.mark.quick_cases("away2")
 @pytest.mark.parametrize("away", [[], [0, 1], [0, 1, 2]])
 def test_stop_ends_waits_for_tasks_and_for_brokers(world: QueueWorld, away: list[int]) -> None:
     async def use() -> None:

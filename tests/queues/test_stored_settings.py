@@ -217,6 +217,7 @@ def test_workers_that_start_together_agree_in_all_partitions_and_in_added_ones(w
     assert [each.retries for each in stored(wide)] == [retries] * 5
 
 
+@pytest.mark.quick_cases("1.0")
 @pytest.mark.parametrize("release", ["this", "1.0"])
 def test_key_order_ends_with_the_workers_that_requested_it(world, monkeypatch, release):
     if release == "1.0":
@@ -265,6 +266,7 @@ def test_brokers_store_no_settings_that_workers_could_not_adopt(world, change, e
         world.call(world.dial(world.leader()), request)
 
 
+@pytest.mark.slow
 def test_a_running_worker_stores_its_settings_when_the_level_is_raised(monkeypatch):
     monkeypatch.setattr(MetadataState, "level_max", 7)
     with QueueWorld(3) as world:
@@ -312,7 +314,7 @@ def test_a_plain_handle_does_not_replace_the_settings_of_a_worker_from_before_th
 # -- outcomes ------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.quick_cases("by the leader")
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [5, SMALL_RESULT_BYTES + 1], ids=["by the leader", "in a transaction"])
 def test_each_group_gets_its_own_outcome(world, size):
     async def use(log):

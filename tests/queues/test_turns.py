@@ -166,6 +166,7 @@ def test_rate_limit_is_shared_by_all_partitions_and_workers(wide, keys):
     assert 4.8 < begun[-1][0] - begun[0][0] < 5.6
 
 
+@pytest.mark.slow
 def test_rate_limit_allows_no_burst_after_idling_or_a_leader_change(wide):
     begun = start_workers(wide, 3, rate_limit=5)
     wide.loop.run_for(20)

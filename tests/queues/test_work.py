@@ -30,7 +30,7 @@ async def attempts_of(queue, count: int) -> dict[bytes, int]:
     return found
 
 
-@pytest.mark.quick_cases("work")
+@pytest.mark.slow
 @pytest.mark.parametrize("form", ["work", "with"])
 def test_retry_later_postpones_a_task_without_counting_an_attempt(world: QueueWorld, form: str) -> None:
     times = []
@@ -93,7 +93,7 @@ def test_work_handles_results_failures_and_concurrency(world: QueueWorld) -> Non
     assert most == 3
 
 
-@pytest.mark.quick_cases("SIGTERM")
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["stop", "SIGTERM", "SIGINT"])
 def test_stopping_finishes_what_it_can_and_costs_no_attempt(world: QueueWorld, how: str) -> None:
     begun, cancelled = [], []
@@ -151,6 +151,7 @@ def test_signal_handlers_are_restored_when_the_last_work_call_ends(world: QueueW
     world.run(use(), "ann")
 
 
+@pytest.mark.slow
 def test_cancelling_a_task_or_the_work_call_interrupts_the_function(world: QueueWorld) -> None:
     begun = []
 

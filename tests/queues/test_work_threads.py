@@ -33,7 +33,7 @@ def topic(log: Log, request: pytest.FixtureRequest) -> str:
     return name
 
 
-@pytest.mark.quick_cases("plain-aio", "async-aio")
+@pytest.mark.quick_cases("async-aio")
 @pytest.mark.parametrize("face", ["blocking", "aio"])
 @pytest.mark.parametrize("kind", ["plain", "async"])
 def test_all_threads_process_tasks_and_interrupted_tasks_are_released(

@@ -151,7 +151,7 @@ def test_a_consent_binds_like_a_vote() -> None:
     assert three.vote == 1
 
 
-@pytest.mark.quick_cases(0, 1, 2)
+@pytest.mark.quick_cases(0)
 @pytest.mark.parametrize("seed", range(12))
 def test_walks_with_blackouts_lose_nothing_that_one_replica_still_has(seed: int) -> None:
     chance = random.Random(seed)

@@ -423,6 +423,7 @@ def test_a_quiesced_follower_campaigns_when_told_to() -> None:
 # -- failure detection ---------------------------------------------------------------------------------------
 
 
+@pytest.mark.quick_cases(0)
 @pytest.mark.parametrize("first", range(0, 60, 20))
 def test_a_dead_leader_is_replaced_within_the_usual_bounds(first: int) -> None:
     for seed in range(first, first + 20):

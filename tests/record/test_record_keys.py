@@ -19,6 +19,7 @@ def found(batch: bytes) -> list[int]:
     return list(records_without_key(batch, BatchHeader.parse(batch)))
 
 
+@pytest.mark.slow
 @pytest.mark.parser
 @settings(deadline=None)
 @given(

@@ -55,6 +55,7 @@ def test_uniform_records_encode_like_the_codec(
     assert packed(values, keys, bytes_max)
 
 
+@pytest.mark.slow_cases("False-16384", "True-16384")
 @pytest.mark.parametrize("count", [63, 64, 65, 8_191, 8_192, 8_193, 16_384])
 @pytest.mark.parametrize("keys", [False, True])
 def test_offset_deltas_grow_by_a_byte(count: int, keys: bool) -> None:

@@ -59,6 +59,7 @@ def test_a_set_of_offsets_behaves_like_a_python_set(
     assert runs.start_of(start) == below
 
 
+@pytest.mark.slow
 @given(CHANGES, CHANGES, st.sampled_from([1, 256]))
 def test_two_sets_are_joined_and_subtracted(
     some: list[tuple[str, int, int]], others: list[tuple[str, int, int]], many: int

@@ -40,6 +40,7 @@ async def make_mistake(log):
     await total(log, spoil)
 
 
+@pytest.mark.slow
 def test_state_and_offsets_go_back_together_and_the_rewind_can_be_undone():
     async def scenario(log, site):
         await make_mistake(log)

@@ -99,6 +99,7 @@ some = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parser
 @settings(max_examples=inputs(60))
 @given(st.lists(st.fixed_dictionaries({}, optional=some).map(lambda more: GOOD | more), max_size=25))

@@ -55,6 +55,7 @@ def test_values_cannot_forge_the_separators_between_them(subject) -> None:
     assert (columns.to_pylist(), [*reasons]) == ([None, {"user": "ann", "amount": 5}, None], [0, 2])
 
 
+@pytest.mark.quick_cases("null")
 @pytest.mark.parametrize("item", ["null", NOTHING, {"type": "fixed", "name": "Nil", "size": 0}])
 def test_lists_of_zero_byte_items_are_limited(subject, item) -> None:
     number = subject.register(record(lists={"type": "array", "items": {"type": "array", "items": item}}))
@@ -166,7 +167,7 @@ def kind_of(name):
     return subject.of_topic(), [written(number, SLOW, value | {"either": each}) for each in ("x", 0.5)]
 
 
-@pytest.mark.quick_cases("protobuf", "avro one by one")
+@pytest.mark.quick_cases("protobuf")
 @pytest.mark.parser
 @pytest.mark.parametrize("name", ["json", "protobuf", "avro", "avro one by one"])
 @settings(max_examples=inputs(40))

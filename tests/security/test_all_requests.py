@@ -503,6 +503,7 @@ ROWS: Final = [
 ]
 
 
+@pytest.mark.slow_cases("ProduceRequest-0")
 @pytest.mark.parametrize("row", ROWS)
 def test_native_request_needs_its_permissions(world: World, row: Row) -> None:
     connection, request, payload = dial_as(world), row.make(Places(world)), (row.payload,)

@@ -114,6 +114,7 @@ def test_event_loop_time_quota_is_a_percentage() -> None:
     assert quotas.use(ANN, "", LOOP_TIME, 0.1) == pytest.approx(0.2)
 
 
+@pytest.mark.slow
 def test_clients_that_are_gone_are_forgotten() -> None:
     clock = Clock()
     quotas = quotas_of(clock, (None, ""))

@@ -90,6 +90,7 @@ def test_only_the_correct_password_logs_in(loop: SimLoop, logins: Authenticator,
             loop.run_until_complete(log_in(logins, mechanism, name, password))
 
 
+@pytest.mark.quick_cases("PLAIN")
 @pytest.mark.parametrize("mechanism", [*HASHES, "PLAIN"])
 def test_password_guessing_delays_the_response(loop: SimLoop, logins: Authenticator, mechanism: str) -> None:
     """The delay applies whether the next password is right or wrong."""

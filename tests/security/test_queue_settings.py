@@ -149,6 +149,7 @@ def request_with(world, kind, partition, settings):
     return TakeTasksRequest(world.topic_id, "workers", "ann-1", 1, 1 << 20, 100, settings=settings)
 
 
+@pytest.mark.quick_cases("False")
 @pytest.mark.parametrize("is_own", [False, True])
 def test_a_worker_raises_the_size_limit_only_of_a_topic_that_its_program_has_named(world, is_own):
     async def fail(log):

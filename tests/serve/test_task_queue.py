@@ -80,6 +80,7 @@ def ended(queue: TaskQueue, task_id: str) -> Any:
     return queue.get_task_status_sync(task_id)
 
 
+@pytest.mark.slow
 def test_application_written_for_celery_works(configure: Configures, log: Log) -> None:
     class Videos:
         @task_handler(name="render")
@@ -126,6 +127,7 @@ def test_application_written_for_celery_works(configure: Configures, log: Log) -
     assert other.get_task_status_sync(first.id).status == "SUCCESS"
 
 
+@pytest.mark.slow
 def test_failed_tasks_are_retried_and_then_dead_lettered(configure: Configures, log: Log) -> None:
     calls: list[str] = []
 
@@ -288,6 +290,7 @@ def test_priorities_and_custom_ids(configure: Configures, log: Log) -> None:
         assert decode_call(next(letters.records(until="end"))).args[0] == "broken"
 
 
+@pytest.mark.quick_cases("key_rate_limit")
 @pytest.mark.parametrize("limit", ["rate_limit", "key_rate_limit"])
 def test_rate_limits_apply_and_results_can_be_disabled(configure: Configures, log: Log, limit: str) -> None:
     class Videos:

@@ -22,7 +22,7 @@ def take_to_the_limit(brokers: int, seed: int) -> None:
         cluster.close()
 
 
-@pytest.mark.slow_cases("5")
+@pytest.mark.slow
 @pytest.mark.parametrize("brokers", [4, 5])
 def test_remaining_voters_elect_a_leader_in_time(brokers: int) -> None:
     take_to_the_limit(brokers, 1)

@@ -293,6 +293,7 @@ def test_a_paused_node_can_be_killed_and_a_dead_one_is_not_revived_by_resume(loo
     assert seen == [2]
 
 
+@pytest.mark.slow
 def test_run_until_and_its_timeout(loop: SimLoop) -> None:
     start = loop.time()
     seen: list[int] = []
@@ -497,6 +498,7 @@ def test_leftover_work_of_a_killed_process_fails_silently(
     assert not unraisable
 
 
+@pytest.mark.slow
 def test_collecting_a_loop_that_was_left_open_does_not_disturb_another_simulation(loop: SimLoop) -> None:
     async def items() -> AsyncIterator[int]:
         yield 1

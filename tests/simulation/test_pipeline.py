@@ -85,7 +85,7 @@ def test_groups_without_transactions_consume_everything() -> None:
         assert {place for who, place in history.groups if who == group} == {"in/0", "in/1"}
 
 
-@pytest.mark.slow_cases("at-most-once-twice, at most once")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("group", "broken"),
     [(AT_LEAST_ONCE, "never processed .* at least once"), (AT_MOST_ONCE, "twice, at most once")],

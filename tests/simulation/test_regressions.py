@@ -17,7 +17,7 @@ from simulator.workloads.pipeline_profile import PipelineProfile
 from simulator.workloads.workload import Workload
 
 
-@pytest.mark.quick_cases(5)
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [5, 11])
 def test_failed_disks_do_not_terminate_clients(seed: int) -> None:
     """Seed 3 of the first swarm found that a broker responded with StorageFailed after a failed sync.
@@ -128,7 +128,7 @@ def test_a_broker_that_the_metadata_forgot_is_replaced(monkeypatch: pytest.Monke
     assert result.faults["joined"] == result.faults["forgotten"] == 1
 
 
-@pytest.mark.quick_cases(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [1, 2])
 def test_broker_that_lost_its_file_system_detects_possible_data_loss(seed: int) -> None:
     """A broker once failed to notice that it had lost unsynced writes. Its boot id was unchanged, and its

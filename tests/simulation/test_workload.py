@@ -42,7 +42,7 @@ def run(profile: Profile) -> tuple[History, int]:
         workload.close()
 
 
-@pytest.mark.quick_cases(1, 15)
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("seed", SEEDS)
 def test_guarantees_hold(seed: int) -> None:
     result = run_once(draw(seed))
@@ -59,7 +59,7 @@ def test_brokers_repair_damaged_files():
     assert result.counts["repairs"]
 
 
-@pytest.mark.quick_cases(46)
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS_TWICE)
 def test_a_seed_repeats_its_run(seed: int) -> None:
     history, trace = run(draw(seed))

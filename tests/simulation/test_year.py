@@ -25,6 +25,7 @@ from simulator.year.workloads.catalogue import WORKLOADS
 from simulator.year.workloads.workload import Workload
 
 
+@pytest.mark.slow
 def test_the_short_form_passes() -> None:
     command = [sys.executable, "-m", "simulator.year", "--short"]
     ended = subprocess.run(
@@ -80,6 +81,7 @@ class LosesResults(Broken):
         self.add_outputs("copies").expect(b"value")
 
 
+@pytest.mark.quick_cases("Dies-client died: reader ended with UnknownTopic")
 @pytest.mark.parametrize(
     ("workload", "text"),
     [

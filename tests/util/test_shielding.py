@@ -61,6 +61,7 @@ def test_an_exception_that_another_waiter_handles_is_not_logged(loop, logged, fa
     assert logged == []
 
 
+@pytest.mark.slow
 def test_an_exception_that_nothing_retrieves_is_still_logged(loop, logged):
     inner = loop.create_future()
     shield(inner).cancel()

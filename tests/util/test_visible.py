@@ -46,6 +46,7 @@ def test_ordinary_text_is_unchanged(text: str) -> None:
     assert visible(text) == text
 
 
+@pytest.mark.quick_cases("text")
 @pytest.mark.parametrize("log_format", FORMATS)
 @given(name=names)
 def test_name_cannot_inject_a_log_line(log_format: str, name: str) -> None:

@@ -19,7 +19,7 @@ def test_seed_determines_the_timetable() -> None:
     assert len({str(draw(seed, 15)) for seed in SEEDS}) == len(SEEDS)
 
 
-@pytest.mark.slow_cases("60")
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("minutes", [1, 15, 60])
 def test_there_are_always_as_many_machines_as_replicas(minutes: float) -> None:
     for seed in SEEDS:

@@ -113,6 +113,7 @@ def test_a_different_archive_url_requires_a_valid_move_and_changes_nothing() -> 
     assert site.store.objects == before
 
 
+@pytest.mark.slow
 def test_the_cluster_continues_with_a_copy_of_its_archive() -> None:
     site = stopped(3, local_retention_bytes=0)
     copy(site, "b")

@@ -239,6 +239,7 @@ def alter(host: Archived, policy: str) -> None:
     host.wait(lambda: host.leader.settings.cleanup_policy == policy)
 
 
+@pytest.mark.slow
 def test_a_topic_is_saved_correctly_after_its_cleanup_policy_changes() -> None:
     host = Archived(8)
     host.produce(100)
@@ -424,6 +425,7 @@ def test_a_small_partition_is_archived_without_a_child_process(monkeypatch: pyte
     host.close()
 
 
+@pytest.mark.slow
 def test_damage_that_only_archiving_finds_is_repaired() -> None:
     host = Archived(36)
     host.store.is_away = True  # Prevent archiving until the segment is damaged.

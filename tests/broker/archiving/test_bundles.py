@@ -122,7 +122,7 @@ def test_bundled_records_are_read_searched_and_counted_after_a_restart():
     assert [(each.base_offset, each.end_offset) for each in found] == [(2, 4), (4, 6), (6, 8), (8, 10)]
 
 
-@pytest.mark.slow_cases(3)
+@pytest.mark.slow
 @pytest.mark.parametrize("expired_max", [100, 3])
 def test_retention_deletes_single_volumes_of_a_bundle(monkeypatch, expired_max):
     monkeypatch.setattr(volume_listing, "EXPIRED_VOLUMES_MAX", expired_max)

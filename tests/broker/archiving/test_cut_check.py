@@ -338,6 +338,7 @@ async def commit_all(log: aio.Log) -> None:
         await consumer.commit()
 
 
+@pytest.mark.slow
 def test_a_running_cluster_detects_a_flipped_bit_and_rewrites_the_object() -> None:
     first = Site(5)
     first.create("orders", **SMALL)

@@ -205,7 +205,7 @@ def run_daily(host: Kept, minutes: int, days: int) -> None:
         host.cluster.exchange_addresses()
 
 
-@pytest.mark.slow_cases("100-1")
+@pytest.mark.slow
 @pytest.mark.parametrize(("minutes", "days"), [(10, 3), (100, 1)])
 def test_a_deleted_topic_is_removed_from_the_archive_despite_frequent_restarts(
     minutes: int, days: int

@@ -267,7 +267,7 @@ def test_a_request_waiting_for_an_end_is_told_of_a_leader_change(monkeypatch: py
         check_committed(world, b"a")
 
 
-@pytest.mark.quick_cases("1")
+@pytest.mark.slow
 @pytest.mark.parametrize("kept", [0, 1])
 def test_an_operator_aborts_a_hanging_transaction_of_an_expired_id(
     monkeypatch: pytest.MonkeyPatch, kept: int

@@ -113,6 +113,7 @@ def test_consumers_get_an_error_and_can_skip_once_the_fault_lasts(host: Host) ->
     assert_whole(host)
 
 
+@pytest.mark.quick_cases("-1-1")
 @alone
 @pytest.mark.parametrize("page", [0, -1])
 def test_the_only_replica_accepts_writes_and_restarts_despite_an_unreadable_page(
@@ -151,7 +152,7 @@ def test_a_replica_that_cannot_rebuild_its_state_waits(host: Host, outcome: str)
     assert_whole(host)
 
 
-@pytest.mark.quick_cases("2")
+@pytest.mark.slow
 @pytest.mark.parametrize("page", [1, 2])
 def test_all_replicas_rejoin_as_soon_as_a_loss_is_accepted(host: Host, page: int) -> None:
     def restart_all() -> None:
@@ -298,8 +299,8 @@ def test_a_standing_consent_does_not_make_a_short_fault_final(host: Host, is_las
         assert_whole(host)
 
 
+@pytest.mark.quick_cases("restart-1")
 @alone
-@pytest.mark.quick_cases("restart-1", "compaction-1")
 @pytest.mark.parametrize("occasion", ["restart", "scrub", "compaction"])
 def test_a_range_that_release_1_4_recorded_is_checked_again(
     host: Host, occasion: str, monkeypatch: pytest.MonkeyPatch

@@ -271,6 +271,7 @@ async def _read(replica: PartitionReplica) -> None:
         index = (await log.entries(index, log.last_index + 1, 1 << 16))[-1].index + 1
 
 
+@pytest.mark.slow
 def test_a_leader_finds_its_corruption_when_it_serves_a_lagging_follower() -> None:
     host = filled(6, cache_bytes_max=0)
     leader = host.leader_id
@@ -348,6 +349,7 @@ def test_a_leader_with_a_damaged_border_snapshot_gets_it_from_a_peer() -> None:
     host.close()
 
 
+@pytest.mark.slow
 def test_a_boundary_snapshot_that_no_replica_has_stays_missing_until_retention_passes_it() -> None:
     """A follower needs the snapshot at the start of the log, but both other replicas have damaged copies of
     it. They must not drop records just to start their logs at a newer, intact snapshot (simulator seed

@@ -67,7 +67,7 @@ def test_unreadable_sectors_are_reported_by_verify_and_repaired(
     check_all(host)
 
 
-@pytest.mark.quick_cases("reads_hang")
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["reads_hang", "lacks_descriptors"])
 def test_a_broker_that_cannot_read_leads_again_only_after_it_has_recovered(host: Host, fault: str) -> None:
     old = host.leader_id
@@ -85,6 +85,7 @@ def test_a_broker_that_cannot_read_leads_again_only_after_it_has_recovered(host:
     assert problems(host) == {}
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("count", [1, 2])
 def test_health_blames_the_network_of_a_client_that_cannot_reach_the_leader(host: Host, count: int) -> None:
     for broker_id in [host.leader_id, *host.followers()][:count]:
@@ -92,7 +93,7 @@ def test_health_blames_the_network_of_a_client_that_cannot_reach_the_leader(host
     assert list(problems(host)) == ["unreachable"]
 
 
-@pytest.mark.quick_cases("flip_on_device")
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["flip_on_device", "make_unreadable"])
 def test_scrubbing_repairs_every_kind_of_file(fault: str) -> None:
     host = compacted(2)
@@ -114,6 +115,7 @@ def test_scrubbing_repairs_every_kind_of_file(fault: str) -> None:
     host.close()
 
 
+@pytest.mark.slow
 def test_scrubbing_rewrites_an_index(host: Host) -> None:
     path = host.replica(0).log.segments[1].index_path
     host.cluster.disks[0].make_unreadable(path, 0)
@@ -140,6 +142,7 @@ def test_a_pass_keeps_its_budget_and_resumes_after_restarts(
     assert "scrub" in problems(host)
 
 
+@pytest.mark.quick_cases("freeze")
 @pytest.mark.parametrize("fault", ["firewall", "freeze", "power cut"])
 def test_health_blames_the_network_only_if_the_broker_runs(host: Host, fault: str) -> None:
     async def connect() -> Admin:

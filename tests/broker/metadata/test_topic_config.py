@@ -236,6 +236,7 @@ def test_a_broker_whose_settings_may_be_stale_applies_no_retention(
     host.wait(lambda: host.leader.machine.log_start > 40)
 
 
+@pytest.mark.slow
 def test_a_topic_that_is_only_compact_has_no_retention(host: Host) -> None:
     host.produce(100)
     # The limit is smaller than the newest segment, so retention would remove the older records if it applied.

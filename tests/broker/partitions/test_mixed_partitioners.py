@@ -63,6 +63,7 @@ async def now(broker) -> int:
     return broker.now_ms()
 
 
+@pytest.mark.quick_cases(3)
 @pytest.mark.parametrize("partitions", [2, 3, 6, 50])
 def test_partitions_that_producers_choose_themselves_are_not_reported(partitions: int) -> None:
     evidence, rng = _Evidence(partitions), random.Random(partitions)

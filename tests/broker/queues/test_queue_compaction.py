@@ -209,6 +209,7 @@ def test_tasks_that_finish_one_by_one_are_rewritten_only_a_few_times() -> None:
         assert len(rewrites) == count
 
 
+@pytest.mark.slow
 def test_few_finished_tasks_in_a_backlog_are_removed_by_the_next_sweep(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -334,6 +335,7 @@ def test_compressed_batches_lose_their_finished_tasks() -> None:
         assert world.offsets() == [4, 6]
 
 
+@pytest.mark.slow
 def test_returning_brokers_get_the_remaining_tasks_and_their_disks_verify() -> None:
     with Kept(3) as world:
         away = (world.leader() + 1) % 3

@@ -36,8 +36,8 @@ async def requested_points(log):
     return [each for each in await log.points() if each.precedes]
 
 
+@pytest.mark.quick_cases("group")
 @pytest.mark.parametrize("mistake", MISTAKES)
-@pytest.mark.slow_cases("topic", "retention", "compaction", "reset")
 def test_keeping_points_after_a_mistake_preserves_everything(mistake):
     async def scenario(log, site):
         await prepare(log)

@@ -90,7 +90,7 @@ def rename(host: Host, count: int) -> None:
     host.produce(count, size=4001)
 
 
-@pytest.mark.quick_cases("the log is shorter-earliest")
+@pytest.mark.slow
 @pytest.mark.parametrize("reset", ["earliest", "latest"])
 @pytest.mark.parametrize("fresh", [1, 20], ids=["the log is shorter", "the log has grown again"])
 def test_a_consumer_resumes_at_the_point_of_divergence(

@@ -82,6 +82,7 @@ def requests(monkeypatch):
     return requests
 
 
+@pytest.mark.slow
 def test_the_requests_of_a_check_do_not_grow_with_groups_and_partitions(requests, world):
     monitor, counts = monitor_of(world), []
     for size in 1, 20:

@@ -93,6 +93,7 @@ def test_broken_link_is_distinguished_from_a_dead_broker(world):
     )
 
 
+@pytest.mark.slow
 def test_stalled_disk_is_reported(world):
     follower = follower_of(world)
     world.loop.call_soon(world.cluster.disks[follower].stall, 30)

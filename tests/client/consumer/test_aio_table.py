@@ -47,6 +47,7 @@ def with_table(world: TransactionWorld | SimWorld, work: Work, **options: Any) -
     return world.run(run())
 
 
+@pytest.mark.slow
 def test_table_shows_the_newest_value_of_each_key() -> None:
     async def work(_: aio.Log, producer: aio.Producer, table: aio.Table) -> None:
         assert dict(table) == {}

@@ -283,6 +283,7 @@ def test_the_record_that_ends_a_wait_is_not_committed_while_it_is_processed(worl
     assert consume(world, work) == 100
 
 
+@pytest.mark.quick_cases("poll")
 @pytest.mark.parametrize("way", ["iterator", "poll"])
 def test_a_waiting_blocking_consumer_commits(monkeypatch: pytest.MonkeyPatch, way: str) -> None:
     monkeypatch.setattr("raftlog.client.consumer.core.AUTO_COMMIT_S", 0.3)

@@ -91,6 +91,7 @@ def test_broken_connection_does_not_disturb_the_group() -> None:
         assert one.called("on_revoked") == [] or two.called("on_revoked") == []
 
 
+@pytest.mark.slow
 def test_coordinator_failover_is_invisible_to_members() -> None:
     with GroupWorld() as world:
         readers = [world.reader(name) for name in ("one", "two", "three")]

@@ -102,6 +102,7 @@ def test_commit_in_a_signal_handler_excludes_the_records_of_the_interrupted_poll
         assert world.offsets() == {0: 20}
 
 
+@pytest.mark.quick_cases("committed")
 @pytest.mark.parametrize("to", ["end", "committed"])
 def test_seek_while_a_fetch_is_being_built_does_not_read_from_the_beginning(
     monkeypatch: pytest.MonkeyPatch, to: str

@@ -57,6 +57,7 @@ def produce(world: SimWorld, values: list[bytes], **settings: Any) -> list[Any]:
 # -- faults --------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow_cases("0-no answer")
 @pytest.mark.parametrize("name", FAULTS)
 @pytest.mark.parametrize("position", [0, 2, 4])
 def test_failure_anywhere_in_the_window_causes_no_loss_duplicate_or_reordering(

@@ -66,6 +66,7 @@ def world() -> Iterator[RealWorld]:
     made.close()
 
 
+@pytest.mark.slow
 def test_exception_at_any_step_leaves_the_producer_usable(world: RealWorld) -> None:
     (partition,) = world.cluster.topics[TOPIC]
     Run(world, -1)()

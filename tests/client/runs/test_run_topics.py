@@ -74,6 +74,7 @@ def test_results_of_different_users_are_separate() -> None:
             assert ann.topics() == []
 
 
+@pytest.mark.slow
 def test_expired_run_is_deleted_with_its_topic(world) -> None:
     program(world, "old", "load", result="old", retention_ms=MINUTE_MS)
     program(world, "stays", "load", result="old", retention_ms=None)

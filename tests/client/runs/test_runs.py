@@ -91,6 +91,7 @@ def test_a_restarted_program_runs_only_the_remaining_steps(world: RunWorld) -> N
     assert program.done == ["load", "report"]
 
 
+@pytest.mark.slow
 def test_runs_do_not_see_each_others_steps(world: RunWorld) -> None:
     names = ["a_b", "a b", "a/b", "..", "ä" * 200]
 
@@ -171,6 +172,7 @@ def test_opening_a_run_shows_what_a_killed_program_committed(world: RunWorld) ->
         assert one == "first" or not had_ended
 
 
+@pytest.mark.slow
 def test_no_result_is_lost_if_the_cluster_is_unresponsive_for_minutes(world: RunWorld) -> None:
     async def work(run: Run) -> Any:
         def step() -> str:
@@ -272,6 +274,7 @@ def test_step_may_outlast_the_producer_expiry() -> None:
         assert drive(world, lambda run: run.step("load", lambda: "again")) == "longer"
 
 
+@pytest.mark.slow
 def test_transaction_that_never_ends_is_named_in_the_error(world: RunWorld) -> None:
     drive(world, lambda run: run.step("load", lambda: 1))
 

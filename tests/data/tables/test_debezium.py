@@ -29,7 +29,7 @@ def one_block_each(batch: LocalDataset) -> LocalDataset:
     return LocalDataset(lambda: blocks, batch.context)
 
 
-@pytest.mark.quick_cases("one_block_each-delta")
+@pytest.mark.slow
 @kinds("iceberg", "delta")
 @pytest.mark.parametrize("through", [None, one_block_each])
 def test_placeholder_keeps_the_previous_value(feed: Feed, through: Any) -> None:

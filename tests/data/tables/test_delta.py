@@ -198,7 +198,7 @@ def test_a_table_gains_columns(uri: str) -> None:
     assert DeltaTable(uri).version() == 1
 
 
-@pytest.mark.slow_cases("column2")
+@pytest.mark.quick_cases("column0", "column1", "column4")
 @pytest.mark.parametrize(
     "column",
     [

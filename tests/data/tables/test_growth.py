@@ -41,6 +41,7 @@ def test_keep_history_must_be_a_duration(given: Any) -> None:
         parse_keep_history(given)
 
 
+@pytest.mark.slow
 @kinds("iceberg")
 def test_health_names_the_option_until_the_history_is_short(
     feed: Feed, monkeypatch: pytest.MonkeyPatch
@@ -117,6 +118,7 @@ def test_iceberg_batches_cost_the_same_at_any_age(
     assert not caplog.text
 
 
+@pytest.mark.slow
 def test_iceberg_expiry_deletes_only_the_files_that_nothing_uses(catalog: Any, tmp_path: Path) -> None:
     append(catalog, 0)
     table = catalog.load_table(NAME)
@@ -254,6 +256,7 @@ def test_a_delta_write_does_not_list_the_history(uri: str, monkeypatch: pytest.M
     assert len(files_in(Path(uri, "_delta_log"), "*.json")) == 3
 
 
+@pytest.mark.slow
 def test_a_delta_restore_that_has_left_the_log_is_not_overlooked(uri: str) -> None:
     commit(uri, 0, keep_s=None)
     commit(uri, 100, "idle", keep_s=None)

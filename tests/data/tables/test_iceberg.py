@@ -111,6 +111,7 @@ def test_garbled_catalog_response_is_not_treated_as_a_rejection(catalog: HookedC
     assert numbers(catalog) == [*range(10)]
 
 
+@pytest.mark.quick_cases("False")
 @pytest.mark.parametrize("first", [True, False])
 def test_a_commit_that_is_late_succeeds_once(catalog: HookedCatalog, first: bool) -> None:
     """A commit that timed out reaches the catalog later, either before or after the retry."""
@@ -165,6 +166,7 @@ def test_pipelines_of_other_names_both_commit(catalog: HookedCatalog) -> None:
     assert (position(catalog), position(catalog, "other")) == (10, 15)
 
 
+@pytest.mark.slow
 def test_catalog_that_never_responds_leaves_the_commit_in_doubt(catalog: HookedCatalog) -> None:
     table = table_in(catalog)
     rows = written(table, range(10))
@@ -177,6 +179,7 @@ def test_catalog_that_never_responds_leaves_the_commit_in_doubt(catalog: HookedC
     assert numbers(catalog) == [*range(10)]
 
 
+@pytest.mark.slow
 def test_constant_commit_conflicts_raise_busy(catalog: HookedCatalog) -> None:
     def conflict(commit: Commit) -> Any:
         raise CommitFailedException("somebody was first")

@@ -188,6 +188,7 @@ def test_table_of_an_earlier_release_is_resumed(catalog: HookedCatalog) -> None:
     assert numbers(catalog) == [*range(40)]
 
 
+@pytest.mark.quick_cases(0)
 @pytest.mark.parametrize("rows", [0, 10])
 def test_a_branch_has_its_own_rows_and_offsets(catalog: HookedCatalog, rows: int) -> None:
     if rows:

@@ -10,6 +10,7 @@ import pytest
 from raftlog.errors import ConfigError
 
 
+@pytest.mark.quick_cases("iceberg-pyiceberg")
 @pytest.mark.parametrize(("module", "package"), [("iceberg", "pyiceberg"), ("delta", "deltalake")])
 def test_a_package_is_missing(monkeypatch: pytest.MonkeyPatch, module: str, package: str) -> None:
     monkeypatch.delitem(sys.modules, f"raftlog.data.tables.{module}", raising=False)

@@ -109,7 +109,7 @@ def test_transformation_must_keep_the_tombstones(feed: Feed) -> None:
         )
 
 
-@pytest.mark.quick_cases("kind1-iceberg", "kind1-delta")
+@pytest.mark.quick_cases("kind1-delta")
 @kinds("iceberg", "delta", "parquet")
 @pytest.mark.parametrize("kind", [pa.float32(), pa.float64()])
 def test_nan_and_null_stay_apart_in_numpy_batches(feed: Feed, kind: pa.DataType) -> None:

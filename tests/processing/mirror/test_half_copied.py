@@ -28,6 +28,7 @@ async def size_of_table(log):
         return len(table)
 
 
+@pytest.mark.slow
 def test_a_table_waits_for_as_long_as_the_mirror_makes_progress(world, half_copied):
     async def load(log):
         loading = asyncio.create_task(size_of_table(log))
