@@ -273,10 +273,9 @@ class NodeInventory:
                 hint="try again, because a busy node is slow to start a task; `ray status` lists the nodes",
             ) from None
         probes = _successful_probes(dict(zip(node_ids, answers, strict=True)))
-        versions = {probe.version for probe in probes}
-        if versions - {software_version()}:
+        if others := {probe.version for probe in probes} - {software_version()}:
             raise IncompatibleVersion(
-                f"the Ray nodes have raftlog {', '.join(sorted(versions))}, but the head node has "
+                f"a Ray node has raftlog {' or '.join(sorted(others))}, but the head node has "
                 f"{software_version()}: install the same raftlog version on every node"
             )
         for probe in probes:
