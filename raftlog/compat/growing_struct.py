@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import operator
 import pickle
 from collections.abc import Callable
@@ -58,6 +59,15 @@ def all_or_nothing(struct: S) -> S:
             break
         values.pop()
     return cast(S, _Call(type(struct), *values))
+
+
+def restore_fields(instance: Any, state: list[Any]) -> None:
+    """Serve as ``__setstate__`` of a frozen dataclass with slots, which pickles its fields by position.
+
+    Fields that were added after the release that pickled the instance get their defaults.
+    """
+    for number, each in enumerate(dataclasses.fields(instance)):
+        object.__setattr__(instance, each.name, state[number] if number < len(state) else each.default)
 
 
 class _Call:

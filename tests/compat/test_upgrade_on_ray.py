@@ -275,6 +275,7 @@ def test_programs_of_both_releases_work_during_the_upgrade(upgrade):
     upgrade.write(old)
     upgrade.count_clicks(old)
     upgrade.check_deployment(new)
+    assert "live" in of(old).raftlog("deployments", "list")  # the response describes the event time
     upgrade.drain_and_check_results(new)
     assert of(old).values("orders") == of(new).values("orders") == upgrade.written
     of(old).raftlog("shutdown")

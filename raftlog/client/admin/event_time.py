@@ -49,6 +49,8 @@ class EventTimeDescription(Description, frozen=True):
     has_idle: bool = False
     """Whether ``idle`` may have closed their windows, in which case that lateness alone may not be enough."""
 
+    _first_fields = 4
+
 
 def describe_event_time(status: TimeStatus) -> EventTimeDescription:
     """Convert what a broker has reported."""
