@@ -45,7 +45,8 @@ STEP   := $(BIN)/python -m tools.release
 TOKEN  := $(shell printf 'cd%.0s' $$(seq 32))
 SAY    := @printf '\033[1m== %s\033[0m\n'
 PYTEST := $(BIN)/python -m pytest -q
-STATIC := types core lint imports deps docs
+SHORT_STATIC := lint imports deps
+LONG_STATIC := types core docs
 IN_PARTS := -p tools.all_tests.pytest_parts --part=$(PART)
 ALL_TESTS := REQUIRE_RELEASES=yes $(BIN)/python -m tools.all_tests --ray $(RAY) --jepsen $(JEPSEN) --keep $(KEEP) --only "$(ONLY)" \
   --seeds $(SEEDS) --seed $(SEED) --minutes $(MINUTES) --inputs $(INPUTS) --kubernetes $(KUBERNETES) --machines $(MACHINES)
@@ -65,7 +66,7 @@ unexport PYTHONDONTWRITEBYTECODE
 MAKEFLAGS += --no-print-directory
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo semantics total-loss test test-all release-check test-summary lowest lowest-others lowest-tables fuzz static lint types imports deps docs reference core quick on-ray unit ray-tests simulate seeds planted year published world soak platform kubernetes machines kafka-apps jepsen jepsen-plain jepsen-tls jepsen-world surface packages installs release-needs release format bench bench-check screenshots constraints clean
+.PHONY: help setup demo semantics total-loss test test-all release-check test-summary lowest lowest-others lowest-tables fuzz static long-static lint types imports deps docs reference core quick on-ray unit ray-tests simulate seeds planted year published world soak platform kubernetes machines kafka-apps jepsen jepsen-plain jepsen-tls jepsen-world surface packages installs release-needs release format bench bench-check screenshots constraints clean
 
 ##@ Every day
 
@@ -73,10 +74,14 @@ demo: $(READY)  ## Send 336,776 flights through a replicated topic on Ray, and k
 	$(SAY) "demo: examples/flights.py"
 	@$(BIN)/python examples/flights.py $(ARGS)
 
-# The tests on Ray often wait for processes to start, so they run beside the quick tests, which last longer.
+# The shortest checks are first. The tests on Ray often wait for processes to start, so they run beside the quick tests. The
+# other static checks have the lowest priority, so that they use the time in which both wait, and do not delay Ray's start.
 test: $(READY)  ## Run what must pass before a change is merged: static checks, quick tests, and the main guarantees on Ray
-	@$(MAKE) static
-	@$(MAKE) --jobs=2 on-ray quick
+	@$(MAKE) --jobs=2 --output-sync=target $(SHORT_STATIC)
+	@$(MAKE) --jobs=4 on-ray quick long-static
+
+long-static:
+	@nice -n 19 $(MAKE) --output-sync=target $(LONG_STATIC)
 
 format: $(READY)  ## Format the code and fix what ruff can fix
 	$(SAY) "ruff: format and fix"
@@ -125,7 +130,7 @@ total-loss: $(READY)  ## Run an exactly-once pipeline on Ray, and destroy every 
 ##@ The parts of `make test`
 
 static: $(READY)  ## Check style, types, layers, dependencies, the manual's links, and the Raft core's branch coverage
-	@$(MAKE) --jobs=2 --output-sync=target $(STATIC)
+	@$(MAKE) --jobs=2 --output-sync=target $(LONG_STATIC) $(SHORT_STATIC)
 
 lint: $(READY)  ## Check formatting and style (ruff), and the project's own rules in tests/style
 	$(SAY) "ruff: format and lint"
