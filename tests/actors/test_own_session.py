@@ -18,6 +18,7 @@ print(os.getsid(0) == os.getpid(), os.getpgid(0) == os.getpid())
 """
 
 
+@pytest.mark.slow_cases("in its parent's group")
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux schedules by session")
 @pytest.mark.parametrize(
     ("before", "leads_session"),

@@ -244,7 +244,7 @@ def test_removed_brokers_do_not_affect_the_majority_at_start(
     assert world.start() == [0, 1, 2]
 
 
-@pytest.mark.quick_cases("leave1")
+@pytest.mark.slow
 @pytest.mark.parametrize("leave", [[1, 2], [2, 0]])
 def test_a_power_failure_while_voters_are_removed_is_survived(
     scaled: Callable[[int, int], ScaledCluster], leave: list[int]

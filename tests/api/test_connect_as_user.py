@@ -120,6 +120,7 @@ def test_unreferenced_log_is_garbage_collected(cluster: LocalCluster) -> None:
     assert reference() is None
 
 
+@pytest.mark.slow
 def test_user_logs_in_with_a_token(cluster: LocalCluster, tmp_path: Path) -> None:
     """A token function is called for each connection, to get the current token."""
     key = ec.generate_private_key(ec.SECP256R1())

@@ -90,6 +90,7 @@ def test_an_object_is_created_once(bucket: Bucket) -> None:
     asyncio.run(main())
 
 
+@pytest.mark.quick_cases("folder")
 @pytest.mark.parametrize("bucket", ["folder", "minio", AZURITE], indirect=True)
 def test_one_of_many_concurrent_creations_of_an_object_succeeds(bucket: Bucket) -> None:
     async def create(data: bytes) -> None:
@@ -412,6 +413,7 @@ def test_nothing_is_written_below_the_mount_point_of_an_unmounted_share(tmp_path
     asyncio.run(bucket.put("a/b", b""))
 
 
+@pytest.mark.slow
 def test_a_full_or_unwritable_folder_is_not_reported_as_a_missing_object(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

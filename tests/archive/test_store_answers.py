@@ -136,6 +136,7 @@ def test_a_removal_whose_answer_was_lost_is_repeated(bucket: ObjectStoreBucket, 
     assert store.objects == {"f/b": b"1"}
 
 
+@pytest.mark.slow_cases("Azure")
 def test_already_removed_objects_do_not_stop_a_bulk_removal(bucket: ObjectStoreBucket, store: Store) -> None:
     names = [f"{number:04}" for number in range(40)]
     store.objects = {f"f/{name}": b"1" for name in names[1::2]}
@@ -165,6 +166,7 @@ def test_the_store_gives_concurrent_uploads_different_ids(s3: S3) -> None:
     assert begin("a") not in begun
 
 
+@pytest.mark.quick_cases(5)
 @pytest.mark.parametrize("size", [5, LARGE])
 def test_a_bucket_with_object_lock_gets_checksums(s3: S3, s3_bucket: ObjectStoreBucket, size: int) -> None:
     """Such a bucket rejects uploads that have no checksum.

@@ -53,6 +53,7 @@ def test_very_long_word_in_an_error_is_formatted_quickly() -> None:
     assert format_error_for_shell(ConfigError(name := "x" * 1_000_000)) == name
 
 
+@pytest.mark.slow
 def test_an_error_suggests_commands_for_the_cluster_of_the_command_line(run) -> None:
     assert "`raftlog topics list --cluster 'a  b'`" in run("topics", "describe", "gone", "-c", "a  b").stderr
     assert "`raftlog topics list`" in run("topics", "describe", "gone").stderr

@@ -104,6 +104,7 @@ def test_connecting_to_the_kafka_port_explains_where_to_find_the_right_address()
         raftlog.connect(servers=cluster.kafka_servers, user="ann", password="one", timeout=5)
 
 
+@pytest.mark.slow
 def test_setting_one_super_user_warns_that_the_others_are_dropped(cluster: LocalCluster) -> None:
     ann = commands_of(cluster, "ann", "one")
     ann("security", "--super-user", "ann", "--super-user", "root", "--yes")

@@ -45,6 +45,7 @@ def read(run: Run, cluster: LocalCluster, request: pytest.FixtureRequest) -> tup
     return topic, group
 
 
+@pytest.mark.slow
 def test_groups_list_describe_delete(run: Run, cluster: LocalCluster, read: tuple[str, str]) -> None:
     topic, group = read
     assert group in ok(run("groups", "list", "--quiet")).split()
@@ -76,6 +77,7 @@ def test_groups_list_describe_delete(run: Run, cluster: LocalCluster, read: tupl
     assert group in gone.stderr
 
 
+@pytest.mark.slow
 def test_groups_reset(run: Run, read: tuple[str, str]) -> None:
     topic, group = read
     assert rows(ok(run("groups", "describe", group)), topic) == [
@@ -99,6 +101,7 @@ def test_groups_reset(run: Run, read: tuple[str, str]) -> None:
     assert [each["offset"] for each in answer] == [0, 0]
 
 
+@pytest.mark.slow
 def test_groups_of_kafka_clients(run: Run, cluster: LocalCluster, read: tuple[str, str]) -> None:
     topic, group = read
     consumer = KafkaConsumer(topic, bootstrap_servers=cluster.kafka_servers, group_id=group)

@@ -16,6 +16,7 @@ from raftlog.client.cluster.start_options import StartOptions
 from raftlog.errors import ConfigError, InvalidRecord, NotRunning, UnknownGroup, UnknownTopic
 
 
+@pytest.mark.slow
 def test_resetting_a_mistyped_group_warns(run, cluster, monkeypatch, caplog):
     log = cluster.log
     log.create_topic("bills")

@@ -26,6 +26,7 @@ def rows(text: str, first: str) -> list[list[str]]:
     return [line.split() for line in text.splitlines() if line.startswith(f"{first} ")]
 
 
+@pytest.mark.slow
 def test_queues_are_listed_described_reset_and_deleted(run: Run, cluster: LocalCluster) -> None:
     ok(run("topics", "create", "videos", "--partitions", "2"))
     with Log(cluster.bootstrap) as log, log.queue("videos") as queue:

@@ -10,6 +10,7 @@ from raftlog import Log
 from tests.cli.test_queues import ok
 
 
+@pytest.mark.slow
 def test_a_schedule_puts_tasks_until_it_is_deleted(run, cluster):
     ok(run("topics", "create", "ticks"))
     assert "next due at" in ok(run("schedules", "set", "ticks", "[b]tick", "é", "--every", "1s", "-H", "a=b"))

@@ -163,6 +163,7 @@ def test_connect_gets_past_dead_brokers_behind_a_virtual_address(pods, port, mon
         assert log.topics() == []
 
 
+@pytest.mark.slow
 def test_a_custom_certificate_needs_only_the_name_given_in_servers(pods, dns, port, tmp_path) -> None:
     """The client dials the leaders at their own addresses, which the certificate does not list."""
     company = Authority(b"a company's own authority")
@@ -186,6 +187,7 @@ def test_brokers_on_one_node_get_other_ports_and_keep_them(pods, port, caplog) -
         assert cluster.bootstrap.addresses == before
 
 
+@pytest.mark.slow
 def test_broker_takes_the_native_port_once_it_is_free(pods, port) -> None:
     with socket.create_server((A, port)), pods(A) as cluster:
         assert cluster.bootstrap.addresses != ((A, port),)

@@ -91,6 +91,7 @@ def test_records_for_another_number_of_partitions_are_refused() -> None:
         assert world.read() == [b"b"]
 
 
+@pytest.mark.slow
 def test_a_transaction_writes_to_the_new_topic() -> None:
     with TransactionWorld() as world:
 

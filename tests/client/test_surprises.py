@@ -175,6 +175,7 @@ def test_argument_of_the_wrong_type_is_named_in_the_error() -> None:
         world.run(work())
 
 
+@pytest.mark.slow
 def test_unencodable_arguments_are_rejected_immediately() -> None:
     """Such a request would close the connection, or break all of a consumer's fetches."""
     with TransactionWorld() as world:

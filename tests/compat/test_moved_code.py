@@ -77,7 +77,7 @@ def test_module_paths_of_each_release_still_import(version: str, tmp_path: Path)
         importlib.import_module(path)
 
 
-@pytest.mark.quick_cases("0.1.0")
+@pytest.mark.slow
 @pytest.mark.parametrize("version", RELEASES)
 def test_the_imports_of_each_releases_examples_still_work(version: str, tmp_path: Path) -> None:
     """Users copy the examples, which import some modules that the manual does not promise."""
@@ -93,11 +93,13 @@ def test_the_imports_of_each_releases_examples_still_work(version: str, tmp_path
         exec(statement, {})
 
 
+@pytest.mark.slow
 def test_an_earlier_release_cannot_import_from_the_working_tree(tmp_path: Path) -> None:
     program = "from importlib.util import find_spec; print(find_spec('raftlog.regrouping'))"
     assert run_with(code_of(RELEASES["1.2.0"], tmp_path), program).strip() == b"None"
 
 
+@pytest.mark.slow
 def test_launch_keeps_the_functions_of_earlier_releases(last_release: Path, tmp_path: Path) -> None:
     launch = importlib.import_module("raftlog.actors.launch")
     releases = code_of(RELEASES["1.2.0"], tmp_path), last_release

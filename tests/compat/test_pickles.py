@@ -49,6 +49,7 @@ def test_a_field_that_was_added_since_the_last_release_breaks_no_pickle(tmp_path
             assert each.__setstate__ is restore_fields, f"set {each.__name__}.__setstate__ = restore_fields"
 
 
+@pytest.mark.slow
 def test_last_release_unpickles_objects_with_newer_fields(tmp_path):
     with LocalCluster(brokers=1) as cluster:
         log = cluster.log

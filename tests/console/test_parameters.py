@@ -170,6 +170,7 @@ def is_rejected(answer: tuple[int, dict[str, str], Any], name: str, value: Any) 
     return 400 <= status < 500 and named
 
 
+@pytest.mark.slow_cases("/api/topics-sort")
 @pytest.mark.parametrize(
     ("path", "name"), [(path, name) for path, names in BAD_GET_PARAMETERS.items() for name in names]
 )

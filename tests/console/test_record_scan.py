@@ -96,7 +96,7 @@ def test_pages_contain_each_record_once_in_time_order(
     assert places == sorted(expected, reverse=newest)
 
 
-@pytest.mark.quick_cases("True")
+@pytest.mark.slow
 @pytest.mark.parametrize("newest", [False, True])
 def test_a_search_finds_all_matching_records(cluster: LocalCluster, newest: bool) -> None:
     with cluster.log.consumer("mixed") as consumer:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from raftlog.console.series import POINTS_MAX, Series
 
 
@@ -12,6 +14,7 @@ def test_constant_value_is_stored_with_its_first_and_last_time() -> None:
     assert series.points() == [(0, 5), (3, 5), (4, 7), (6, 7)]
 
 
+@pytest.mark.slow
 def test_long_series_is_downsampled_and_keeps_the_newest_value() -> None:
     series = Series(1e9)
     for at in range(10 * POINTS_MAX):

@@ -48,6 +48,7 @@ def test_topics_are_searched_sorted_and_paginated(browser: Browser) -> None:
     assert names(browser.get("topics?search=B")) == ["b"]
 
 
+@pytest.mark.slow_cases("sort=nothing")
 @pytest.mark.parametrize("query", ["sort=nothing", "page=0", "page=x", "page=%C2%B2", "rows=1000000"])
 def test_wrong_parameters_are_refused(browser: Browser, query: str) -> None:
     status, _, answer = browser.ask(f"/api/topics?{query}")

@@ -165,6 +165,7 @@ def test_a_broker_that_has_just_lost_its_data_gets_no_replicas(
     assert victim not in world.holders[0]
 
 
+@pytest.mark.slow
 def test_on_one_machine_a_lost_broker_gets_one_successor(
     controlled_cluster: Callable[..., ControlledCluster], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -193,6 +194,7 @@ def test_on_one_machine_a_lost_broker_gets_one_successor(
     assert (sorted(world.held), asked) == ([0, 2, added], [])
 
 
+@pytest.mark.slow
 def test_a_drained_broker_is_forgotten_when_it_is_gone(
     controlled_cluster: Callable[..., ControlledCluster],
 ) -> None:
@@ -306,6 +308,7 @@ def test_a_controller_may_die_at_any_step(
     assert sorted(world.led.values()) == [1, 1, 1, 1]
 
 
+@pytest.mark.slow
 def test_two_controllers_converge(controlled_cluster: Callable[..., ControlledCluster]) -> None:
     world = controlled_cluster(3, 8)
     world.mover.run_controller(SECOND_CONTROLLER)

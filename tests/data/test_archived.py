@@ -213,7 +213,7 @@ def test_first_records_are_fetched_together_with_the_index(
             assert first_bytes < volume.length or len(counting.places) == 2
 
 
-@pytest.mark.slow_cases(0)
+@pytest.mark.quick_cases(299, 300, 77)
 @pytest.mark.parametrize("minute", [0, 1, 77, COUNT - 1, COUNT])
 def test_bounds_by_time(archive: str, minute: int) -> None:
     at = EPOCH + timedelta(minutes=minute)
@@ -382,6 +382,7 @@ def test_reader_without_archive_access_falls_back_to_brokers_and_logs_once(
     assert "access denied" in record.getMessage()
 
 
+@pytest.mark.slow
 def test_an_archive_that_fails_half_way_loses_and_repeats_nothing(
     running: LocalCluster, asked: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -52,7 +52,7 @@ class Partition:
         return asyncio.run(split_at_gaps(Span("orders", b"1" * 16, 0, start, end), self.read))
 
 
-@pytest.mark.slow_cases("runs4", "runs5")
+@pytest.mark.quick_cases("runs0", "runs2", "runs3", "runs6")
 @pytest.mark.parametrize("runs", [(3,), (3, 2), (0, 2), (3, 0), (3, 0, 2), (2, 1, 1), (0, 0)])
 def test_parts_have_all_records_and_no_gap(runs: tuple[int, ...]) -> None:
     partition = Partition(*runs)

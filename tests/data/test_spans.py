@@ -24,6 +24,7 @@ def span(records: int, size: float, partition: int = 0) -> Span:
     return Span("t", b"id", partition, 5, 5 + records, memory_bytes=size)
 
 
+@pytest.mark.slow
 @given(
     st.lists(st.tuples(st.integers(0, 10_000), st.sampled_from([0.0, 10.0, 1e4, 3e6])), max_size=8),
     st.integers(1, 50),

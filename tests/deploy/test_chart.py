@@ -67,6 +67,7 @@ def revisions(**values):
     }
 
 
+@pytest.mark.slow
 @needs_helm
 def test_the_objects_keep_the_names_that_they_had_in_1_1():
     assert objects().keys() >= {
@@ -79,6 +80,7 @@ def test_the_objects_keep_the_names_that_they_had_in_1_1():
     }
 
 
+@pytest.mark.slow
 @needs_helm
 def test_two_releases_share_no_object_and_no_selector():
     other = objects("events")
@@ -86,6 +88,7 @@ def test_two_releases_share_no_object_and_no_selector():
     assert "raftlog-broker" not in json.dumps([each for key, each in other.items() if key[0] != "ConfigMap"])
 
 
+@pytest.mark.slow
 @needs_helm
 def test_the_values_reach_the_options_file_and_the_setup_job():
     found = objects(
@@ -114,6 +117,7 @@ def test_the_values_reach_the_options_file_and_the_setup_job():
     assert [name for name, text in volumes.items() if '"mine"' in text] == ["headgroup"]
 
 
+@pytest.mark.slow
 @needs_helm
 def test_a_brokers_pod_has_the_settings_of_its_revision_and_requires_kafka_logins(tmp_path):
     config = {"tls_cert_file": "/$(HOME)/$$", "tls_key_file": "/key", "internal_segment_bytes": 1 << 30}
@@ -172,6 +176,7 @@ def test_a_changed_value_starts_a_new_job_without_any_hook(values):
     )
 
 
+@pytest.mark.slow
 @needs_helm
 def test_the_default_pods_meet_the_pod_security_level_restricted():
     found = objects(workerGroups={"gpu": GPU})
@@ -186,6 +191,7 @@ def test_the_default_pods_meet_the_pod_security_level_restricted():
         assert kinds <= {"name", "configMap", "secret", "persistentVolumeClaim"}
 
 
+@pytest.mark.slow
 @needs_helm
 def test_the_platforms_values_reach_all_objects_and_a_group_can_override_them():
     own = {"podSecurityContext": {"runAsNonRoot": False, "runAsUser": 0}, "priorityClassName": "low"}
@@ -210,6 +216,7 @@ def test_the_platforms_values_reach_all_objects_and_a_group_can_override_them():
         assert actual == ((None, "low", False) if name == "gpu" else ("12345678", "high", True))
 
 
+@pytest.mark.slow
 @needs_helm
 def test_the_chart_works_as_a_dependency(tmp_path):
     shutil.copytree(CHART, tmp_path / "charts/raftlog")
@@ -267,7 +274,7 @@ def test_each_hook_has_its_program_and_permissions_before_it_starts():
             assert int(needed["helm.sh/hook-weight"]) < int(job["helm.sh/hook-weight"])
 
 
-@pytest.mark.slow_cases("values9-part of its pods' names")
+@pytest.mark.quick_cases("values11-must differ", "values17-KubeRay rejects it", "values18-reserved")
 @needs_helm
 @pytest.mark.parametrize(
     ("values", "message"),

@@ -48,6 +48,7 @@ def parse(arguments: list[str]) -> dict[str, Any]:
     return options
 
 
+@pytest.mark.slow_cases("deployments.md")
 @pytest.mark.parametrize("path", [*DEPLOYMENT, *TEXTS], ids=lambda path: path.name)
 def test_every_documented_raftlog_command_is_valid(path: Path) -> None:
     text = path.read_text()

@@ -39,6 +39,7 @@ def settings(home: Path) -> dict[str, str]:
     return dict(each.split("=", 1) for each in pairs if each)
 
 
+@pytest.mark.slow
 def test_only_the_first_login_contributes_variables_and_only_those_that_ray_needs(home: Path) -> None:
     run(home, PREPARE, AWS_REGION="first", EDITOR="vi", RAY_HEAD_IP="192.0.2.10")
     before = (home / "raftlog.env").read_text()
@@ -103,6 +104,7 @@ def test_a_virtual_environment_whose_python_fails_for_another_reason_is_kept(hom
     assert (home / "raftlog-venv/bin/ray").exists()
 
 
+@pytest.mark.quick_cases("'./data'-1", "data-1")
 @pytest.mark.parametrize(("value", "code"), [("data", 1), ("'./data'", 1), ('"~/data"', 0), ("$DISK/x", 0)])
 def test_a_relative_data_directory_is_rejected(home: Path, value: str, code: int) -> None:
     (home / "options.yaml").write_text(f"data_dir: {value}\n")

@@ -57,6 +57,7 @@ def install_1_1(world, ray_version="2.61.0"):
     world.wait()
 
 
+@pytest.mark.slow
 def test_the_first_installation_creates_one_cluster_with_a_user(new_world):
     for world in interrupted_everywhere(new_world, lambda _: None, install):
         assert (world.created, world.users, world.deleted) == (1, {"admin"}, [])

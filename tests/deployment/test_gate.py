@@ -182,6 +182,7 @@ def test_a_queue_can_be_stopped_at_the_gate(gate, raftlog_log, topic, how):
     assert (ended.result(PATIENCE_S), seen) == (0, [])
 
 
+@pytest.mark.quick_cases("process")
 @pytest.mark.parametrize("kind", ["process", "aio process"])
 def test_the_code_after_an_interrupted_bounded_loop_does_not_run(gate, raftlog_log, topic, kind):
     gate.obey(RUN)

@@ -115,7 +115,7 @@ SETTINGS |= {name: settings for name, (_, settings) in VARIANTS.items()}
 QUICK = [("state", "state and two sources"), ("time", "window"), ("plain", "no order"), ("no order", "plain")]
 
 
-@pytest.mark.quick_cases("time-window")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("old", "new"),
     [pytest.param(old, new, marks=() if (old, new) in QUICK else pytest.mark.slow) for old, new in PAIRS],
@@ -167,6 +167,7 @@ def test_the_old_version_continues_after_a_failed_deploy(site, old, new):
     assert len(results) == len(set(results))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "settings",
     [{"state": STATE}, *(pytest.param(s, marks=pytest.mark.slow) for s in ({}, {"event_time": TIME}))],
@@ -209,7 +210,7 @@ def test_records_behind_the_watermark_of_a_failed_version_are_kept_as_late_recor
     assert [*map(site.read, ("out", "in.dead", "g.late"))] == [[b"1000", b"9500"], [b"9000"], [b"2000"]]
 
 
-@pytest.mark.quick_cases("deploy pause deploy deploy resume-1")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("history", "expected"),
     [

@@ -141,6 +141,7 @@ def stored_records(log):
         return list(consumer.records(until="end"))
 
 
+@pytest.mark.slow
 def test_packages_are_stored_encrypted_and_deleted(call, package, raftlog_log):
     assert call(list_packages) == {}
     small = Package(b"{}", None)
@@ -180,6 +181,7 @@ def test_a_changed_package_is_unreadable(call, package, raftlog_log, change):
     assert call(list_packages) == {}
 
 
+@pytest.mark.quick_cases("2-cleanup_policy=compact")
 @pytest.mark.parametrize(("partitions", "message"), [(1, "two partitions"), (2, "cleanup_policy=compact")])
 def test_a_topic_with_other_settings_is_rejected(call, package, raftlog_log, partitions, message):
     raftlog_log.create_topic(TOPIC, partitions)

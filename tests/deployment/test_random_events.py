@@ -126,7 +126,7 @@ class Scenario:
         assert world.package_ids() >= {each.package.id for each in declaration.versions}
 
 
-@pytest.mark.quick_cases("0-crashing")
+@pytest.mark.slow
 @pytest.mark.parametrize("crashes", [False, True], ids=["steady", "crashing"])
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 12))])
 def test_the_supervisor_keeps_its_invariants_under_random_events(make_deployments, seed, crashes):

@@ -39,7 +39,7 @@ def test_a_new_version_takes_over_and_an_unchanged_one_does_nothing(running):
     assert problems(running) == []
 
 
-@pytest.mark.quick_cases("exits-FileNotFoundError: weights.bin")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("behaviour", "cause"),
     [
@@ -58,7 +58,7 @@ def test_a_version_that_does_not_start_leaves_the_old_job_alone(running, behavio
     assert running.status().last_failure.error.startswith("version 2 did not start: ")
 
 
-@pytest.mark.quick_cases("poisons-dead letters, and no record succeeded: ValueError: poison")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("behaviour", "cause"),
     [
@@ -90,7 +90,7 @@ def test_a_success_during_the_withdrawal_prevents_the_rollback(running):
     running.until(lambda: running.ray.working() == [2], 10)
 
 
-@pytest.mark.quick_cases("ended-1")
+@pytest.mark.slow
 @pytest.mark.parametrize(("last_state", "current"), [("ended", 1), ("stopping", 2)])
 def test_a_slow_exit_prevents_the_rollback_only_if_a_loop_had_not_ended(running, last_state, current):
     running.start_deploy("raises")
@@ -108,6 +108,7 @@ def test_a_slow_exit_prevents_the_rollback_only_if_a_loop_had_not_ended(running,
     assert running.declaration().current == current
 
 
+@pytest.mark.slow
 def test_a_version_that_ran_unobserved_is_not_rolled_back(running):
     running.start_deploy("idle")
     running.until(lambda: running.ray.working() == [2])
@@ -128,6 +129,7 @@ def test_a_loop_that_does_not_stop_is_killed_after_thirty_seconds(deployments):
     assert 29 <= deployments.loop.time() - since <= 33
 
 
+@pytest.mark.slow
 def test_stop_first_stops_the_old_version_and_brings_it_back_after_a_failure(running):
     running.start_deploy("exits", stop_first=True)
     running.until(lambda: len(running.ray.submitted) == 2)
@@ -186,6 +188,7 @@ def test_the_backoff_doubles_up_to_five_minutes_and_is_reset(running):
     running.until(running.ray.working, 8)
 
 
+@pytest.mark.slow
 def test_a_failed_loop_restarts_its_program_but_failing_calls_do_not(deployments):
     assert deployments.deploy("loop_fails").outcome == "failed"
     deployments.ray.behaviour_override = "raises"
@@ -195,6 +198,7 @@ def test_a_failed_loop_restarts_its_program_but_failing_calls_do_not(deployments
     assert (deployments.status().restarts, len(deployments.ray.live())) == (1, 1)
 
 
+@pytest.mark.slow
 def test_three_runs_with_only_dead_letters_fail_the_deployment_until_it_is_resumed(running):
     running.ray.behaviour_override = "poisons"
     running.ray.kill_programs()
@@ -208,6 +212,7 @@ def test_three_runs_with_only_dead_letters_fail_the_deployment_until_it_is_resum
     running.until(running.ray.working, 10)
 
 
+@pytest.mark.slow
 def test_a_paused_deployment_stores_a_version_without_starting_it(running):
     running.call("pause", "app")
     assert running.ray.live() == []
@@ -219,6 +224,7 @@ def test_a_paused_deployment_stores_a_version_without_starting_it(running):
     running.until(lambda: running.ray.working() == [2], 10)
 
 
+@pytest.mark.slow
 def test_deployments_of_another_cluster_are_held(running):
     running.deploy("works", "other")
     running.call("pause", "other")
@@ -264,6 +270,7 @@ def test_a_package_that_no_version_refers_to_is_deleted_once_it_is_old(running, 
     assert running.package_ids() == used
 
 
+@pytest.mark.slow
 def test_lost_code_is_stored_again_by_an_unchanged_deploy(deployments):
     deployments.deploy("works", code="same")
     deployments.with_log(lambda log: log.delete_topic(packages.TOPIC))
@@ -274,7 +281,7 @@ def test_lost_code_is_stored_again_by_an_unchanged_deploy(deployments):
     deployments.until(deployments.ray.working, 10)
 
 
-@pytest.mark.quick_cases("dashboard")
+@pytest.mark.slow
 @pytest.mark.parametrize("what", ["dashboard", "metadata"])
 def test_nothing_changes_while_the_dashboard_or_the_brokers_are_unreachable(running, what):
     if what == "dashboard":
@@ -287,6 +294,7 @@ def test_nothing_changes_while_the_dashboard_or_the_brokers_are_unreachable(runn
     assert (running.ray.working(), len(running.ray.submitted)) == ([1], 1)
 
 
+@pytest.mark.slow
 def test_a_shutdown_stops_the_programs_and_a_rejected_one_starts_them_again(running):
     assert running.call("stop_programs")
     assert running.ray.live() == []
@@ -300,6 +308,7 @@ def test_a_shutdown_stops_the_programs_and_a_rejected_one_starts_them_again(runn
     assert running.ray.live() == []
 
 
+@pytest.mark.slow
 def test_a_ray_without_a_dashboard_does_not_prevent_a_shutdown(running, monkeypatch):
     async def unavailable():
         raise DeploymentsUnavailable("no dashboard", has_no_jobs=has_no_jobs)
@@ -339,6 +348,7 @@ def test_an_outage_of_ray_does_not_use_up_the_timeout_of_a_deploy(running, behav
     assert running.outcome(2).outcome == outcome
 
 
+@pytest.mark.slow
 def test_limits_are_checked_before_the_upload(running, monkeypatch):
     monkeypatch.setattr(supervisor, "DEPLOYMENTS_MAX", 1)
     with pytest.raises(ConfigError, match="at most 1 deployments"):

@@ -38,6 +38,7 @@ def topic(cluster: LocalCluster) -> str:
     return name
 
 
+@pytest.mark.quick_cases("limits1")
 @pytest.mark.parametrize("limits", [{"max_bytes": 2_500}, {"each": {"partition_max_bytes": 2_500}}])
 def test_fetch_response_does_not_exceed_the_requested_bytes(
     client: Client, topic: str, limits: dict[str, Any]

@@ -56,6 +56,7 @@ def test_retried_topic_creation_does_not_report_already_exists(world, monkeypatc
     assert [request.exist_ok for request in sent[:2]] == [False, True]
 
 
+@pytest.mark.quick_cases("False")
 @pytest.mark.parametrize("is_at_leader", [True, False])
 def test_retried_topic_deletion_does_not_report_unknown_topic(world, monkeypatch, is_at_leader):
     sent = lose_first_answer(monkeypatch, DeleteTopicRequest)

@@ -6,6 +6,7 @@ import socket
 import ssl
 from datetime import UTC, datetime, timedelta
 
+import pytest
 from waiting import until
 
 import raftlog
@@ -26,6 +27,7 @@ def der(user, age_days):
     return x509.load_pem_x509_certificate(issue(bytes(32), user, age_days)).public_bytes(Encoding.DER)
 
 
+@pytest.mark.slow
 def test_a_certificate_is_reported_until_it_is_replaced_everywhere(tmp_path):
     def connect(broker, age_days):
         (tmp_path / "ann.pem").write_bytes(issue(cluster.bootstrap.secret, "ann", age_days))

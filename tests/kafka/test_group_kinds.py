@@ -50,6 +50,7 @@ def joined(world: QueueWorld) -> tuple[Member, int]:
     return member, answer.member_epoch
 
 
+@pytest.mark.quick_cases("reset")
 @pytest.mark.parametrize("use", [consume, reset, stage])
 def test_share_group_rejects_native_consumers_and_keeps_working(world, use):
     member, epoch = joined(world)

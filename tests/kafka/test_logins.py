@@ -165,9 +165,7 @@ def send_with_aiokafka(login: Login) -> str:
 CLIENTS = [send_with_kafka_python, send_with_confluent, send_with_aiokafka]
 
 
-@pytest.mark.quick_cases(
-    "send_with_aiokafka-OAUTHBEARER", "send_with_aiokafka-PLAIN", "send_with_confluent-OAUTHBEARER"
-)
+@pytest.mark.quick_cases("send_with_aiokafka-OAUTHBEARER", "send_with_aiokafka-PLAIN")
 @pytest.mark.parametrize("mechanism", [*SCRAM, "PLAIN", "OAUTHBEARER"])
 @pytest.mark.parametrize("send", CLIENTS)
 def test_clients_log_in(

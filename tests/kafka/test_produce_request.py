@@ -80,6 +80,7 @@ def decoded_by_kio(version, body):
     return request.transactional_id, request.acks, request.timeout, topics
 
 
+@pytest.mark.slow_cases(3)
 @pytest.mark.parametrize("version", VERSIONS)
 def test_a_valid_request_is_decoded_as_kio_decodes_it(version):
     for seed in range(20):
@@ -87,6 +88,7 @@ def test_a_valid_request_is_decoded_as_kio_decodes_it(version):
         assert decoded_by_raftlog(version, body) == decoded_by_kio(version, body)
 
 
+@pytest.mark.slow
 @pytest.mark.parser
 @settings(max_examples=inputs(100), deadline=None)
 @given(version=st.sampled_from(VERSIONS), seed=st.integers(0, 19), changes=damages)

@@ -67,6 +67,7 @@ def test_closed_connection_leaves_no_reference_cycles(cluster: LocalCluster) -> 
         gc.enable()
 
 
+@pytest.mark.slow
 def test_kafka_python(cluster: LocalCluster) -> None:
     producer = kafka.KafkaProducer(
         bootstrap_servers=cluster.kafka_servers, security_protocol="SSL", ssl_cafile=cluster.ca_file

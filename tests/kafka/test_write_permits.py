@@ -152,6 +152,7 @@ def test_the_client_logs_in_as_a_user_with_fewer_permissions(world, producer):
     assert world.broker(0).image.applied_index == index, "only the login should have changed"
 
 
+@pytest.mark.quick_cases(9)
 def test_logins_become_required(world, producer):
     (connection,) = world.broker(0).kafka.connections
     change(world, "add_user", "ann", "secret")

@@ -196,7 +196,7 @@ def compare(rng, window, rows, bytes_max=1 << 20, sources=("in",), **settings):
     return [each for each in outputs if each.topic is None], set(fast.shortcuts)
 
 
-@pytest.mark.quick_cases(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(2, 24))
 def test_both_paths_agree_with_duckdb(seed):
     rng, shape = random.Random(seed), SHAPES[seed % len(SHAPES)]
@@ -220,7 +220,7 @@ def test_both_paths_agree_on_outliers_and_fast_clocks(seed):
     compare(rng, window, rows, event_time=EventTime(rng.choice([0, "300ms"]), rng.choice([None, "at"])))
 
 
-@pytest.mark.slow_cases(2, 3)
+@pytest.mark.quick_cases(4, 5)
 @pytest.mark.parametrize("seed", seeds(6, 96))
 def test_both_paths_agree_on_overflows_and_size_limits(seed):
     rng = random.Random(seed)
@@ -252,6 +252,7 @@ def test_both_paths_agree_when_the_clocks_change(start_ms, minutes):
     compare(rng, window, random_rows(rng, 200, start_ms=start_ms, unit_ms=10_000), event_time=EventTime("1h"))
 
 
+@pytest.mark.slow_cases(1, 3)
 @pytest.mark.parametrize("seed", seeds(5, 60))
 def test_windows_with_a_function_close_in_the_same_way(seed):
     def rekey(key, start, end):

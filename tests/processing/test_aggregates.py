@@ -191,6 +191,7 @@ def test_state_shows_results_and_belongs_to_its_window(world):
     assert values_of(world.records()) == [{"n": 3, "mean": 3}]
 
 
+@pytest.mark.quick_cases("settings2")
 @pytest.mark.parametrize("settings", [{}, {"value_deserializer": json.loads}, {"retries": 3}])
 def test_bad_records_are_not_retried(world, settings):
     world.write([*rows(["1", 1]), (b"k", b"{}", 0), *rows([1, True, 1])])

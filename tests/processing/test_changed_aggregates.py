@@ -136,7 +136,7 @@ class Model:
             self.results[window.key, window.start, window.end] = values.get(None, values)
 
 
-@pytest.mark.quick_cases(0)
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(3, 30))
 def test_aggregates_change_at_random_moments(seed, monkeypatch):
     rng, versions, now = random.Random(seed), [], 10_000

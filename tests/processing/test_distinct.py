@@ -36,6 +36,7 @@ def test_a_number_and_its_text_are_one_value():
     assert result(agg.approx_distinct("x"), [7, "7", "07", 8, None]) == 3
 
 
+@pytest.mark.quick_cases("('tumbling', '1s')-None")
 @pytest.mark.parametrize("deserializer", [None, json.loads])
 @pytest.mark.parametrize("shape", SHAPES, ids=str)
 def test_a_record_does_not_decode_the_earlier_values_even_at_the_limit(shape, deserializer, monkeypatch):
@@ -52,7 +53,7 @@ def test_a_record_does_not_decode_the_earlier_values_even_at_the_limit(shape, de
         assert json.loads(item.all_outputs()[0].value)["value"] == dict.fromkeys(USERS, 1000 - len(dead))
 
 
-@pytest.mark.slow_cases(1)
+@pytest.mark.quick_cases(0)
 @pytest.mark.parametrize("seed", seeds(3, 24))
 def test_holding_the_sets_changes_nothing_that_is_committed(seed, monkeypatch):
     def commits(entry_bytes_min):

@@ -35,7 +35,7 @@ def results_of(items):
     return [each for item in items if not item.is_dead for each in item.all_outputs() if each.topic is None]
 
 
-@pytest.mark.slow_cases("a key that fails-0")
+@pytest.mark.quick_cases("a serde-0", "no key-0", "one key for all-0")
 @pytest.mark.parametrize("seed", seeds(1, 8))
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_transaction_writes_the_last_result_that_early_true_writes_for_each_window(kind, seed):
@@ -65,7 +65,7 @@ def test_a_transaction_writes_the_last_result_that_early_true_writes_for_each_wi
     assert dropped
 
 
-@pytest.mark.quick_cases("named")
+@pytest.mark.slow
 @pytest.mark.parametrize("add", [[agg.count()], [lambda total, _: total + 1, 0]], ids=["named", "function"])
 def test_a_straggler_updates_its_window_after_a_restart(add):
     window, time = windows.tumbling("1s", *add, early="batch"), EventTime("1h")

@@ -75,6 +75,7 @@ def test_a_dead_letter_that_is_retried_after_a_drain_is_explained(world, caplog)
     assert "lateness" not in message
 
 
+@pytest.mark.slow
 def test_late_records_after_an_idle_upstream_partition_mention_idle(stages, caplog):
     stages.write(at(DAY), partition=0)
     stages.start(regroup, "first", FIRST, event_time=EventTime(0, idle="1s", forward=True))
@@ -123,6 +124,7 @@ def test_hold_keeps_old_outputs_from_being_late_in_the_next_stage(stages):
     assert [each[3] for each in stages.windows()] == [2] * 30
 
 
+@pytest.mark.slow
 def test_the_advised_regrouping_makes_no_record_late():
     with StateWorld(partitions=2) as world:
         world.write((b"%d" % (n % 7), b"", n * 100) for n in range(200))
@@ -184,6 +186,7 @@ def test_a_timer_that_is_set_to_its_own_time_does_not_loop(world):
     assert len(world.records()) == 1
 
 
+@pytest.mark.slow
 def test_a_timer_before_the_first_watermark_counts_from_the_record(stages):
     def first_of_the_day(record, state):
         if state.value is None:
@@ -237,6 +240,7 @@ def test_the_open_window_of_an_idle_partition_is_not_late_in_the_next_stage(stag
     assert [each[1] for each in stages.windows()] == [5000, DAY + 5000]
 
 
+@pytest.mark.slow
 def test_idle_time_survives_restarts(world):
     session = windows.session("8s", lambda n, _: n + 1, 0, max)
     world.add("a")
@@ -258,7 +262,7 @@ def test_both_stages_name_the_partition_that_they_wait_for(stages, caplog):
     assert "time of in[1] has" in second
 
 
-@pytest.mark.quick_cases("first0-partitions0-middle[0]")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("first", "partitions", "holder"),
     [(ON_TIME, (0, 1), "middle[0]"), (FORWARD, (0,), "in[1]"), (FORWARD, (0, 1), None)],
@@ -275,6 +279,7 @@ def test_a_run_that_ends_without_upstream_watermarks_warns(stages, caplog, first
 # -- drains --------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_drain_waits_for_the_previous_stage(stages):
     async def drain_both(log):
         second = log.process(*SECOND, COUNT, until="drain", event_time=UPSTREAM)
@@ -429,6 +434,7 @@ def test_timers_cannot_change_their_clock(stages, before, after, problem):
     assert not stages.records()
 
 
+@pytest.mark.slow
 def test_a_partition_without_timers_does_not_change_its_clock_alone(stages):
     async def check_partition_0(log):
         work = describe_work("in", "out", "g", expire, None, {"state": State()})
@@ -465,6 +471,7 @@ def test_open_windows_cannot_change_their_serde(monkeypatch, level, serdes):
         assert world.windows() == [(b"a", 0, 1000, "x")]
 
 
+@pytest.mark.slow
 def test_a_source_may_be_added_but_not_removed_or_replaced(world):
     world.ask(lambda log: log.create_topic("refunds"))
     world.add("a")

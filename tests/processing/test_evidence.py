@@ -195,6 +195,7 @@ def test_a_broken_function_on_a_quiet_topic_costs_only_a_few_dead_letters(world)
     assert world.keys() == list(range(LONE_RECORDS_MAX, 12))
 
 
+@pytest.mark.slow
 def test_skipped_records_do_not_show_that_outputs_can_be_written(world):
     world.numbers(range(40))
     world.start(lambda record: Output(b"", partition=99) if int(record.value) % 2 else None)
@@ -205,7 +206,7 @@ def test_skipped_records_do_not_show_that_outputs_can_be_written(world):
 # -- network failures ----------------------------------------------------------------------------------------
 
 
-@pytest.mark.quick_cases("True")
+@pytest.mark.slow
 @pytest.mark.parametrize("batches", [False, True])
 def test_skipped_records_do_not_show_that_a_service_is_up(world, batches):
     serve = world.down_for(30)
@@ -234,7 +235,7 @@ def calls_url(dead, output):
     return function
 
 
-@pytest.mark.quick_cases("None-plain")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "settings", [{}, {"state": State()}, {"order": "key"}], ids=["plain", "state", "key"]
 )
@@ -269,7 +270,7 @@ def test_a_lone_dead_url_becomes_a_dead_letter_after_minutes(world):
     assert world.keys("in.dead") == [0]
 
 
-@pytest.mark.quick_cases("value_serializer")
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["value_deserializer", "value_serializer"])
 def test_cached_schemas_do_not_show_that_a_registry_is_up(world, name):
     look_up = world.down_for(30)

@@ -24,7 +24,7 @@ def reports(world):
     return world.ask(find)
 
 
-@pytest.mark.quick_cases("session")
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [windows.tumbling, windows.session])
 def test_a_field_is_reported_until_it_has_had_a_value_in_any_run(world, caplog, kind):
     for batch in (rows([1]), [TIPPED], rows([1])):

@@ -98,6 +98,7 @@ def test_the_backoff_starts_afresh_after_each_outage():
     assert run(20, 1, 0.0001, is_limited)[1] < 10
 
 
+@pytest.mark.slow_cases("0.3-128-0.01")
 @timings
 @pytest.mark.parametrize("share", [0.01, 0.1, 0.3])
 def test_random_failures_never_turn_a_good_record_into_a_dead_letter(threads, call_s, share):

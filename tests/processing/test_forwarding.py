@@ -119,7 +119,7 @@ def test_a_malformed_partition_or_mask_is_rejected(fields):
         msgspec.json.decode(f'{{"partitions":1,{fields}}}', type=Forwarded)
 
 
-@pytest.mark.quick_cases(11)
+@pytest.mark.slow
 @pytest.mark.parametrize("level", [SUMMARY_LEVEL - 1, SUMMARY_LEVEL])
 def test_summaries_are_written_only_after_the_upgrade(monkeypatch, level):
     monkeypatch.setattr(MetadataState, "level_max", level)

@@ -67,6 +67,7 @@ def test_only_stages_that_lead_to_final_windows_are_paced(source, function, sett
     assert [each.pace_s for each in stages(source, function, **settings)] == paces
 
 
+@pytest.mark.slow
 def test_a_live_window_commits_four_times_a_second_and_keeps_up(world):
     async def start():
         return world.log().process(*NAMES, TOTALS, event_time=TIME, on_step=steps.append)

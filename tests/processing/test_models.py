@@ -65,6 +65,7 @@ def test_a_class_is_constructed_once_and_called_with_batches(world: ProcessWorld
     assert stats.records_per_s > 0
 
 
+@pytest.mark.slow
 def test_wait_raises_the_error_of_the_constructor(world: ProcessWorld) -> None:
     class Model:
         def __init__(self) -> None:

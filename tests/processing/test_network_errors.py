@@ -85,6 +85,7 @@ def with_botocore(url, timeout):
     client.get_object(Bucket="b", Key="k")["Body"].read()
 
 
+@pytest.mark.slow_cases("with_httpx-refuses")
 @pytest.mark.parametrize("behaviour", ["refuses", "is silent", *RESPONSES])
 @pytest.mark.parametrize(
     "get",

@@ -196,6 +196,7 @@ def test_retry_later_takes_any_retry_after_header(delay, seconds):
     assert raftlog.RetryLater(delay).delay == seconds
 
 
+@pytest.mark.quick_cases("value_serializer")
 @pytest.mark.parametrize("place", ["value_deserializer", "value_serializer", "task group"])
 def test_retry_later_is_obeyed_wherever_it_is_raised(world, place):
     refusals = iter([True] * 6)

@@ -141,6 +141,7 @@ def test_a_window_whose_key_fails_is_a_dead_letter_with_its_whole_result():
         assert world.values("in.dead") == ["[[-5000,3000,3]]"]
 
 
+@pytest.mark.quick_cases("11-4")
 @pytest.mark.parametrize(("level", "version"), [(10, NEW_FORMAT), (11, LEVEL_11_FORMAT)])
 def test_panes_wait_for_the_upgrade(monkeypatch, caplog, level, version):
     monkeypatch.setattr(MetadataState, "level_max", level)

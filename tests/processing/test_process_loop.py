@@ -482,6 +482,7 @@ def test_a_stop_takes_effect_after_the_current_batch() -> None:
         assert sorted(world.read(OTHER)) == expected(50)
 
 
+@pytest.mark.slow
 def test_closing_the_log_flushes_producers_although_its_workers_failed() -> None:
     def bad_step(_: str) -> None:
         raise TypeError("not of ours")

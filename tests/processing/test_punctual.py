@@ -40,7 +40,7 @@ def stop_broker(world, seconds):
 # -- observed silence ----------------------------------------------------------------------------------------
 
 
-@pytest.mark.quick_cases("overdue-8")
+@pytest.mark.slow
 @pytest.mark.parametrize("quiet_s", [2, 8])
 @pytest.mark.parametrize("kind", ["overdue", "failed", "restarted", "suspended"])
 def test_producers_get_a_full_idle_after_an_outage(world, kind, quiet_s):
@@ -63,7 +63,7 @@ def test_producers_get_a_full_idle_after_an_outage(world, kind, quiet_s):
     assert counted(world) == 3
 
 
-@pytest.mark.quick_cases("named-overdue")
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["overdue", "failed", "restarted"])
 @pytest.mark.parametrize("function", [COUNT, NAMED], ids=["plain", "named"])
 def test_producers_of_one_partition_may_deliver_their_buffers_in_turn(world, function, kind):
@@ -96,6 +96,7 @@ def test_a_long_backlog_closes_its_windows_during_the_grace_period(world):
     assert counted(world) == 6
 
 
+@pytest.mark.slow
 def test_after_a_full_idle_the_watermark_catches_up(world):
     world.write(at(0))
     world.start(windows.tumbling("1h", agg.count()), event_time=IDLE)

@@ -87,6 +87,7 @@ def test_a_deployment_may_change_the_stages_but_not_the_group() -> None:
         assert guard(loops(before), renamed).replaced_by(renamed[0]) is not None
 
 
+@pytest.mark.slow
 def test_a_failed_version_without_one_source_leaves_its_position(world: World) -> None:
     world.create("more")
     world.write([(b"a", b"x", 0)], "more")
@@ -174,6 +175,7 @@ CHANGES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "change", [pytest.param(each, marks=() if each == "added" else pytest.mark.slow) for each in CHANGES]
 )

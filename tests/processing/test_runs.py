@@ -27,6 +27,7 @@ def combine(left: Record, right: Record):
     return None if choice == 2 else [value, Output(b"", b"other")] if choice == 4 else value
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("seed", seeds(2, 30))
 def test_inner_interval_joins(seed):
     rng = random.Random(seed)

@@ -226,7 +226,7 @@ def test_clock_timers_fire_after_a_restart_and_expire_keys(world: StateWorld) ->
 # -- event time ----------------------------------------------------------------------------------------------
 
 
-@pytest.mark.quick_cases("500")
+@pytest.mark.slow
 @pytest.mark.parametrize("batch_records", [1, 500])
 def test_windows_late_records_and_invalid_times(world: StateWorld, batch_records: int) -> None:
     times = [100, 1100, 950, 1200, 999, -5, 10**15, 2300]
@@ -382,7 +382,7 @@ def mismatch(world: StateWorld, pattern: str) -> str:
     return caught.value.hint
 
 
-@pytest.mark.quick_cases("1-values1")
+@pytest.mark.slow
 @pytest.mark.parametrize(("choice", "values"), [(0, ["a3"]), (1, ["a1", "a2", "a3"])])
 def test_offsets_that_are_behind_the_state_are_handled(
     world: StateWorld, choice: int, values: list[str]

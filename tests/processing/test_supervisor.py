@@ -154,6 +154,7 @@ def test_a_burst_grows_the_pool_and_idleness_shrinks_it_without_flapping(pool: P
     assert "scaling from 2 to 1 workers: the others would have been under 60% busy" in caplog.text
 
 
+@pytest.mark.slow
 def test_a_steady_load_keeps_a_steady_pool_within_the_number_of_partitions(pool: Pool) -> None:
     pool.start((1, 8), partitions=3)
     assert pool.sizes(1500, arriving=25) == [1, 2, 3]
@@ -169,6 +170,7 @@ def test_an_unplaced_worker_is_reported_and_cancelled_when_the_lag_is_gone(pool:
     assert (len(pool.alive), len(pool.workers)) == (1, 2)
 
 
+@pytest.mark.slow
 def test_a_pool_scales_to_zero_and_keeps_its_offsets(pool: Pool) -> None:
     pool.start((0, 2))
     assert pool.sizes(7500) == [1, 0]
@@ -239,6 +241,7 @@ def test_an_error_while_a_worker_is_dismissed_is_logged_and_raised(pool, monkeyp
 HUB_IS_DOWN = LoadFailed("503 from the model hub", OSError("503"))
 
 
+@pytest.mark.quick_cases("1-failure0", "1-failure1")
 @pytest.mark.parametrize("failure", [HUB_IS_DOWN, WorkerLost("killed while loading")])
 @pytest.mark.parametrize("workers", [1, 2])
 def test_a_replacement_retries_its_load_until_the_hub_is_back(pool, workers, failure, caplog):

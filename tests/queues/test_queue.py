@@ -408,6 +408,7 @@ def test_a_delayed_task_begins_later(world: QueueWorld) -> None:
     assert 59.5 < done[1][1] - begin < 61
 
 
+@pytest.mark.slow
 def test_a_cancelled_task_is_not_started(world: QueueWorld) -> None:
     first, second = world.put(b"a", b"b")
     held: list[Task] = []
@@ -441,6 +442,7 @@ def test_a_cancelled_task_is_not_started(world: QueueWorld) -> None:
     world.until(lambda: held[0].is_lost, 5)
 
 
+@pytest.mark.slow
 def test_a_transaction_finishes_a_task_and_writes_its_outputs(world: QueueWorld) -> None:
     world.create("thumbs")
     world.put(b"a", b"b")
@@ -589,6 +591,7 @@ def test_a_broker_that_hangs_holds_up_its_own_tasks_only(world: QueueWorld) -> N
     assert max(pauses) < 5
 
 
+@pytest.mark.slow
 def test_invalid_queue_operations_are_rejected(world: QueueWorld) -> None:
     (task_id,) = world.put(b"a")
 
@@ -691,6 +694,7 @@ def test_without_retries_a_killed_worker_loses_only_its_started_task(world: Queu
     assert [record.value for record in world.read(f"{TOPIC}.dead")] == [done[49]]
 
 
+@pytest.mark.slow
 def test_a_task_whose_result_may_not_be_written_is_tried_again(
     world: QueueWorld, monkeypatch: pytest.MonkeyPatch
 ) -> None:

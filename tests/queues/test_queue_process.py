@@ -123,7 +123,7 @@ def test_record_that_keeps_failing_becomes_a_dead_letter(world: QueueWorld) -> N
     assert [each.value for each in world.read(f"{TOPIC}.dead")] == [b"bad"]
 
 
-@pytest.mark.quick_cases("at-least-once")
+@pytest.mark.slow
 @pytest.mark.parametrize("semantics", ["exactly-once", "at-least-once"])
 def test_results_and_failures_can_be_read_by_any_client(world: QueueWorld, semantics: str) -> None:
     ids = world.put(b"good", b"bad", b"quiet")

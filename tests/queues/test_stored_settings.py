@@ -186,6 +186,7 @@ def test_a_caller_may_use_priorities_because_the_workers_do(world):
     assert world.use(use) == b"high"
 
 
+@pytest.mark.slow
 def test_a_running_worker_adopts_the_settings_of_a_newer_one(world, caplog):
     async def use(log):
         old, new = log.queue(TOPIC, retries=5, order="key"), log.queue(TOPIC, retries=0, order="none")
@@ -251,6 +252,7 @@ def test_waiting_tasks_follow_a_changed_key_rate(world, rate):
     assert world.use(use) == 2
 
 
+@pytest.mark.slow_cases("change2-InvalidTopic")
 @pytest.mark.parametrize(
     ("change", "error"),
     [

@@ -209,6 +209,7 @@ def test_long_tasks_of_a_key_with_a_rate_run_side_by_side(world):
     world.until(lambda: len(begun) == 3, 4.0)
 
 
+@pytest.mark.slow
 def test_per_key_rate_limit_alone_does_not_wait_for_delayed_or_running_tasks(world):
     world.put(b"tomorrow", key=b"k", delay=86_400)
     world.put(b"long", key=b"k")

@@ -154,6 +154,7 @@ def test_ray_data_reads_and_writes_topics(data_dir: str) -> None:
     raftlog.shutdown(CLUSTER, force=True)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("ray_session")
 def test_the_demo_runs(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]

@@ -551,7 +551,7 @@ def test_an_invalid_record_after_a_large_one_leaves_the_batch_unchanged() -> Non
     assert [each.value for each in decode_batch(builder.build(), "t", 0)] == [LARGE]
 
 
-@pytest.mark.quick_cases("aiokafka.record._crecords")
+@pytest.mark.slow
 @pytest.mark.parametrize("missing", ["aiokafka.record._crecords", "aiokafka.record.default_records"])
 def test_a_missing_compiled_codec_gives_an_error_that_says_what_to_install(missing: str) -> None:
     program = f"""

@@ -118,6 +118,7 @@ def test_offsets_that_do_not_ascend_are_refused() -> None:
         decode_columns(bytes(left), "topic", 7, check=False)
 
 
+@pytest.mark.slow_cases(20000)
 @pytest.mark.parametrize("count", [1, 15, 16, 17, 63, 64, 65, 80, 8_192, 8_193, 20_000])
 def test_decoding_is_correct_where_deltas_grow_by_a_byte(count: int) -> None:
     found = same(encode_batch([b"%05d" % number for number in range(count)], None, 5))
@@ -229,6 +230,7 @@ def test_the_crc_is_checked() -> None:
         decode_columns(batch[:-1], "t", 0)
 
 
+@pytest.mark.slow
 def test_without_pyarrow_the_error_says_what_to_install() -> None:
     program = """
 import sys

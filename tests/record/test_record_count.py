@@ -70,6 +70,7 @@ SECTIONS = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parser
 @given(
     kind=st.sampled_from(list(Compression)),

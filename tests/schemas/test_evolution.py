@@ -59,6 +59,7 @@ def test_record_with_a_different_name_is_rejected(registry) -> None:
     )
 
 
+@pytest.mark.quick_cases("namespace")
 @pytest.mark.parametrize(
     "latest", [record("b.Order"), record("Purchase", aliases=["Order"])], ids=["namespace", "alias"]
 )
@@ -73,6 +74,7 @@ def test_names_of_nested_records_must_match(registry) -> None:
     assert "not valid Avro for schema" in read(registry, written, {"id": 1, "by": {"id": 2}}, latest)
 
 
+@pytest.mark.quick_cases("False")
 @pytest.mark.parametrize("slow", [False, True])
 def test_missing_fields_get_their_defaults(registry, slow) -> None:
     money = {"type": "bytes", "logicalType": "decimal", "precision": 9, "scale": 2}
@@ -99,6 +101,7 @@ def test_removed_enum_symbol_becomes_the_default(registry) -> None:
     assert read(registry, order(symbols=["A", "B"]), {"id": 1, "kind": "B"}, latest)["kind"] == "OTHER"
 
 
+@pytest.mark.quick_cases("record")
 @pytest.mark.parametrize(
     ("schema", "key"),
     [("string", "ü"), ("long", -7), (record("Key"), {"id": 3})],

@@ -167,7 +167,7 @@ def kind_of(name):
     return subject.of_topic(), [written(number, SLOW, value | {"either": each}) for each in ("x", 0.5)]
 
 
-@pytest.mark.quick_cases("protobuf")
+@pytest.mark.slow
 @pytest.mark.parser
 @pytest.mark.parametrize("name", ["json", "protobuf", "avro", "avro one by one"])
 @settings(max_examples=inputs(40))
@@ -203,6 +203,7 @@ ODD = [b'"\\ud800"', b'{"\\ud800":1}', b'{"\\u0000":{}}', b"1e999", b"[[],{}]", 
 WIDE = json.dumps({f"name {each}": 1 for each in range(FIELDS_MAX + 1)}).encode()
 
 
+@pytest.mark.slow
 @pytest.mark.parser
 @settings(max_examples=inputs(30))
 @given(changes=damages, odd=st.sampled_from([WIDE, *(b'{"more":%s}' % each for each in ODD)]))

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from raftlog.security.failed_logins import (
     ADDRESS_FREE_FAILURES,
     DELAY_MAX_S,
@@ -61,6 +63,7 @@ def test_a_login_that_succeeds_clears_the_user_and_not_the_address() -> None:
     assert failures.delay_s("a", "ann") > 0
 
 
+@pytest.mark.slow
 def test_failures_are_forgotten_and_take_little_memory() -> None:
     clock = Clock()
     failures = FailedLogins(clock)

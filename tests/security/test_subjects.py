@@ -86,6 +86,7 @@ def test_invalid_rules_are_rejected(rules: str) -> None:
 PIECES = ["RULE:", "/", "/L", ",", "DEFAULT", "$1", "$", "\\", "(", ")", ".*", "^CN=", "[", "]", "{9}", "?"]
 
 
+@pytest.mark.slow
 @pytest.mark.parser
 @given(st.lists(st.sampled_from([*PIECES, f"{{{2**32}}}"]) | st.text(max_size=3), max_size=9).map("".join))
 def test_any_string_is_parsed_as_rules_or_rejected(text: str) -> None:

@@ -180,6 +180,7 @@ def test_failed_tasks_are_retried_and_then_dead_lettered(configure: Configures, 
     assert told == [broken, "cannot read broken", "['broken']", "{}", "ValueError: cannot read broken"]
 
 
+@pytest.mark.slow
 def test_cancelled_tasks_are_revoked(configure: Configures) -> None:
     began, ends = threading.Event(), threading.Event()
 

@@ -307,6 +307,7 @@ def test_run_until_and_its_timeout(loop: SimLoop) -> None:
     loop.run_until(lambda: len(seen) > 1, timeout=100.0)
 
 
+@pytest.mark.slow
 def test_deadlock_error_lists_the_waiting_tasks(loop: SimLoop) -> None:
     async def stuck() -> None:
         await loop.create_future()

@@ -358,7 +358,7 @@ def test_cancelling_a_connect_in_flight_leaves_nothing_open(world: World) -> Non
     world.until(lambda: bool(world.accepted and world.accepted[0].lost), 20.0)
 
 
-@pytest.mark.slow_cases(3)
+@pytest.mark.quick_cases(0, 1)
 def test_a_buffer_changed_after_write_fails_the_simulation(world: World) -> None:
     here, there = world.pair()
     there.transport.pause_reading()

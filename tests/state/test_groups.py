@@ -122,6 +122,7 @@ def change(epoch: int, *members: Member, removed: tuple[str, ...] = ()) -> Chang
 # -- assignments ---------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @given(st.sets(st.tuples(st.sampled_from([T, U]), st.integers(0, 9))))
 def test_an_assignment_lists_its_partitions_in_order(keys: set[tuple[bytes, int]]) -> None:
     assignment = assignment_from_keys(keys)

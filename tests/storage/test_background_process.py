@@ -81,6 +81,7 @@ def test_work_runs_in_a_lowest_priority_child_process_on_the_same_directory(tmp_
     asyncio.run(main())
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not AUTOGROUP.exists(), reason="this system shares the processor out between processes")
 def test_the_childs_session_has_lower_priority_than_the_brokers(tmp_path: Path) -> None:
     async def main() -> None:

@@ -36,6 +36,7 @@ def received(size: int, total: int, group: int) -> Iterator[bytes]:
         yield b"".join(encode_messages([request])[1])
 
 
+@pytest.mark.slow_cases("1000-1", "1000-10", "80-1")
 @pytest.mark.parametrize("group", [1, 10])
 @pytest.mark.parametrize("size", [80, 1_000, 5_000, 50_000])
 def test_counted_memory_matches_what_entries_actually_use(size: int, group: int) -> None:

@@ -122,6 +122,7 @@ def test_a_wiped_directory_becomes_a_new_broker_that_replaces_the_old_one(tmp_pa
     assert founded == ["broker-0", "broker-2", "broker-3"]
 
 
+@pytest.mark.slow
 def test_added_brokers_are_registered_on_their_own_nodes_when_start_returns(tmp_path: Path) -> None:
     with LocalCluster(1, data_dir=tmp_path):
         pass

@@ -73,6 +73,7 @@ def test_an_exception_that_nothing_retrieves_is_still_logged(loop, logged):
     assert logged == ["Future exception was never retrieved"]
 
 
+@pytest.mark.slow
 def test_a_future_does_not_keep_the_waiters_that_gave_up(loop):
     inner = loop.create_future()
     outer = shield(inner)

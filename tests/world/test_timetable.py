@@ -14,6 +14,7 @@ SEEDS = range(1, 200)
 COUNTED = ("smaller", "larger", "total loss")
 
 
+@pytest.mark.slow
 def test_seed_determines_the_timetable() -> None:
     assert draw(7, 15) == draw(7, 15)
     assert len({str(draw(seed, 15)) for seed in SEEDS}) == len(SEEDS)
@@ -45,6 +46,7 @@ def test_an_upgrade_is_the_first_event_or_does_not_occur() -> None:
         assert FIRST not in kinds[1:]
 
 
+@pytest.mark.slow
 def test_a_fifteen_minute_timetable_includes_most_changes() -> None:
     for seed in SEEDS:
         timetable = draw(seed, 15)
@@ -53,6 +55,7 @@ def test_a_fifteen_minute_timetable_includes_most_changes() -> None:
         assert 0 < sum(CHANGES.get(epoch.change, 0) for epoch in timetable.epochs) <= 15 * 60 - END_S
 
 
+@pytest.mark.slow
 def test_timetable_can_be_restricted_to_some_changes() -> None:
     for seed in SEEDS:
         timetable = draw(seed, 15, frozenset({"power cut"}))

@@ -206,6 +206,7 @@ def test_a_topic_with_bundles_can_become_compacted():
     host.check()
 
 
+@pytest.mark.slow
 def test_a_long_list_is_reported_stops_growing_and_is_bundled_after_the_upgrade(monkeypatch):
     monkeypatch.setattr(archiver, "LISTED_VOLUMES_MAX", 14)
     monkeypatch.setattr(archive_rules, "LISTED_VOLUMES_MAX", 14)

@@ -122,6 +122,7 @@ def only_newest_cut(site: Site) -> None:
             del site.store.objects[name]
 
 
+@pytest.mark.quick_cases("compact")
 @pytest.mark.parametrize("policy", ["delete", "compact"])
 def test_volumes_are_found_without_the_snapshot_that_names_them(policy: str) -> None:
     first = Site(2)
@@ -194,6 +195,7 @@ def test_an_archive_is_not_taken_over_if_nothing_can_be_restored(
     assert second.store.objects == before
 
 
+@pytest.mark.slow
 def test_an_aborted_transaction_stays_hidden_when_its_marker_is_lost() -> None:
     first = Site(4)
     first.create("orders")

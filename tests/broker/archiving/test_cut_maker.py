@@ -671,6 +671,7 @@ def test_a_commit_succeeds_when_the_store_is_back() -> None:
     host.close()
 
 
+@pytest.mark.slow
 def test_a_topic_created_during_a_cut_waits_for_the_next_cut(monkeypatch: pytest.MonkeyPatch) -> None:
     """The metadata leader applies no entries while it makes a cut (cluster snapshot). A partition's leader
     can therefore accept records for a new topic that the cut does not contain.

@@ -40,6 +40,7 @@ def damage_batch(site: Site, topic_id: bytes, which: int) -> None:
             site.flip(tail.name, position + len(frame) - 1)
 
 
+@pytest.mark.slow
 def test_the_last_lost_records_are_reported_although_other_entries_follow_them() -> None:
     first = with_orders()
     restart(first)  # The new leader appends an entry after the records.

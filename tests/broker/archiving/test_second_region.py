@@ -7,6 +7,7 @@ import pytest
 from tests.broker.archiving.archive_kit import Site, close_clusters  # noqa: F401
 
 
+@pytest.mark.quick_cases("False")
 @pytest.mark.usefixtures("close_clusters")
 @pytest.mark.parametrize("chooses_older_cut", [False, True])
 def test_a_cut_may_be_replicated_before_its_files(chooses_older_cut: bool) -> None:

@@ -619,6 +619,7 @@ def test_the_groups_topic_stays_bounded_under_endless_commits() -> None:
         world.until(lambda: world.group_replica(victim).machine.offsets != {})
 
 
+@pytest.mark.slow
 def test_a_broker_that_is_far_behind_gets_a_snapshot() -> None:
     config = BrokerConfig(internal_partitions=1, internal_segment_bytes=64 << 10)
     with CoordinatedWorld(config=config) as world:

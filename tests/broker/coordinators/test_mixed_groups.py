@@ -330,6 +330,7 @@ def test_a_static_member_changes_its_protocol() -> None:
             static_heartbeat(world, "newer", "a", first.member_epoch)
 
 
+@pytest.mark.slow
 def test_a_static_classic_member_restarts() -> None:
     with ClassicWorld(partitions=PARTITIONS) as world:
         one, native = Classic(world, instance_id="a"), Native(world)
@@ -367,6 +368,7 @@ def test_members_need_an_assignor_in_common() -> None:
             assert caught.value.reason == "inconsistent_group_protocol"
 
 
+@pytest.mark.slow
 def test_groups_change_their_protocol_from_feature_level_4_on(monkeypatch: pytest.MonkeyPatch) -> None:
     with ClassicWorld(partitions=PARTITIONS) as world:
         for broker in world.cluster.brokers.values():

@@ -130,6 +130,7 @@ def perform(once, step, name, identity):
     return None, False
 
 
+@pytest.mark.slow
 @settings(max_examples=examples(150))
 @given(
     st.lists(st.tuples(STEPS, st.sampled_from([X, X, X, Y]), st.sampled_from([0, 0, 0, 1, 2])), min_size=30)

@@ -159,7 +159,7 @@ Machine.TestCase.settings = settings(max_examples=examples(60), stateful_step_co
 TestMachine = pytest.mark.slow(Machine.TestCase)
 
 
-@pytest.mark.quick_cases(*range(3))
+@pytest.mark.quick_cases(0)
 @pytest.mark.parametrize("seed", range(12))
 def test_transactions_converge_in_long_random_walks(seed: int) -> None:
     """These walks have thousands of steps, far more than Hypothesis takes. They run dozens of transactions,

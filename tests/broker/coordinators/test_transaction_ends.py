@@ -83,6 +83,7 @@ def test_groups_and_transactions_of_topics_with_five_replicas_survive_the_loss_o
         check_committed(world, b"a")
 
 
+@pytest.mark.slow
 def test_an_unused_transactional_id_expires(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftlog.broker.coordinators.transaction_replica.EXPIRED_IDS_KEPT", 0)
     with CoordinatedWorld(config=BrokerConfig(transactional_id_expiry_ms=20_000)) as world:

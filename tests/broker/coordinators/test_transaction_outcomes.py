@@ -142,6 +142,7 @@ def test_a_new_coordinator_also_reports_the_outcome(world: CoordinatedWorld) -> 
     assert end(world, 1) == 2
 
 
+@pytest.mark.slow
 def test_an_unconfirmed_coordinator_is_retried_for_a_few_seconds(
     world: CoordinatedWorld, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -56,6 +56,7 @@ def test_a_short_outage_of_the_store_does_not_count_as_a_loss_of_space():
         assert forecast.full_in_s() is None
 
 
+@pytest.mark.slow
 def test_archived_records_do_not_count_as_free_while_the_store_is_unreachable():
     """A broker deletes its copy of archived records only after the store has confirmed that it has them."""
     host = Archived(1, brokers=1, local_retention_bytes=1000 * SEGMENT_BYTES)

@@ -76,7 +76,7 @@ def check(host: Host, *, least: int) -> None:
     assert least <= len(lost) < RECORDS / 2
 
 
-@pytest.mark.quick_cases("found at the start")
+@pytest.mark.slow
 @pytest.mark.parametrize("is_running", [True, False], ids=["found by a reader", "found at the start"])
 def test_a_damaged_sole_replica_can_still_be_read_and_written(is_running: bool) -> None:
     host = filled(21, brokers=1)
@@ -127,6 +127,7 @@ def test_a_lost_segment_does_not_affect_the_other_segments(which: int, what: str
     host.close()
 
 
+@pytest.mark.slow
 def test_raftlog_recover_keeps_a_damaged_replica() -> None:
     """Two of three replicas are lost, and the third is damaged.
 

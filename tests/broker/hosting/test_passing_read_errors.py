@@ -129,6 +129,7 @@ def test_the_only_replica_accepts_writes_and_restarts_despite_an_unreadable_page
     assert_whole(host)
 
 
+@pytest.mark.quick_cases("passes-1")
 @alone
 @pytest.mark.parametrize("outcome", ["passes", "is accepted"])
 def test_a_replica_that_cannot_rebuild_its_state_waits(host: Host, outcome: str) -> None:

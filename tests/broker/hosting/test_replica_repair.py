@@ -157,6 +157,7 @@ def test_two_damaged_replicas_repair_each_other_while_the_third_is_down() -> Non
     check_all(host)
 
 
+@pytest.mark.slow
 def test_a_damaged_replica_waits_for_a_peer_and_reports_what_it_needs() -> None:
     host = filled(3)
     victim, *others = host.cluster.brokers
@@ -292,6 +293,7 @@ def test_a_leader_finds_its_corruption_when_it_serves_a_lagging_follower() -> No
     host.close()
 
 
+@pytest.mark.slow
 def test_corruption_found_during_startup_replay_does_not_stop_the_broker() -> None:
     """Recovery trusts the index files, so the damage is found only when the log is replayed."""
     host = filled(7)

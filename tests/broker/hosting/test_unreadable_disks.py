@@ -46,7 +46,7 @@ def scrub(host: Host) -> None:
     host.loop.run_for(6.0)
 
 
-@pytest.mark.quick_cases("1.0-True")
+@pytest.mark.slow
 @pytest.mark.parametrize("is_restarted", [False, True])
 @pytest.mark.parametrize("place", [0.0, 0.5, 1.0])
 def test_unreadable_sectors_are_reported_by_verify_and_repaired(
@@ -142,7 +142,7 @@ def test_a_pass_keeps_its_budget_and_resumes_after_restarts(
     assert "scrub" in problems(host)
 
 
-@pytest.mark.quick_cases("freeze")
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["firewall", "freeze", "power cut"])
 def test_health_blames_the_network_only_if_the_broker_runs(host: Host, fault: str) -> None:
     async def connect() -> Admin:

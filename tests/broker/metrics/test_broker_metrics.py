@@ -333,6 +333,7 @@ def test_lag_includes_partitions_without_a_committed_offset() -> None:
         assert Sample(c.CONSUMED_RECORDS, (1,), (GROUP, TOPIC)) in watched.samples(refresh=True)
 
 
+@pytest.mark.slow
 def test_lag_of_partitions_on_other_brokers_is_fetched_from_them() -> None:
     """Each partition has one replica among five brokers, so the group's coordinator lacks some of them."""
     with CoordinatedWorld(5, partitions=5, replication=1) as world:

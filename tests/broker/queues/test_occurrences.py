@@ -48,6 +48,11 @@ def test_hourly_cron_is_due_once_per_elapsed_hour_across_daylight_saving():
     assert following("30 * * * *", "2026-03-29T01:00+01:00", 2) == ["29 01:30+0100", "29 03:30+0200"]
 
 
+@pytest.mark.slow_cases(
+    "Australia/Lord_Howe-2026-04-04T15:00Z-*/20 * * * *",
+    "Europe/Berlin-2026-03-29T01:00Z-*/20 * * * *",
+    "Europe/Berlin-2026-10-25T01:00Z-*/20 * * * *",
+)
 @pytest.mark.parametrize("cron", ["30 2 * * *", "0,30 0-3 * * *", "*/20 * * * *", "*/30 0,23 * * *"])
 @pytest.mark.parametrize(
     ("zone", "change"),

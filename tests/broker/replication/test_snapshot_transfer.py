@@ -85,6 +85,7 @@ def test_a_follower_too_far_behind_gets_a_snapshot_and_then_frames(host: Host) -
     host.produce(10)
 
 
+@pytest.mark.slow
 def test_chunks_resume_where_a_connection_broke(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(snapshot_transfer, "CHUNK_BYTES", 20)
     victim = fall_behind(host)

@@ -147,8 +147,8 @@ def test_all_partitions_of_a_trim_share_one_point():
     simulate(scenario, brokers=3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", ["healthy", "transactions", "dead-0", "dead-2"])
-@pytest.mark.slow_cases("transactions", "dead-0", "dead-2")
 def test_the_point_of_a_deleted_topic_has_every_acknowledged_record(case):
     async def scenario(log, site):
         async def produce():

@@ -478,6 +478,15 @@ def test_every_request_type_has_a_hypothesis_strategy() -> None:
     assert set(STRATEGIES) == set(REQUESTS.values())
 
 
+@pytest.mark.slow_cases(
+    "AlterAclsRequest",
+    "EndTransactionRequest",
+    "FetchRequest",
+    "ListOffsetsRequest",
+    "ProduceRequest",
+    "ReportRequest",
+    "ReportWorkerRequest",
+)
 @pytest.mark.parser
 @settings(
     max_examples=inputs(examples(60), parts=len(STRATEGIES)),

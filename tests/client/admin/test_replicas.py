@@ -73,6 +73,7 @@ def test_a_healthy_partition_has_a_leader_and_followers_in_sync(world):
     assert replicas_table(topics, cluster) is None
 
 
+@pytest.mark.slow
 def test_broken_link_is_distinguished_from_a_dead_broker(world):
     follower, leader = follower_of(world), world.leader()
     world.isolate(follower)
@@ -106,6 +107,7 @@ def test_stalled_disk_is_reported(world):
     assert replica_on(world, follower).state == "in sync"
 
 
+@pytest.mark.slow
 def test_full_disk_is_reported(world):
     follower = follower_of(world)
     disk = world.cluster.disks[follower]

@@ -71,7 +71,7 @@ class FailingCalls:
             answer.set_result(said)
 
 
-@pytest.mark.quick_cases(0, 2)
+@pytest.mark.quick_cases(0)
 @pytest.mark.parametrize("seed", range(20))
 def test_order_and_count_survive_calls_that_fail(seed: int) -> None:
     world = SimWorld(seed=seed)

@@ -68,6 +68,7 @@ def test_table_shows_the_newest_value_of_each_key() -> None:
         with_table(world, lambda log, producer, table: asyncio.sleep(0, len(table)))
 
 
+@pytest.mark.slow
 def test_aborted_records_are_never_seen() -> None:
     async def work(log: aio.Log, producer: aio.Producer, table: aio.Table) -> None:
         async with log.producer(transactional_id=TXN) as writer:

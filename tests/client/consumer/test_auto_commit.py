@@ -161,6 +161,7 @@ def test_cancelled_polls_are_not_committed(world: GroupWorld) -> None:
     assert committed(world) == seen + 1
 
 
+@pytest.mark.slow
 def test_a_refused_commit_does_not_end_the_program(
     world: GroupWorld, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -73,7 +73,7 @@ def test_reading_begins_at_the_next_record_that_is_left(world: SimWorld, gone: A
     consume(world, work)
 
 
-@pytest.mark.quick_cases("gone2", "gone3", "gone6", "gone8")
+@pytest.mark.quick_cases("gone3", "gone6", "gone8")
 @pytest.mark.parametrize("gone", GONE)
 def test_records_are_returned_once_by_every_read_method(world: SimWorld, gone: Any) -> None:
     """The test alternates between polls of various sizes, iteration and Arrow polls."""

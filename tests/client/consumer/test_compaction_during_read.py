@@ -48,6 +48,7 @@ def read(world, **settings):
     return world.run(read())
 
 
+@pytest.mark.slow
 def test_a_consumer_continues_to_the_newer_record(world):
     assert KEYS[0] not in read(world, group="g"), (
         "a group should stop at the original end, and read this key in its next run"

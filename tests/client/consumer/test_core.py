@@ -447,6 +447,7 @@ def test_consumer_can_seek_past_a_record_that_fails_to_deserialise(world: SimWor
     consume(world, work, value_deserializer=int)
 
 
+@pytest.mark.slow_cases(45)
 @pytest.mark.parametrize("where", [5, 20, 45, 120])
 def test_corruption_is_raised_after_the_preceding_records_and_on_every_retry(
     world: SimWorld, where: int

@@ -475,6 +475,7 @@ def test_at_most_once_iteration_commits_only_the_records_it_returns() -> None:
         assert world.offsets() == {0: 45}
 
 
+@pytest.mark.slow
 def test_at_most_once_returns_no_records_whose_commit_failed() -> None:
     with GroupWorld(1) as world:
         world.produce(0, 10)
@@ -564,6 +565,7 @@ def test_joining_a_full_group_raises_in_poll(monkeypatch: pytest.MonkeyPatch) ->
         member(world, work)
 
 
+@pytest.mark.slow
 def test_assignment_is_ignored_if_the_member_is_fenced_while_applying_it(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

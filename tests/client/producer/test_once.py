@@ -357,6 +357,7 @@ def test_an_abandoned_attempt_expires(world):
     assert remembered(world) == 0
 
 
+@pytest.mark.slow
 @with_world(brokers=3)
 def test_ids_and_open_attempts_survive_a_change_of_leader_and_a_power_cut(world):
     block(world, "done", b"done")
@@ -413,6 +414,7 @@ def test_the_advice_for_a_full_cluster_works(world, change):
     assert not block(world, "y", b"y")
 
 
+@pytest.mark.slow
 def test_blocks_share_producer_ids_so_that_partitions_do_not_fill_up(world):
     for number in range(30):
         block(world, f"empty-{number}")

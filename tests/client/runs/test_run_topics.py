@@ -113,6 +113,7 @@ def test_results_are_kept_while_the_run_is_used_and_then_expire_together(world) 
     assert program(world, "long", "first", result="newest") == ["new"]
 
 
+@pytest.mark.slow
 def test_a_late_deletion_spares_the_next_topic_of_the_run(world) -> None:
     program(world, "again", "load", result="old", retention_ms=MINUTE_MS)
     world.loop.run_for(200.0)
@@ -138,6 +139,7 @@ def test_fenced_program_does_not_delete_the_run(world) -> None:
     assert program(world, "shared", "load") == ["newer"]
 
 
+@pytest.mark.slow
 def test_program_with_an_expired_transactional_id_does_not_overwrite_a_later_one() -> None:
     with RunWorld(brokers=1, config=BrokerConfig(transactional_id_expiry_ms=10_000)) as world:
 

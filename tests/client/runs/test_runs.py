@@ -195,6 +195,7 @@ def test_no_result_is_lost_if_the_cluster_is_unresponsive_for_minutes(world: Run
     assert drive(world, lambda run: run.step("load", lambda: "again")) == "worth it"
 
 
+@pytest.mark.slow
 def test_steps_of_the_same_name(world: RunWorld) -> None:
     async def work(run: Run) -> None:
         attempts = iter([ValueError("once"), None])

@@ -57,7 +57,7 @@ def test_placeholder_keeps_the_previous_value(feed: Feed, through: Any) -> None:
     assert feed.lake.rows("id", "words") == [("a", ["a"]), ("b'", ["new"]), ("d", None)]
 
 
-@pytest.mark.quick_cases("events0-delta")
+@pytest.mark.slow
 @kinds("delta")
 @pytest.mark.parametrize(
     "events",
@@ -74,6 +74,7 @@ def test_placeholder_without_a_previous_value_is_rejected(feed: Feed, events: li
     assert feed.lake.rows("id", "story") == [(1, "old")]
 
 
+@pytest.mark.slow
 @kinds("iceberg")
 def test_events_that_cannot_be_applied_become_dead_letters(feed: Feed, letters: list[bytes]) -> None:
     feed.step(event("c", id=1, story="old", likes=0), reading={"on_error": "dead-letters"}, **CHANGES)
@@ -175,6 +176,7 @@ def test_transformation_of_events_gets_no_extra_columns(feed: Feed) -> None:
     assert feed.lake.rows("id") == [(1,)]
 
 
+@pytest.mark.slow
 @kinds("delta")
 def test_delete_with_an_odd_record_key_is_a_dead_letter(feed: Feed, letters: list[bytes]) -> None:
     reading = {"key_schema": "json", "record_columns": ["key"], "on_error": "dead-letters"}

@@ -164,6 +164,7 @@ def test_commit_to_a_recreated_table_is_aborted(uri: str) -> None:
         DeltaLog(uri).append(files, step(0, 10))
 
 
+@pytest.mark.slow
 def test_a_table_that_is_restored_gets_its_rows_again(uri: str) -> None:
     write(uri, 0, 10)
     write(uri, 10, 20)
@@ -198,7 +199,7 @@ def test_a_table_gains_columns(uri: str) -> None:
     assert DeltaTable(uri).version() == 1
 
 
-@pytest.mark.quick_cases("column0", "column1", "column4")
+@pytest.mark.quick_cases("column0", "column1")
 @pytest.mark.parametrize(
     "column",
     [

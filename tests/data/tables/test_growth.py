@@ -140,6 +140,7 @@ def test_iceberg_keeps_recent_snapshots_and_all_without_consent(catalog: Any) ->
     assert len(catalog.load_table(NAME).snapshots()) == 6
 
 
+@pytest.mark.slow
 def test_iceberg_expiry_leaves_other_branches_and_shared_files_alone(catalog: Any, tmp_path: Path) -> None:
     with catalog.load_table(NAME).transaction() as txn:
         txn.set_properties({"gc.enabled": "false"})
@@ -185,6 +186,7 @@ def test_a_rollback_after_iceberg_expiry_rolls_the_offsets_back(catalog: Any) ->
     assert position(catalog, "idle") == 101
 
 
+@pytest.mark.slow
 def test_iceberg_reports_a_long_history_until_it_is_shortened(
     catalog: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -270,6 +272,7 @@ def test_a_delta_restore_that_has_left_the_log_is_not_overlooked(uri: str) -> No
         delta_position(uri, "idle")
 
 
+@pytest.mark.slow
 def test_delta_reports_a_long_history_until_it_is_shortened(
     uri: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -300,6 +303,7 @@ def small_summaries(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(parquet, "FULL_SUMMARIES_UNTIL", 8)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("small_summaries")
 def test_parquet_batches_cost_the_same_at_any_age(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     used = SimpleNamespace(listed=0, read=0)

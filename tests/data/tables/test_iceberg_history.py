@@ -71,7 +71,7 @@ def forget_metadata(catalog: HookedCatalog) -> None:
         Path(each.metadata_file.removeprefix("file://")).unlink()
 
 
-@pytest.mark.quick_cases("500")
+@pytest.mark.slow
 @pytest.mark.parametrize("partitions", [1, 500])
 def test_offsets_are_correct_after_rollback_compaction_and_expiry(
     catalog: HookedCatalog, partitions: int
@@ -98,6 +98,7 @@ def test_a_catalog_that_sends_only_the_newest_snapshot(catalog: HookedCatalog, m
     assert position(catalog) == 10
 
 
+@pytest.mark.slow
 def test_inconclusive_history_causes_a_warning_or_an_error(
     catalog: HookedCatalog, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -224,6 +225,7 @@ def test_null_is_not_an_empty_list(catalog: HookedCatalog) -> None:
     assert found == {name: values[1:] for name, values in rows.items()}
 
 
+@pytest.mark.slow
 def test_upserts_apply_to_the_table_as_it_is_at_commit_time(catalog: HookedCatalog) -> None:
     write(catalog, 0, 5)
     write(catalog, 5, 10)

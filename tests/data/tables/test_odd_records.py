@@ -57,6 +57,7 @@ def test_values_of_another_type_go_to_sibling_columns(
     assert [caplog.text.count(name) for name in ("'price__double'", "'to.zip__text'")] == [1, 1]
 
 
+@pytest.mark.slow
 @kinds("iceberg")
 def test_transformed_rows_keep_nan_and_widen_columns(feed: Feed, caplog: pytest.LogCaptureFixture) -> None:
     table = pa.schema({"id": pa.int64(), "n": pa.int32(), "x": pa.int64()})
@@ -88,7 +89,7 @@ def test_record_that_fits_the_table_is_not_a_dead_letter(feed: Feed, letters: li
     assert (stored(feed), letters) == ([{"id": 1, "zip": "53111"}, {"id": 2, "zip": "LS1"}], [b"{"])
 
 
-@pytest.mark.quick_cases("None-iceberg")
+@pytest.mark.slow
 @kinds("iceberg")
 @pytest.mark.parametrize("key", [None, "id"])
 def test_record_without_a_required_value_is_a_dead_letter(feed: Feed, letters: list[bytes], key: Any) -> None:
@@ -128,7 +129,7 @@ def test_struct_keeps_its_names_beyond_the_limit_for_maps(feed: Feed, through: A
     assert feed.lake.table().schema.field("owns").type.field("home").type.names == ["city"]
 
 
-@pytest.mark.quick_cases("delta-first0-accept")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("feed", "first", "name"),
     [
@@ -149,7 +150,7 @@ def test_name_that_the_table_cannot_have_gets_an_alias(feed: Feed, first: Any, n
     assert stored(feed)[1:] == [{"id": 2, alias: 2, "in": [{alias: 2}]}, {"id": 3, alias: 3}]
 
 
-@pytest.mark.slow_cases("id-iceberg")
+@pytest.mark.slow
 @kinds("iceberg")
 @pytest.mark.parametrize("key", [None, "id"])
 def test_existing_names_that_differ_in_case_are_written_until_one_is_renamed(
@@ -200,7 +201,7 @@ def test_deep_value_keeps_its_row(feed: Feed, nest: str) -> None:
     assert depth + found.count(nest[0]) == 60
 
 
-@pytest.mark.quick_cases("transformed-delta")
+@pytest.mark.slow
 @kinds("delta")
 @pytest.mark.parametrize("through", [None, transformed])
 def test_new_field_in_a_map_does_not_block_upserts(feed: Feed, through: Any) -> None:
@@ -240,6 +241,7 @@ def test_odd_key_next_to_a_tombstone_is_a_dead_letter(feed: Feed, letters: list[
     assert (stored(feed), letters) == ([{"id": 2}], [b'{"id": "abc"}'])
 
 
+@pytest.mark.slow
 @kinds("iceberg")
 def test_field_with_the_name_of_a_partition_field_gets_an_alias(feed: Feed) -> None:
     for number in (1, 2):

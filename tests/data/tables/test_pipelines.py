@@ -148,6 +148,7 @@ def test_partitioning_does_not_change_bytes(feed: Feed) -> None:
     assert feed.lake.rows("id", "region") == [(1, b"eu")]
 
 
+@pytest.mark.slow
 @kinds("delta")
 def test_mixed_type_field_stays_a_string_when_only_numbers_follow(feed: Feed) -> None:
     feed.send('{"id": "a", "x": "n/a"}', key=b"a")

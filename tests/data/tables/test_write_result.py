@@ -33,7 +33,7 @@ def write(feed: Feed, ds: Any, lake: Lake | None = None) -> WriteResult:
     )
 
 
-@pytest.mark.quick_cases("parquet")
+@pytest.mark.slow
 @kinds("iceberg", "delta", "parquet")
 def test_values_in_siblings_are_counted_in_every_write(feed: Feed) -> None:
     assert feed.step({"price": 10, "to": {"zip": 1}, "items": [{"n": 1}]}) == WriteResult()
@@ -52,6 +52,7 @@ def test_values_in_siblings_are_counted_in_every_write(feed: Feed) -> None:
     assert not [each for each in raftlog.health(feed.log).problems if f"group {feed.name} " in each.what]
 
 
+@pytest.mark.slow
 @kinds("iceberg")
 def test_siblings_inside_a_map_are_counted(feed: Feed) -> None:
     table = pa.schema({"m": pa.map_(pa.string(), pa.struct({"n": pa.int64(), "n__text": pa.string()}))})

@@ -69,7 +69,7 @@ def test_a_table_does_not_wait_for_a_mirror_that_has_caught_up_once(world):
     assert world.ask(size_of_table) == 1
 
 
-@pytest.mark.quick_cases("plain")
+@pytest.mark.slow
 @pytest.mark.parametrize("source", ["in", regroup("in")], ids=["plain", "regrouped"])
 def test_a_drain_waits_for_the_mirror(world, half_copied, source):
     world.start(
