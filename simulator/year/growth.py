@@ -46,6 +46,7 @@ MAY_GROW: Final = (
     ),
     MayGrow(".idx bytes", "The number of retained segments varies, and each has 150 bytes.", limit=1000),
     MayGrow(".snap bytes", "Four to six segments are retained, with up to 500 bytes each.", "requests", 3000),
+    MayGrow(".snap bytes", "Bad records are rare, so one to five segments are retained.", "*.dead", 3000),
     MayGrow("PartitionQueues._markers", "The newest 256 to 512 transaction markers.", limit=512),
     MayGrow("PartitionQueues._markers", "This topic has two partitions, which add up.", "orders", 2 * 512),
     MayGrow(".seg bytes", "This topic has no retention, and each election adds an entry.", "*.late", 10_000),
@@ -53,6 +54,10 @@ MAY_GROW: Final = (
         MayGrow(what, "This topic keeps its whole log, and each election adds a term.", topic, limit=50)
         for what in ("RaftLog._run_*", "Segment.terms")
         for topic in ("*.late", "unread")
+    ),
+    *(
+        MayGrow(what, "A run with few workloads fills no segment, and each election adds a term.", "__*", 50)
+        for what in ("RaftLog._run_*", "Segment.terms")
     ),
     *(
         MayGrow(
