@@ -9,7 +9,7 @@ from random import Random
 from typing import Any
 
 import pytest
-from waiting import PATIENCE_S
+from waiting import PATIENCE_S, until
 
 from raftlog import aio
 from raftlog.client.cluster.metadata_cache import PartitionView
@@ -34,7 +34,7 @@ def cluster() -> Iterator[LocalCluster]:
     with LocalCluster() as cluster:
         log = cluster.log
         log.create_topic("mixed", partitions=PARTITIONS)
-        now = 1_700_000_000_000
+        now, offsets = 1_700_000_000_000, 0
         with log.producer(compression="lz4") as plain, log.producer(transactional_id="t") as transactional:
             for number in range(120):
                 now += 1
@@ -43,17 +43,24 @@ def cluster() -> Iterator[LocalCluster]:
                 values = [
                     b"%d.%d " % (number, each) + b"x" * size for each in range(random.choice((1, 3, 40)))
                 ]
+                offsets += len(values)
                 if number % 10:
                     plain.send_batch("mixed", values, partition=partition, timestamp_ms=now).result(
                         PATIENCE_S
                     )
                     continue
+                offsets += 1  # the transaction's marker
                 transaction = transactional.transaction().begin()
                 transaction.send_batch("mixed", values, partition=partition, timestamp_ms=now)
                 if number % 20:
                     transaction.commit()
                 else:
                     transaction.abort()
+        # A transaction's marker is written after its commit or abort has returned.
+        until(
+            "the last marker is written",
+            lambda: sum(each.committed for each in log.describe_topic("mixed").partitions) == offsets,
+        )
         yield cluster
 
 
