@@ -57,6 +57,8 @@ NO_RAY := RAY_ENABLE_AUTO_CONNECT=0
 WORKERS := -n $(shell n=$$(($$(nproc) * 3 / 2)); echo $$((n < 8 ? n : 8)))
 # `make test` has one worker per core. Each worker collects all tests, and the tests on Ray use the time that the workers leave.
 QUICK_WORKERS := -n $(shell n=$$(nproc); echo $$((n < 8 ? n : 8)))
+# The static checks run the first two folders, and the others have no quick test without Ray. Collecting them would take time.
+NOT_QUICK := raft style ray platform kubernetes machines
 
 # Every command that a test runs, and every Ray worker, imports much of the environment, so let Python cache bytecode. Ray's
 # own modules are compiled in advance, because its processes wait only 15 seconds for each other to start.
@@ -158,7 +160,7 @@ core: $(READY)  ## Run the Raft core's tests, which must cover all of its branch
 
 quick: $(READY)  ## Run the quick tests that need no Ray
 	$(SAY) "pytest: the quick tests without Ray"
-	@$(NO_RAY) $(PYTEST) $(QUICK_WORKERS) --dist worksteal -m "not slow and not ray" --ignore=tests/raft --ignore=tests/style
+	@$(NO_RAY) $(PYTEST) $(QUICK_WORKERS) --dist worksteal -m "not slow and not ray" $(NOT_QUICK:%=--ignore=tests/%)
 
 on-ray: $(READY)  ## Test each main guarantee once on a real Ray cluster
 ifeq ($(RAY),yes)
