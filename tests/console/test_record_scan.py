@@ -9,7 +9,7 @@ from random import Random
 from typing import Any
 
 import pytest
-from waiting import PATIENCE_S, until
+from waiting import PATIENCE_S
 
 from raftlog import aio
 from raftlog.client.cluster.metadata_cache import PartitionView
@@ -34,7 +34,7 @@ def cluster() -> Iterator[LocalCluster]:
     with LocalCluster() as cluster:
         log = cluster.log
         log.create_topic("mixed", partitions=PARTITIONS)
-        now, offsets = 1_700_000_000_000, 0
+        now = 1_700_000_000_000
         with log.producer(compression="lz4") as plain, log.producer(transactional_id="t") as transactional:
             for number in range(120):
                 now += 1
@@ -43,24 +43,17 @@ def cluster() -> Iterator[LocalCluster]:
                 values = [
                     b"%d.%d " % (number, each) + b"x" * size for each in range(random.choice((1, 3, 40)))
                 ]
-                offsets += len(values)
                 if number % 10:
                     plain.send_batch("mixed", values, partition=partition, timestamp_ms=now).result(
                         PATIENCE_S
                     )
                     continue
-                offsets += 1  # the transaction's marker
                 transaction = transactional.transaction().begin()
                 transaction.send_batch("mixed", values, partition=partition, timestamp_ms=now)
                 if number % 20:
                     transaction.commit()
                 else:
                     transaction.abort()
-        # A transaction's marker is written after its commit or abort has returned.
-        until(
-            "the last marker is written",
-            lambda: sum(each.committed for each in log.describe_topic("mixed").partitions) == offsets,
-        )
         yield cluster
 
 
@@ -118,9 +111,13 @@ def test_a_search_finds_all_matching_records(cluster: LocalCluster, newest: bool
 @pytest.mark.quick_cases("False")
 @pytest.mark.parametrize("newest", [False, True])
 def test_aborted_records_and_markers_are_shown_if_wanted(cluster: LocalCluster, newest: bool) -> None:
-    topic = cluster.log.describe_topic("mixed")
-    ends = {partition: each.committed for partition, each in enumerate(topic.partitions)}
-    found = [row for page in asyncio.run(pages(cluster, 100, newest, hidden=True)) for row in page]
+    def read_ends() -> dict[int, int]:
+        return dict(enumerate(each.committed for each in cluster.log.describe_topic("mixed").partitions))
+
+    ends, found = {}, []
+    # The last transaction's marker may still arrive during a scan, which is then repeated.
+    while ends != (ends := read_ends()):
+        found = [row for page in asyncio.run(pages(cluster, 100, newest, hidden=True)) for row in page]
     offsets = {
         partition: sorted(row.offset for row in found if row.partition == partition) for partition in ends
     }
