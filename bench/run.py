@@ -59,7 +59,7 @@ class Part(NamedTuple):
     command: str
     quick: str
     uses: tuple[str, ...] = ()
-    limit_s: float = 300
+    limit_s: float = 900
     libraries: tuple[str, ...] = ()
     shares_kafka: bool = False
     with_last_release: bool = False
@@ -104,31 +104,27 @@ PARTS: Final = {
     "models": Part("models.py", "--scale 0.125", ("ray", "onnxruntime")),
     # With fewer records, Flink would finish before its first checkpoint.
     "windows": Part(
-        "windows.py flink --records 1000000", "--rounds 1 --records 20000 --warm-ups 0", ("Java",), 900
+        "windows.py flink --records 1000000", "--rounds 1 --records 20000 --warm-ups 0", ("Java",)
     ),
     "pipeline": Part(
         "pipeline.py",
         "--rounds 1 --records 20000 --warm-ups 0 --windows 1",
         ("Java",),
-        900,
         with_last_release=True,
     ),
-    "peers": Part(
-        "peers.py", "--rounds 1 --records 10000", ("quixstreams", "bytewax"), 900, libraries=(QUIX,)
-    ),
-    "operators": Part("operators.py", "--rounds 1 --records 2000 --seconds 0.5", limit_s=900),
-    "live": Part("live.py", "--rounds 1 --records 8000 --seconds 1 --pipelines 1", ("ray",), 600),
+    "peers": Part("peers.py", "--rounds 1 --records 10000", ("quixstreams", "bytewax"), libraries=(QUIX,)),
+    "operators": Part("operators.py", "--rounds 1 --records 2000 --seconds 0.5"),
+    "live": Part("live.py", "--rounds 1 --records 8000 --seconds 1 --pipelines 1", ("ray",)),
     "state": Part(
         "state.py --rounds 3 --records 100000",
         "--rounds 1 --records 8000 --load-keys 40000",
         ("quixstreams",),
-        900,
         libraries=(QUIX,),
     ),
     "mirror": Part(
         "mirror.py", "--rounds 1 --records 20000 --warm-ups 0", ("ray", "Java", "confluent-kafka")
     ),
-    "once": Part("once.py", "--ids 1000 --calls 10", ("ray",), 800),
+    "once": Part("once.py", "--ids 1000 --calls 10", ("ray",)),
     "scrub": Part("scrub.py", "--rounds 1", ("ray",)),
     "sizing": Part("sizing.py", "--seconds 0.5", ("ray",)),
     "queues": Part(
@@ -136,7 +132,6 @@ PARTS: Final = {
         "--only 'celery, redis synced'",
         "--tasks 4000 --waits 10 --workers 2",
         ("ray", "NATS", "nats-py", "celery", "Redis"),
-        400,
     ),
     "ray-data": Part("data.py", "--rounds 1 --records 8000", ("ray", *_KAFKA)),
     "columns": Part("columns.py", "--rounds 1 --rows 1000", ("pyarrow",)),
