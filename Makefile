@@ -55,20 +55,23 @@ RUN_JEPSEN := $(BIN)/python -m tests.jepsen $(if $(JARS),--jars $(JARS))
 NO_RAY := RAY_ENABLE_AUTO_CONNECT=0
 # Use 1.5 workers per core, because storage tests wait for the disk. The maximum is 8, because each takes up to 1 GB.
 WORKERS := -n $(shell n=$$(($$(nproc) * 3 / 2)); echo $$((n < 8 ? n : 8)))
-# `make test` has one worker per core. Each worker collects all tests, and the tests on Ray use the time that the workers leave.
-QUICK_WORKERS := -n $(shell n=$$(nproc); echo $$((n < 8 ? n : 8)))
+# The quick tests are divided into one shard per core. The other parts of `make test` use the time in which the shards wait.
+SHARDS := $(shell n=$$(nproc); echo $$((n < 8 ? n : 8)))
+SHARD_TARGETS := $(addprefix quick-,$(shell seq $(SHARDS)))
 # The static checks run the first two folders, and the others have no quick test without Ray. Collecting them would take time.
 NOT_QUICK := raft style ray platform kubernetes machines
 
 # Every command that a test runs, and every Ray worker, imports much of the environment, so let Python cache bytecode. Ray's
 # own modules are compiled in advance, because its processes wait only 15 seconds for each other to start.
 unexport PYTHONDONTWRITEBYTECODE
+# No node needs these libraries in order to start, so Python compiles their modules only if a test imports them.
+UNUSED_RAY := site-packages/ray/(rllib|llm|train|tune)/
 
 # Without this, the last line of a piece of `make test-all` would be make's own, and not the result.
 MAKEFLAGS += --no-print-directory
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo semantics total-loss test test-all release-check test-summary lowest lowest-others lowest-tables fuzz static long-static lint types imports deps docs reference core quick on-ray unit ray-tests simulate seeds planted year published world soak platform kubernetes machines kafka-apps jepsen jepsen-plain jepsen-tls jepsen-world surface packages installs release-needs release format bench bench-check screenshots constraints clean
+.PHONY: help setup demo semantics total-loss test test-all release-check test-summary lowest lowest-others lowest-tables fuzz static test-foreground test-background lint types imports deps docs reference core quick $(SHARD_TARGETS) on-ray unit ray-tests simulate seeds planted year published world soak platform kubernetes machines kafka-apps jepsen jepsen-plain jepsen-tls jepsen-world surface packages installs release-needs release format bench bench-check screenshots constraints clean
 
 ##@ Every day
 
@@ -76,14 +79,18 @@ demo: $(READY)  ## Send 336,776 flights through a replicated topic on Ray, and k
 	$(SAY) "demo: examples/flights.py"
 	@$(BIN)/python examples/flights.py $(ARGS)
 
-# The shortest checks are first. The tests on Ray often wait for processes to start, so they run beside the quick tests. The
-# other static checks have the lowest priority, so that they use the time in which both wait, and do not delay Ray's start.
 test: $(READY)  ## Run what must pass before a change is merged: static checks, quick tests, and the main guarantees on Ray
-	@$(MAKE) --jobs=2 --output-sync=target $(SHORT_STATIC)
-	@$(MAKE) --jobs=4 on-ray quick long-static
+	@$(MAKE) --jobs test-foreground test-background
 
-long-static:
-	@nice -n 19 $(MAKE) --output-sync=target $(LONG_STATIC)
+# The shortest checks are first. The tests on Ray often wait for processes to start, so they run beside the quick tests.
+test-foreground:
+	@$(MAKE) --output-sync=target $(SHORT_STATIC)
+	@$(MAKE) on-ray quick
+
+# The long static checks have the lowest priority, so that they use only idle time, and do not delay Ray's start. mypy takes
+# about as long as the other two together, so two jobs end at about the same time.
+test-background:
+	@nice -n 19 $(MAKE) --jobs=2 --output-sync=target $(LONG_STATIC)
 
 format: $(READY)  ## Format the code and fix what ruff can fix
 	$(SAY) "ruff: format and fix"
@@ -106,7 +113,7 @@ $(READY): pyproject.toml constraints.txt
 	@test -x $(BIN)/python || $(PYTHON) -m venv .venv
 	@test -x $(BIN)/uv || $(BIN)/python -m pip install --quiet --disable-pip-version-check uv
 	@VIRTUAL_ENV="$(CURDIR)/.venv" $(BIN)/uv pip install --quiet -c constraints.txt -e '.[$(EXTRAS)]'
-	@$(BIN)/python -c 'import compileall, ray; compileall.compile_dir(ray.__path__[0], quiet=2, workers=0)'
+	@$(BIN)/python -c 'import compileall, ray, re; compileall.compile_dir(ray.__path__[0], rx=re.compile("$(UNUSED_RAY)"), quiet=2, workers=0)'
 	@if test -n "$(CONDA)" && ! command -v minio > /dev/null && ! test -x .venv/programs/bin/minio; then \
 	  "$(CONDA)" create --yes --quiet --prefix .venv/programs --channel conda-forge minio-server seaweedfs > /dev/null; fi
 	@touch $@
@@ -160,7 +167,10 @@ core: $(READY)  ## Run the Raft core's tests, which must cover all of its branch
 
 quick: $(READY)  ## Run the quick tests that need no Ray
 	$(SAY) "pytest: the quick tests without Ray"
-	@$(NO_RAY) $(PYTEST) $(QUICK_WORKERS) --dist worksteal -m "not slow and not ray" $(NOT_QUICK:%=--ignore=tests/%)
+	@$(MAKE) --jobs $(SHARD_TARGETS)
+
+$(SHARD_TARGETS): quick-%: $(READY)
+	@$(NO_RAY) $(PYTEST) -p tools.pytest_shards --shard=$*/$(SHARDS) -m "not slow and not ray" $(NOT_QUICK:%=--ignore=tests/%)
 
 on-ray: $(READY)  ## Test each main guarantee once on a real Ray cluster
 ifeq ($(RAY),yes)

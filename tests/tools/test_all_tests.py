@@ -254,7 +254,7 @@ def test_the_parts_together_have_every_test_once(parts: int) -> None:
     found = []
     for part in range(1, parts + 1):
         hook = SimpleNamespace(pytest_deselected=lambda items: None)
-        options = {"part": f"{part}/{parts}"}
+        options = {"part": (part, parts)}
         config = SimpleNamespace(getoption=options.get, hook=hook)
         selected = list(items)
         pytest_parts.pytest_collection_modifyitems(config, selected)

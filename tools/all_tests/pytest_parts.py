@@ -13,6 +13,8 @@ from typing import Final
 
 import pytest
 
+from tools.pytest_shards import parse_fraction
+
 _SECONDS_BY_MARK: Final = {"ray": 40.0, "netns": 60.0, "slow": 4.0}
 """The estimated time that a test with this mark adds to a run on two cores. The first match counts."""
 _QUICK_SECONDS: Final = 0.1
@@ -22,7 +24,13 @@ _EXPENSIVE_SECONDS: Final = 15.0
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--part", default="1/1", metavar="I/N", help="run only the I-th of N parts of the tests")
+    parser.addoption(
+        "--part",
+        type=parse_fraction,
+        default=(1, 1),
+        metavar="I/N",
+        help="run only the I-th of N parts of the tests",
+    )
     parser.addoption(
         "--write-estimates",
         type=Path,
@@ -39,17 +47,9 @@ def _estimate_seconds(item: pytest.Item) -> float:
     return max(seconds, _EXPENSIVE_SECONDS) if item.nodeid.startswith(_EXPENSIVE_FOLDERS) else seconds
 
 
-def _chosen_part(config: pytest.Config) -> tuple[int, int]:
-    given = config.getoption("part")
-    index, _, count = given.partition("/")
-    if not (index.isdecimal() and count.isdecimal() and 1 <= int(index) <= int(count)):
-        raise pytest.UsageError(f"--part must be I/N with I from 1 to N, such as 2/5, got {given!r}")
-    return int(index), int(count)
-
-
 @pytest.hookimpl(trylast=True)  # Run after -m and -k have deselected tests.
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    part, parts = _chosen_part(config)
+    part, parts = config.getoption("part")
     seconds_per_part = sum(map(_estimate_seconds, items)) / parts
     selected: list[pytest.Item] = []
     others: list[pytest.Item] = []
