@@ -347,6 +347,16 @@ def hopping(run: Run) -> None:
     _by_page(run, raftlog.windows.hopping("2h", "1m", raftlog.agg.sum("user")), 600, 1_000)
 
 
+def tumbling_function(run: Run) -> None:
+    """Count records in a tumbling window with a function, which takes other paths than named aggregates."""
+    _by_page(run, raftlog.windows.tumbling("1m", lambda count, _: count + 1, 0), 20, 5_000)
+
+
+def hopping_function(run: Run) -> None:
+    """Count each record with a function in each of 60 hopping windows."""
+    _by_page(run, raftlog.windows.hopping("1h", "1m", lambda count, _: count + 1, 0), 100, 1_000)
+
+
 def sessions(run: Run) -> None:
     """Add records to sessions of about a dozen records."""
     _by_page(run, raftlog.windows.session("5s", raftlog.agg.sum("user")), 100, 2_000)
@@ -404,6 +414,8 @@ WORKLOADS: Final[dict[str, Callable[[Run], None]]] = {
     "pipeline-idle": pipeline_idle,
     "many-keys": many_keys,
     "hopping": hopping,
+    "tumbling-function": tumbling_function,
+    "hopping-function": hopping_function,
     "sessions": sessions,
     "early-results": early_results,
     "join": join,

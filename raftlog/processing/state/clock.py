@@ -163,7 +163,11 @@ class InputClock:
             at = wall_ms
         if at > self.ceiling_ms:
             self._deferred_ms, at = max(self._deferred_ms, at), self.ceiling_ms
-        return self.advance_to(at - self.lateness_ms)
+        # These lines repeat advance_to, which saves a call for each record of a window with a function.
+        watermark = at - self.lateness_ms
+        if has_moved := watermark > self.watermark:
+            self.watermark = watermark
+        return has_moved
 
     def advance_to(self, watermark: int) -> bool:
         """Raise the watermark to this value, and return whether it was lower."""
