@@ -416,12 +416,19 @@ def peers(figures: Figures) -> str:
         "bytewax": "Bytewax: at least once, with snapshots on a local disk",
         "bytewax, no recovery": "Bytewax: loses its state and position in a crash",
     }
-    rows = [
-        [title, *(mid(figures["backlog"][name][key]) for key in ("per_s", "per_cpu_s", "windows"))]
-        for name, title in titles.items()
-    ]
-    heading = f"{figures['records']:,} clicks of {figures['minutes']} minutes"
-    return table([heading, "records/s", "records per second of processor time", "windows closed"], rows)
+    columns = {
+        "per_s": "records/s",
+        "per_cpu_s": "records per second of processor time",
+        "windows": "windows closed",
+    }
+    tables = []
+    for backlog in figures["backlogs"]:
+        heading = f"{figures['records']:,} clicks, about {backlog['clicks_per_window']} in each window"
+        rows = [
+            [title, *(mid(backlog["rounds"][name][key]) for key in columns)] for name, title in titles.items()
+        ]
+        tables.append(table([heading, *columns.values()], rows))
+    return "\n\n".join(tables)
 
 
 def operators(figures: Figures) -> str:

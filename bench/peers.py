@@ -16,9 +16,9 @@ from pathlib import Path
 from typing import Any, Final
 from uuid import uuid4
 
-from _clicks import LATENESS_MS, WINDOW_MS, clicks, start_pipeline
+from _clicks import LATENESS_MS, PAGES, WINDOW_MS, clicks, start_pipeline
 from _report import arguments, write
-from _rounds import Metrics, alternate, in_new_process
+from _rounds import Metrics, Rounds, alternate, in_new_process
 from pipeline import check, timed, totals_of
 from state import Stopwatch, rates
 
@@ -26,7 +26,8 @@ import raftlog
 from raftlog import Log
 from raftlog.testing import LocalCluster
 
-APART_MS: Final = 12
+APART_MS: Final = (12, 1)
+"""The time between the clicks of each backlog. It decides how many clicks share the cost of one window."""
 COMMIT_S: Final = 1.0
 """How often Quix Streams commits, and Bytewax takes a snapshot. raftlog commits more often."""
 
@@ -125,17 +126,13 @@ def on_quix(log: Log, source: str, sink: str, records: int) -> Metrics | None:
     return watch.result and {name: rate / 2 for name, rate in watch.result.items()}
 
 
-def main() -> None:
-    """Measure and report."""
-    parser = arguments(__doc__)
-    parser.add_argument("--records", type=int, default=100_000)
-    parser.add_argument("--rounds", type=int, default=3)
-    options = parser.parse_args()
-    expected = totals_of(some := clicks(options.records, APART_MS))
+def compare(records: int, apart_ms: int, rounds: int) -> Rounds:
+    """Run all contenders on one backlog."""
+    expected = totals_of(some := clicks(records, apart_ms))
 
     def run(contender: Callable[..., Metrics | None]) -> Metrics:
         log.create_topic(sink := uuid4().hex)
-        measured: Metrics = in_new_process(contender, log, "clicks", sink, options.records)
+        measured: Metrics = in_new_process(contender, log, "clicks", sink, records)
         with log.consumer(sink, value_deserializer=raftlog.serde.json) as consumer:
             results = list(consumer.records(until="end"))
         # The systems leave different windows open at the end, so only the closed ones are compared.
@@ -156,13 +153,24 @@ def main() -> None:
         with log.producer() as producer:
             for each in some:
                 producer.send("clicks", each.value, b"%d" % each.user, timestamp_ms=each.timestamp_ms)
-        rounds = alternate(
-            "peers", {name: partial(run, each) for name, each in contenders.items()}, options.rounds
-        )
-    write(
-        options.json,
-        {"records": options.records, "minutes": options.records * APART_MS // 60_000, "backlog": rounds},
-    )
+        runs = {name: partial(run, each) for name, each in contenders.items()}
+        return alternate(f"{apart_ms} ms apart", runs, rounds)
+
+
+def main() -> None:
+    """Measure and report."""
+    parser = arguments(__doc__)
+    parser.add_argument("--records", type=int, default=100_000)
+    parser.add_argument("--rounds", type=int, default=3)
+    options = parser.parse_args()
+    backlogs = [
+        {
+            "clicks_per_window": WINDOW_MS // apart_ms // PAGES,
+            "rounds": compare(options.records, apart_ms, options.rounds),
+        }
+        for apart_ms in APART_MS
+    ]
+    write(options.json, {"records": options.records, "backlogs": backlogs})
 
 
 if __name__ == "__main__":
