@@ -45,6 +45,9 @@ STEP   := $(BIN)/python -m tools.release
 TOKEN  := $(shell printf 'cd%.0s' $$(seq 32))
 SAY    := @printf '\033[1m== %s\033[0m\n'
 PYTEST := $(BIN)/python -m pytest -q
+# If pytest finds a plugin by itself, it rewrites the assertions of that plugin's whole package. raftlog has a plugin, so each
+# pytest of `make test` would spend seconds on that in a new clone. Naming the plugins avoids it.
+PLUGINS := --disable-plugin-autoload -p timeout -p hypothesispytest -p raftlog.testing.pytest_plugin
 SHORT_STATIC := lint imports deps
 LONG_STATIC := types core docs
 IN_PARTS := -p tools.all_tests.pytest_parts --part=$(PART)
@@ -145,7 +148,7 @@ lint: $(READY)  ## Check formatting and style (ruff), and the project's own rule
 	$(SAY) "ruff: format and lint"
 	@$(BIN)/ruff format --check --quiet .
 	@$(BIN)/ruff check --quiet .
-	@$(BIN)/python -m pytest -q tests/style
+	@$(PYTEST) $(PLUGINS) tests/style
 
 types: $(READY)  ## Check types (mypy --strict)
 	$(SAY) "mypy --strict"
@@ -162,7 +165,7 @@ deps: $(READY)  ## Check that the declared dependencies match the imported ones 
 
 core: $(READY)  ## Run the Raft core's tests, which must cover all of its branches
 	$(SAY) "pytest and coverage: the Raft core, every branch"
-	@$(BIN)/coverage run -m pytest -q tests/raft -m "not slow"
+	@$(BIN)/coverage run -m pytest -q $(PLUGINS) tests/raft -m "not slow"
 	@$(BIN)/coverage report > .venv/coverage.txt || { cat .venv/coverage.txt; exit 1; }
 
 quick: $(READY)  ## Run the quick tests that need no Ray
@@ -170,12 +173,13 @@ quick: $(READY)  ## Run the quick tests that need no Ray
 	@$(MAKE) --jobs $(SHARD_TARGETS)
 
 $(SHARD_TARGETS): quick-%: $(READY)
-	@$(NO_RAY) $(PYTEST) -p tools.pytest_shards --shard=$*/$(SHARDS) -m "not slow and not ray" $(NOT_QUICK:%=--ignore=tests/%)
+	@$(NO_RAY) $(PYTEST) $(PLUGINS) -p tools.pytest_shards --shard=$*/$(SHARDS) -m "not slow and not ray" \
+	  $(NOT_QUICK:%=--ignore=tests/%)
 
 on-ray: $(READY)  ## Test each main guarantee once on a real Ray cluster
 ifeq ($(RAY),yes)
 	$(SAY) "pytest: the main guarantees on a real Ray cluster"
-	@$(PYTEST) -m "ray and not slow" tests/ray/test_everyday.py
+	@$(PYTEST) $(PLUGINS) -m "ray and not slow" tests/ray/test_everyday.py
 endif
 
 ##@ Longer tests
