@@ -1,5 +1,5 @@
-"""Tests each of raftlog's guarantees once on a real Ray cluster. These are the only Ray tests that
-``make test`` runs. The other files in this folder test the same guarantees in depth.
+"""Tests each of raftlog's guarantees once on a real Ray cluster. ``make test`` runs those that are not
+marked as slow, and no other Ray tests. The other files in this folder test the same guarantees in depth.
 """
 
 from __future__ import annotations
@@ -38,6 +38,7 @@ def create_numbers(log: raftlog.Log, topic: str) -> None:
             producer.send(topic, b"%d" % number, partition=number % 2)
 
 
+@pytest.mark.slow
 class TestOnSeveralNodes:
     @pytest.fixture(scope="class")
     @staticmethod
