@@ -61,10 +61,12 @@ def start_pipeline(log: raftlog.Log, source: str, sink: str, **settings: Any) ->
     return log.process(raftlog.regroup(source, "page"), sink, sink, totals, event_time=event_time, **settings)
 
 
-def wait_for_records(work: Any, count: int, timeout_s: float = 300.0) -> None:
-    """Wait until the last stage of a pipeline has committed this many records."""
+def wait_for_records(work: Any, count: int, timeout_s: float = 300.0, *, results: int = 0) -> None:
+    """Wait until the last stage of a pipeline has committed this many records and results."""
     deadline = time.monotonic() + timeout_s
-    while work.stats.records_in < count:
+    while work.stats.records_in < count or work.stats.records_out < results:
         if time.monotonic() > deadline:
-            raise TimeoutError(f"expected {count:,} records within {timeout_s:g} s, got {work.stats}")
+            raise TimeoutError(
+                f"expected {count:,} records and {results:,} results within {timeout_s:g} s, got {work.stats}"
+            )
         time.sleep(0.02)

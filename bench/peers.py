@@ -32,9 +32,11 @@ COMMIT_S: Final = 1.0
 """How often Quix Streams commits, and Bytewax takes a snapshot. raftlog commits more often."""
 
 
-def on_raftlog(log: Log, source: str, sink: str, records: int) -> Metrics:
-    """Run the README's pipeline, exactly once."""
-    return timed(partial(start_pipeline, log, source, sink), records)
+def on_raftlog(log: Log, source: str, sink: str, records: int, *, results: int) -> Metrics:
+    """Run the README's pipeline, exactly once, until it has written this many results."""
+    # Windows can close in later transactions than the last record. Without the wait for the results, the
+    # clock would miss work that the other systems have done.
+    return timed(partial(start_pipeline, log, source, sink), records, results)
 
 
 def on_bytewax(log: Log, source: str, sink: str, records: int, *, recovers: bool) -> Metrics:
@@ -129,6 +131,7 @@ def on_quix(log: Log, source: str, sink: str, records: int) -> Metrics | None:
 def compare(records: int, apart_ms: int, rounds: int) -> Rounds:
     """Run all contenders on one backlog."""
     expected = totals_of(some := clicks(records, apart_ms))
+    closed = sum(end <= some[-1].timestamp_ms - LATENESS_MS for _, end in expected)
 
     def run(contender: Callable[..., Metrics | None]) -> Metrics:
         log.create_topic(sink := uuid4().hex)
@@ -143,7 +146,7 @@ def compare(records: int, apart_ms: int, rounds: int) -> Rounds:
         return measured | {"windows": len(results)}
 
     contenders: dict[str, Callable[..., Metrics | None]] = {
-        "raftlog": on_raftlog,
+        "raftlog": partial(on_raftlog, results=closed),
         "quix": on_quix,
         "bytewax": partial(on_bytewax, recovers=True),
         "bytewax, no recovery": partial(on_bytewax, recovers=False),

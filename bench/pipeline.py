@@ -76,15 +76,15 @@ def new_topic(log: Log) -> str:
     return name
 
 
-def timed(start: Callable[..., Any], records: int) -> Metrics:
-    """Start a pipeline, and measure it from its first batch until it has committed this many records."""
+def timed(start: Callable[..., Any], records: int, results: int = 0) -> Metrics:
+    """Time a pipeline from its first batch until it has committed these records and results."""
     began: list[float] = []
 
     def on_step(name: str) -> None:
         if name == "polled" and not began:
             began.extend((time.process_time(), time.perf_counter()))
 
-    wait_for_records(work := start(on_step=on_step), records)
+    wait_for_records(work := start(on_step=on_step), records, results=results)
     measured = rates(records, *began)
     work.stop()
     return measured
