@@ -9,6 +9,8 @@ import pytest
 from earlier_code import ROOT, code_of
 from installations import CURRENT, python_of
 
+from raftlog.state.metadata import FEATURE_LEVEL_MAX
+
 RELEASE_1_2 = "f24dd41e"
 
 
@@ -28,8 +30,9 @@ def test_volumes_are_bundled_only_after_the_level_is_raised(tmp_path):
         (old, 9, "6 records in 6 entries"),
         (CURRENT, 9, "12 records in 12 entries"),
         (old, 9, "18 records in 18 entries"),
-        (CURRENT, 10, "24 records in 13 entries"),
+        (CURRENT, FEATURE_LEVEL_MAX, "24 records in 13 entries"),
     ]:
         done = run(release, level)
         assert done.stdout.strip() == expected, done.stderr
+        assert "damaged" not in done.stderr
     assert "upgrade raftlog" in run(old, 9).stderr

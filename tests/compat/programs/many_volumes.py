@@ -28,6 +28,8 @@ def main(path, level):
         files, cluster.store.objects = pickle.loads(path.read_bytes())
         for name, data in files.items():
             cluster.disks[0].put(name, data)
+        # With the same seed, each run would draw the same names for archived files, and overwrite them.
+        cluster.loop._system_random.seed(path.stat().st_size)
         cluster.start_all()
     else:
         cluster.start()
