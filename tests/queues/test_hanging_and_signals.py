@@ -43,22 +43,28 @@ def hang(monkeypatch):
 @pytest.mark.quick_cases("aio")
 @pytest.mark.parametrize("face", ["blocking", "aio"])
 def test_the_only_thread_is_replaced_when_its_task_exceeds_the_limit(log, topic, hang, face, caplog):
-    settings, workers = {"time_limit": 0.2, "retries": 2}, []
+    settings, workers, started = {"time_limit": 0.2, "retries": 2}, [], []
+
+    def handle(task):
+        started.append(task.value)
+        return hang(task)
 
     def work():
         workers.append(log.queue(topic, **settings))
-        workers[0].work(hang, 1, 0)
+        workers[0].work(handle, 1, 0)
 
     async def work_on_a_loop():
         async with aio.Log(log.bootstrap) as own:
             workers.append(own.queue(topic, **settings))
-            await workers[0].work(hang, 1, 0)
+            await workers[0].work(handle, 1, 0)
 
     with log.queue(topic) as queue, ThreadPoolExecutor(1) as pool:
         working = pool.submit(work) if face == "blocking" else pool.submit(asyncio.run, work_on_a_loop())
         try:
-            with pytest.raises(TaskFailed, match="failed or exceeded time_limit in 3 of them"):
+            # On a busy machine, writing the dead letter can exceed the limit too, which adds to the count.
+            with pytest.raises(TaskFailed, match=r"failed or exceeded time_limit in ([3-9]|\d\d+) of them"):
                 queue.result(queue.put(b"hangs"), PATIENCE_S)
+            assert started.count(b"hangs") <= 3
             until("a quick task is done", lambda: queue.inspect(queue.put(b"", id="quick")).state == "done")
         finally:
             workers[0].stop()
