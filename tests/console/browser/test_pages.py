@@ -263,6 +263,8 @@ def test_out_of_range_timestamp_is_shown_as_a_number(pages: Pages) -> None:
         pages.open(console, "/records?topic=late", f"{nanoseconds} ms")
         pages.find(".record").click()
         pages.wait_for("Offset", ".detail")
+        # The page would otherwise poll the closed console, and log an error.
+        pages.driver.get("about:blank")
 
 
 @pytest.mark.slow
