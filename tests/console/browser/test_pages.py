@@ -364,6 +364,7 @@ def test_ten_thousand_topics_and_partitions_are_shown_page_by_page(
         pages.until(lambda: pages.texts("tbody .name") == ["topic-04321"])
         pages.open(console, "/topics/wide?sort=-index", "9999")
         assert len(pages.texts("tr")) < MANY / 10
+        pages.driver.get("about:blank")
 
 
 @pytest.mark.slow
