@@ -180,7 +180,8 @@ def test_the_backoff_doubles_up_to_five_minutes_and_is_reset(running):
     assert problems(running) == [
         "deployment app is down, with 0 of 1 replicas running (FileNotFoundError: weights.bin)"
     ]
-    assert len(running.ray.jobs) == 2, "Ray's job table does not grow"
+    # Ray's job table does not grow. The oldest job is deleted shortly after the newest one has failed.
+    running.until(lambda: len(running.ray.jobs) == 2, 5)
     running.ray.behaviour_override = None
     running.until(running.ray.working)
     running.loop.run_for(120)
