@@ -30,7 +30,9 @@ COMPRESSIONS = {
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[LocalCluster]:
-    with LocalCluster(brokers=3, kafka=True) as cluster:
+    # Leadership does not return to a restarted broker. Platformatic asks for the new leader only once, and
+    # would hang if the broker that it asks had not yet learned of the handover.
+    with LocalCluster(brokers=3, kafka=True, config={"preferred_leader_after_ms": 3_600_000}) as cluster:
         yield cluster
 
 
@@ -96,15 +98,21 @@ def test_other_clients_and_native_clients_read_the_same_records(
 def test_leader_dies_while_other_clients_write(cluster: LocalCluster, client: Client, name: str) -> None:
     topic, count = f"{name}-killed", 5_000
     cluster.log.create_topic(topic, partitions=1)
+
+    def find_leader():
+        return cluster.log.describe_topic(topic).partitions[0].leader
+
     with client.start("write", topic, "none", count) as writer, cluster.log.consumer(topic) as consumer:
         while consumer.position((topic, 0)) < count // 10:
             consumer.poll(timeout=1)
             assert writer.poll() is None
-        leader = cluster.log.describe_topic(topic).partitions[0].leader
+        leader = find_leader()
         cluster.kill_broker(leader)
         try:
             # Platformatic's idempotent producer looks for the new leader only once the old one is back.
-            if name != "platformatic":
+            if name == "platformatic":
+                until("another broker leads", lambda: find_leader() not in (leader, None))
+            else:
                 assert writer.wait(PATIENCE_S) == 0
         finally:
             cluster.restart_broker(leader)
