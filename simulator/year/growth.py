@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from fnmatch import fnmatchcase
+from itertools import dropwhile
 from statistics import median
 from typing import Final, NamedTuple
 
@@ -75,6 +76,14 @@ MAY_GROW: Final = (
 
 
 def is_growing(series: Sequence[int]) -> bool:
+    """Return whether a size rises over the whole series, and also since it first was above zero.
+
+    A broker that becomes a leader during the year gets that role's state at once, which is not growth.
+    """
+    return _rises(series) and _rises(list(dropwhile(lambda value: value == 0, series)))
+
+
+def _rises(series: Sequence[int]) -> bool:
     """Return whether each third of the series lies wholly above the one before, and the rise is not small.
 
     Thousands of sizes are counted, and many follow the retained data or a leadership. With any weaker test,

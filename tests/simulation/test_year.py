@@ -197,6 +197,14 @@ def test_growth_is_told_from_fluctuation(series: list[int], grows: bool) -> None
     assert is_growing(series) == grows
 
 
+def test_a_size_that_appears_during_the_year_is_judged_from_then_on() -> None:
+    assert is_growing([0, 0, 0, 2, 4, 6, 8, 10, 12, 14])
+    assert is_growing([0, 0, 0, 42, 45, 48, 51, 54, 57, 60])
+    assert not is_growing([0, 0, 0, 42, 42, 42, 42, 44, 44, 44])
+    assert not is_growing([0, 0, 0, 31, 53, 56, 59, 78, 74, 67])
+    assert not is_growing([0] * 10)
+
+
 def test_a_size_may_grow_only_if_it_is_listed_and_within_its_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     censuses = [Counter({Size("broker-0", "events", "Cache.items"): 10 * month}) for month in range(10)]
     for entry in (
