@@ -30,9 +30,7 @@ COMPRESSIONS = {
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[LocalCluster]:
-    # Leadership does not return to a restarted broker. Platformatic asks for the new leader only once, and
-    # would hang if the broker that it asks had not yet learned of the handover.
-    with LocalCluster(brokers=3, kafka=True, config={"preferred_leader_after_ms": 3_600_000}) as cluster:
+    with LocalCluster(brokers=3, kafka=True) as cluster:
         yield cluster
 
 
@@ -95,7 +93,18 @@ def test_other_clients_and_native_clients_read_the_same_records(
     assert sorted(theirs, key=place) == sorted(ours, key=place)
 
 
-def test_leader_dies_while_other_clients_write(cluster: LocalCluster, client: Client, name: str) -> None:
+@pytest.fixture
+def own_cluster(name: str) -> Iterator[LocalCluster]:
+    """A cluster for one test. In the shared one, the handovers after a restart would disturb later tests."""
+    # For Platformatic, leadership does not return to a restarted broker. That client asks for the new leader
+    # only once, and would hang if the broker that it asks had not yet learned of the handover.
+    config = {"preferred_leader_after_ms": 3_600_000} if name == "platformatic" else {}
+    with LocalCluster(brokers=3, kafka=True, config=config) as cluster:
+        yield cluster
+
+
+def test_leader_dies_while_other_clients_write(own_cluster: LocalCluster, name: str) -> None:
+    cluster, client = own_cluster, Client(name, own_cluster.kafka_servers)
     topic, count = f"{name}-killed", 5_000
     cluster.log.create_topic(topic, partitions=1)
 
