@@ -14,6 +14,7 @@ import pytest
 from earlier_code import code_of
 
 from tools.all_tests import pytest_parts
+from tools.all_tests.dependencies import imported_test_files
 from tools.all_tests.pieces import Settings, list_pieces, list_release_pieces
 from tools.all_tests.results import ROOT, Files, Piece, read_tree
 from tools.all_tests.runner import Runner
@@ -68,6 +69,30 @@ def test_a_failure_does_not_stop_the_run_and_is_the_only_piece_repeated(root: Pa
     (root / "build/fixed").touch()
     assert run(root, pieces) == (0, ["b"])
     assert run(root, pieces) == (0, [])
+
+
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [("MAKEFLAGS", "i"), ("MAKEFLAGS", "-- PART=1/2"), ("ARGS", "-k good"), ("PYTEST_ADDOPTS", "-k good")],
+)
+def test_the_callers_options_cannot_hide_a_failure(root: Path, monkeypatch, name: str, value: str) -> None:
+    # This target fails unless an option narrows it, or tells make to ignore errors.
+    (root / "Makefile").write_text('PART := 1/1\nunit:\n\ttest "$(PART)$(ARGS)$$PYTEST_ADDOPTS" != 1/1\n')
+    monkeypatch.setenv(name, value)
+    assert subprocess.run(["make", "unit"], cwd=root, check=False).returncode == 0
+    assert run(root, [piece("a", "make unit")]) == (1, ["a"])
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "from tests.a.test_b import kit\nimport tests.a.test_c",
+        "from tests.a import kit, test_b, test_c\ndef test_d(): ...",
+        "from tests.a import (\n    test_b,\n    test_c as c,\n)\ndef test_d(): ...",
+    ],
+)
+def test_each_form_of_importing_a_test_file_is_found(source: str) -> None:
+    assert imported_test_files(source) == {"tests/a/test_b.py", "tests/a/test_c.py"}
 
 
 def test_an_interrupted_run_continues_with_the_piece_that_was_running(root: Path, capsys) -> None:

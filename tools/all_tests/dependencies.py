@@ -16,7 +16,7 @@ _TEST_FILES: Final = ("tests/test_*.py", "tests/*/test_*.py")
 _READS_TEXTS: Final = re.compile(
     r"""\btools\b.*\b(manual|reference|release)\b|\.md["']|["']docs\b|\b(_results|_pages)\b|\bmkdocs\b"""
 )
-_IMPORTS_TEST_FILE: Final = re.compile(r"\btests((?:\.\w+)*?)(?:\.| import )(test_\w+)")
+_NAMES_IN_TESTS: Final = re.compile(r"\btests((?:\.\w+)*?)(\.test_\w+| import (?:\([^)]*|.*))")
 _SHORT_NAMES: Final = ("tests/compat/*", "tests/ray/*")
 """Other tests can import these folders' files without naming the folder."""
 _PLATFORM: Final = (
@@ -52,16 +52,24 @@ def of_platform(folder: str) -> Files:
     return Files(skipped=("*",), included=(*_PLATFORM, f"tests/{folder}/*"))
 
 
+def imported_test_files(source: str) -> set[str]:
+    """Return the paths of the test files that source code refers to through the package ``tests``."""
+    return {
+        f"tests{folder.replace('.', '/')}/{name}.py"
+        for folder, names in _NAMES_IN_TESTS.findall(source)
+        for name in re.findall(r"\btest_\w+", names)
+    }
+
+
 @cache
 def _shared_test_files() -> tuple[str, ...]:
     """Return the test files that other code imports."""
     paths = [path for top in ("tests", "simulator", "bench") for path in (ROOT / top).rglob("*.py")]
     texts = [path.read_text() for path in paths]
-    named = {each for text in texts for each in _IMPORTS_TEST_FILE.findall(text)}
     by_short_name = {
         each for text in texts for each in re.findall(r"(?m)^\s*(?:from|import) (test_\w+)", text)
     }
     return (
-        *sorted(f"tests{folder.replace('.', '/')}/{name}.py" for folder, name in named),
+        *sorted({path for text in texts for path in imported_test_files(text)}),
         *sorted(f"{folder}{name}.py" for folder in _SHORT_NAMES for name in by_short_name),
     )

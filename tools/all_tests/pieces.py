@@ -19,6 +19,7 @@ from typing import Final
 
 from tools.all_tests import dependencies
 from tools.all_tests.results import FOLDER, ROOT, Files, Piece
+from tools.all_tests.runner import piece_environment
 
 TESTS_SECONDS: Final = 400
 """The estimated duration of a piece of tests. The rest of the ten minutes allows for wrong estimates."""
@@ -73,7 +74,9 @@ def estimate_tests(tree: str) -> Estimates:
         draft = path.with_suffix(".draft")
         command = [sys.executable, "-m", "pytest", "-qqq", "--collect-only", f"--write-estimates={draft}"]
         command += ["-p", "tools.all_tests.pytest_parts", "--ignore=tests/style"]
-        done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+        done = subprocess.run(
+            command, cwd=ROOT, env=piece_environment(), capture_output=True, text=True, check=False
+        )
         if done.returncode:
             raise CollectionFailed(done.stdout + done.stderr)
         draft.replace(path)

@@ -16,6 +16,7 @@ from tools.all_tests.results import FOLDER, Piece, Result, read_result, read_tre
 
 EXIT_INTERRUPTED: Final = 130
 _LOG_LINES_SHOWN: Final = 30
+_NOT_INHERITED: Final = ("MAKEFLAGS", "GNUMAKEFLAGS", "MAKELEVEL", "ARGS", "PYTEST_ADDOPTS")
 
 
 class Runner:
@@ -102,6 +103,16 @@ class Runner:
         print(f"    {'passed' if has_passed else 'FAILED'} in {_duration(result).strip()}", flush=True)
 
 
+def piece_environment() -> dict[str, str]:
+    """Return the environment without the caller's options for make and pytest.
+
+    With ``PART=1/2``, ``ARGS="-k name"`` or ``make -i``, a piece would otherwise be recorded as passed
+    although some of its tests had failed or not run. Variables such as ``JARS`` remain, because make also
+    exports each one by its own name.
+    """
+    return {name: value for name, value in os.environ.items() if name not in _NOT_INHERITED}
+
+
 def _run_logged(command: Sequence[str], folder: Path, log: Path) -> int:
     """Run a command with its output in ``log``, and return its exit code.
 
@@ -110,7 +121,13 @@ def _run_logged(command: Sequence[str], folder: Path, log: Path) -> int:
     """
     with log.open("wb") as output:
         process = subprocess.Popen(
-            command, cwd=folder, stdin=subprocess.DEVNULL, stdout=output, stderr=output, process_group=0
+            command,
+            cwd=folder,
+            env=piece_environment(),
+            stdin=subprocess.DEVNULL,
+            stdout=output,
+            stderr=output,
+            process_group=0,
         )
     try:
         return process.wait()
