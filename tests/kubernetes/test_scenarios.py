@@ -8,6 +8,8 @@ the one before it, but can also run alone.
 from __future__ import annotations
 
 import json
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 import pytest
 
@@ -64,7 +66,7 @@ def test_2_deleted_pods(installed):
 
     with step("delete Redis with its data", has_outage=True):
         kubectl("delete", "pvc/data-raftlog-redis-0", "pod/raftlog-redis-0")
-        until("a new Redis is ready", lambda: any(pod.is_ready for pod in pods("app=raftlog-redis")))
+        until("a new Redis is ready", node_with_redis)
     # The running head still has Ray's state in memory, so the loss of Redis's data shows only after it
     # restarts.
     with step("delete the head's pod after the loss of Redis's data", has_outage=True):
@@ -80,14 +82,11 @@ def test_3_drained_nodes_and_power_cuts(installed):
 
     node = node_with_a_broker()
     with step(f"{node} loses power and returns"):
-        cut_power(node)
-        machines.set_power(node, is_on=True)
-        until(f"{node} is ready", lambda: node in ready_nodes())
+        power_cycle(node)
 
     node = head_pod().node if head_pod().node != STEADY_NODE else node_with_a_broker()
     with step(f"{node} loses power and is deleted, as a cloud would do it"):
-        cut_power(node)
-        kubectl("delete", "node", node)
+        lose_node(node)
     machines.set_power(node, is_on=True)
     until(f"{node} has joined again", lambda: node in ready_nodes())
 
@@ -135,9 +134,7 @@ def test_a_lost_volume_is_replaced(installed):
     claim = f"raftlog-data-{group.removeprefix('broker-')}"
     before = {each["id"] for each in installation.brokers()}
     with step(f"{node} is lost with its volume, and the volume is replaced", moves_replicas=True):
-        cut_power(node)
-        lose_volume(claim)
-        kubectl("delete", "node", node)
+        lose_node(node, with_claim=claim)
         until("a new pod waits for the volume", lambda: group in groups_without_a_node())
         kubectl("delete", "pvc", claim, "--wait=false")
         kubectl("delete", "pod", "--selector", f"ray.io/cluster=raftlog,ray.io/group={group}")
@@ -150,6 +147,25 @@ def test_a_lost_volume_is_replaced(installed):
     assert brokers_with_replicas() == {pod.name for pod in broker_pods()}
     machines.set_power(node, is_on=True)
     until(f"{node} has joined again", lambda: node in ready_nodes())
+
+
+@pytest.mark.parametrize("outcome", ["returns", "is deleted"])
+def test_redis_loses_power(installed, outcome):
+    node = min(pod.node for pod in broker_pods() if pod.node not in (STEADY_NODE, head_pod().node))
+    others = [each for each in machines.NODES if each != node]
+    with step(f"Redis moves to {node}, which has a broker but not the head"):
+        kubectl("cordon", *others)
+        kubectl("delete", "pod", "raftlog-redis-0")
+        assert until("a new Redis is ready", node_with_redis) == node
+        kubectl("uncordon", *others)
+    with step(f"{node} loses power and {outcome}, and the head's pod is deleted"):
+        if outcome == "returns":
+            power_cycle(node)
+        else:
+            lose_node(node)
+    if outcome == "is deleted":
+        machines.set_power(node, is_on=True)
+        until(f"{node} has joined again", lambda: node in ready_nodes())
 
 
 def test_7_an_autoscaled_pool(installed):
@@ -253,6 +269,38 @@ def cut_power(node: str) -> None:
     machines.set_power(node, is_on=False)
     producers.wait_for_progress()
     until(f"Kubernetes notices that {node} is gone", lambda: node not in ready_nodes())
+
+
+def power_cycle(node: str) -> None:
+    with new_head_if_redis_was_on(node):
+        cut_power(node)
+        machines.set_power(node, is_on=True)
+        until(f"{node} is ready", lambda: node in ready_nodes())
+
+
+def lose_node(node: str, *, with_claim: str | None = None) -> None:
+    with new_head_if_redis_was_on(node):
+        cut_power(node)
+        if with_claim:
+            lose_volume(with_claim)
+        kubectl("delete", "node", node)
+
+
+@contextmanager
+def new_head_if_redis_was_on(node: str) -> Iterator[None]:
+    """After the block, follow "When pods or nodes go away" in docs/operate/kubernetes.md.
+
+    Ray would otherwise wait on its old connection to Redis until TCP gives up, and no pod could join.
+    """
+    head, had_redis = head_pod(), node_with_redis() == node
+    yield
+    if had_redis and head.node != node:
+        until("Redis is ready again", node_with_redis)
+        kubectl("delete", "pod", head.name)
+
+
+def node_with_redis() -> str | None:
+    return next((pod.node for pod in pods("app=raftlog-redis") if pod.is_ready), None)
 
 
 def groups_without_a_node() -> set[str | None]:
