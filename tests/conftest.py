@@ -15,7 +15,6 @@ import pytest
 import typer.main
 import typer.testing
 from hypothesis import HealthCheck, settings
-from hypothesis.internal.conjecture import providers
 
 from tests.random_inputs import MORE, recombined
 
@@ -56,7 +55,9 @@ def pytest_configure(config: pytest.Config) -> None:
     # Cache Typer's command tree. Typer would rebuild it for every command that a test runs, which takes
     # longer than most commands do.
     typer.testing._get_command = typer.main.get_command = cache(typer.main.get_command)
-    if config.getoption("hypothesis_profile") in (None, "same"):
+    # The oldest supported Hypothesis lacks this module, so importing it would break `make lowest`.
+    providers = sys.modules.get("hypothesis.internal.conjecture.providers")
+    if providers and config.getoption("hypothesis_profile") in (None, "same"):
         # Hypothesis parses every imported module of the project for constants to use in examples. That is
         # slow in a new clone, and a change to any module could change the examples of an unrelated test.
         providers.is_local_module_file = lambda path: False
