@@ -3,6 +3,8 @@
 After each ``step``, the cluster must become healthy without further help, and must have every acknowledged
 record once. Unless the step has an outage, no write may fail either. A scenario reuses the installation of
 the one before it, but can also run alone.
+
+After a power cut of Redis's node, the step itself deletes the head's pod, as the manual tells users to.
 """
 
 from __future__ import annotations
