@@ -14,6 +14,7 @@ from raftlog.archive.volumes import ArchivedVolume
 from raftlog.errors import DamagedData
 from raftlog.record.batch import BatchHeader
 from raftlog.record.codec import decode_batch
+from raftlog.record.control import AbortedByProducer
 from raftlog.record.frame import BATCH, FRAME_HEADER_BYTES, Buffer, iter_frames
 from raftlog.record.subset import keep_records
 from raftlog.record.types import Record
@@ -56,9 +57,7 @@ async def read_batches(
         DamagedData, ArchiveUnavailable, ArchiveRefused: The archive could not be read.
     """
     start, end = max(start, partition.start), partition.end if end is None else min(end, partition.end)
-    aborted: dict[int, list[range]] = {}
-    for producer_id, first, marker in () if partition.newest is None else partition.newest.aborted:
-        aborted.setdefault(producer_id, []).append(range(first, marker))
+    aborted = AbortedByProducer(() if partition.newest is None else partition.newest.aborted)
     async for frames, first in _read_frames(bucket, partition, start, end):
         view = memoryview(frames)
         for frame, at in iter_frames(view, check=False):
@@ -68,7 +67,7 @@ async def read_batches(
             header = BatchHeader.parse(data)
             if header.is_control or header.base_offset >= end:
                 continue
-            if any(header.base_offset in each for each in aborted.get(header.producer_id, ())):
+            if aborted.hides(header):
                 continue
             batch = Batch(header, data)
             if (skipped := batch.count_below(first)) < header.record_count:

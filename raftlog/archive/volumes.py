@@ -21,6 +21,7 @@ from typing import Final, NamedTuple, TypeAlias
 from raftlog.archive.bucket import Bucket
 from raftlog.errors import CorruptBatch, DamagedData
 from raftlog.record.batch import BatchHeader
+from raftlog.record.control import is_aborted
 from raftlog.record.find_time import find_time
 from raftlog.record.frame import BATCH, FRAME_HEADER_BYTES, Buffer, iter_frames
 from raftlog.record.volume import Volume
@@ -273,7 +274,7 @@ def find_time_in(
         header = BatchHeader.parse(batch)
         if header.max_timestamp < timestamp_ms or header.next_offset <= start or header.is_control:
             continue
-        if any(each[0] == header.producer_id and each[1] <= header.base_offset < each[2] for each in aborted):
+        if is_aborted(header, aborted):
             continue
         try:
             found = find_time(batch, timestamp_ms, start)

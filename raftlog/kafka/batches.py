@@ -9,12 +9,13 @@ start of the partition if a response has only empty batches.
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
 from raftlog.record.batch import BATCH_HEADER_BYTES, CONTROL, BatchHeader, stamped
-from raftlog.record.control import CONTROL_BATCH_BYTES, Marker, decode_marker, encode_marker
+from raftlog.record.control import CONTROL_BATCH_BYTES, Marker, decode_marker, encode_marker, is_aborted
 from raftlog.record.frame import BATCH, FRAME_HEADER_BYTES, Buffer
+from raftlog.state.aborted import UnmarkedAbort
 
 _FRAME: Final = struct.Struct(">I8xB")
 """The layout of the length and kind fields in a log frame's header."""
@@ -79,7 +80,7 @@ class FetchedBatches:
         self._aborted_transactions: set[tuple[int, int]] = set()
         self._markers: list[memoryview] = []
 
-    def add(self, frames: Iterable[Buffer], aborted: Iterable[tuple[int, int, int]] = ()) -> bool:
+    def add(self, frames: Iterable[Buffer], aborted: Sequence[tuple[int, int, int]] = ()) -> bool:
         """Add the batches from the next encoded log entries (frames) until the size limit is reached.
 
         Args:
@@ -90,8 +91,13 @@ class FetchedBatches:
             Whether ``next_offset`` has advanced.
         """
         found, left, last = self.found, self.bytes_left, None
+        # A Kafka client skips a producer's records until it sees an abort marker. If there is no marker, it
+        # would skip the producer's later transactions too, so such aborted batches are not sent at all.
+        unmarked = [each for each in aborted if isinstance(each, UnmarkedAbort)]
         for batch in batches_in(frames):
-            if len(batch) == BATCH_HEADER_BYTES:
+            if len(batch) == BATCH_HEADER_BYTES or (
+                unmarked and is_aborted(BatchHeader.parse(batch), unmarked)
+            ):
                 last = batch
                 continue
             if len(batch) > left and (found or not self._at_least_one):
@@ -110,7 +116,7 @@ class FetchedBatches:
         end = self.next_offset = header.next_offset
         self._leader_epoch = header.leader_epoch
         self._aborted_transactions.update(
-            (producer_id, first) for producer_id, first, _ in aborted if first < end
+            each[:2] for each in aborted if each[1] < end and each not in unmarked
         )
         return True
 

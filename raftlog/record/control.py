@@ -16,6 +16,7 @@ Sources: Kafka's documentation, "Control Batches"; KIP-98, "Control Messages".
 from __future__ import annotations
 
 import struct
+from collections.abc import Iterable
 from typing import Final
 
 import msgspec
@@ -48,6 +49,8 @@ ANY_TRANSACTION_NUMBER: Final = -1
 """A wildcard for ``Marker.number``. A marker with this number ends the producer's open transaction in the
 marker's epoch, whatever that transaction's number is.
 """
+ANY_PRODUCER_ID: Final = -2
+"""A wildcard in a list of aborted transactions, which hides all transactional batches in its range."""
 
 
 class Marker(msgspec.Struct, frozen=True, gc=False):
@@ -132,3 +135,29 @@ def decode_marker(batch: Buffer, header: BatchHeader) -> Marker:
             "(commit)"
         )
     return Marker(header.producer_id, header.producer_epoch, coordinator_epoch, kind == _COMMIT)
+
+
+def is_aborted(batch: BatchHeader, aborted: Iterable[tuple[int, int, int]]) -> bool:
+    """Return whether a batch belongs to one of these aborted transactions, which are given as (producer id,
+    first offset, end offset).
+    """
+    return any(
+        first <= batch.base_offset < end
+        and (producer_id == batch.producer_id or (producer_id == ANY_PRODUCER_ID and batch.is_transactional))
+        for producer_id, first, end in aborted
+    )
+
+
+class AbortedByProducer:
+    """Does the work of :func:`is_aborted` for a long list of aborted transactions."""
+
+    def __init__(self, aborted: Iterable[tuple[int, int, int]]) -> None:
+        self._by_producer: dict[int, list[tuple[int, int, int]]] = {}
+        for each in aborted:
+            self._by_producer.setdefault(each[0], []).append(each)
+        self._wildcards = self._by_producer.get(ANY_PRODUCER_ID, [])
+
+    def hides(self, batch: BatchHeader) -> bool:
+        """Return whether the batch belongs to one of the aborted transactions."""
+        candidates = self._by_producer.get(batch.producer_id, []) + self._wildcards
+        return bool(candidates) and is_aborted(batch, candidates)

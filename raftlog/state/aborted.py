@@ -12,6 +12,10 @@ without scanning them all, each range stores the last stable offset after its ma
 A transaction with a later marker was either open at this marker or began after it, so it begins at or above
 ``stable``. The last stable offset never decreases, so once ``stable`` reaches ``end``, no further range can
 overlap and the search stops. Kafka's transaction index works the same way.
+
+A transaction that was open where lost entries begin counts as aborted too, because its marker may be among
+them. Its range has no marker, and ends at the first lost offset. The lost offsets themselves get a range for
+``ANY_PRODUCER_ID``. They may become readable again, and the outcome of their transactions is then unknown.
 """
 
 from __future__ import annotations
@@ -24,6 +28,16 @@ from raftlog.record.frame import Buffer
 from raftlog.util.ensure import ensure
 
 _RANGE: Final = struct.Struct(">qhqqq")
+UNMARKED_EPOCH: Final = -1
+"""The epoch of a range that has no abort marker. No producer has this epoch."""
+
+
+class UnmarkedAbort(NamedTuple):
+    """Records that count as aborted up to ``end_offset``, because lost entries may have had their marker."""
+
+    producer_id: int
+    first_offset: int
+    end_offset: int
 
 
 class AbortedRange(NamedTuple):

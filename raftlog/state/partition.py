@@ -29,10 +29,10 @@ from raftlog.errors import (
 )
 from raftlog.raft.types import Entry
 from raftlog.record.batch import CONTROL, TRANSACTIONAL, BatchHeader, unpack_batch_header
-from raftlog.record.control import ANY_TRANSACTION_NUMBER, Marker, decode_marker
+from raftlog.record.control import ANY_PRODUCER_ID, ANY_TRANSACTION_NUMBER, Marker, decode_marker
 from raftlog.record.frame import BATCH, COMMAND, CONF, FRAME_HEADER_BYTES, NOOP, SEGMENT_END, Buffer
 from raftlog.record.volume import Volume
-from raftlog.state.aborted import AbortedRange, AbortedRanges
+from raftlog.state.aborted import UNMARKED_EPOCH, AbortedRange, AbortedRanges, UnmarkedAbort
 from raftlog.state.command import (
     ApplyMismatch,
     CommandCodec,
@@ -419,12 +419,13 @@ class PartitionState:
 
         Returns:
             Tuples of (producer id, first offset, marker offset). The reader skips that producer's batches
-            between the two offsets.
+            between the two offsets. The tuple is an UnmarkedAbort if no marker is at the second offset.
         """
-        return [
-            (each.producer_id, each.first_offset, each.marker_offset)
-            for each in self.aborted.overlapping(start, end)
-        ]
+        found: list[tuple[int, int, int]] = []
+        for each in self.aborted.overlapping(start, end):
+            span = each.producer_id, each.first_offset, each.marker_offset
+            found.append(UnmarkedAbort(*span) if each.epoch == UNMARKED_EPOCH else span)
+        return found
 
     @property
     def volumes_only_offset(self) -> int:
@@ -697,12 +698,25 @@ class PartitionState:
     def skip(self, index: int, next_offset: int) -> None:
         """Skip over entries that are permanently lost.
 
-        Their effect on producers and transactions is unknown, so all of those are forgotten.
+        Their effect on producers is unknown, so those are forgotten. The marker of an open transaction may be
+        among them, so such a transaction counts as aborted up to here, whatever marker follows. A marker has
+        an offset, so transactions stay open if no offset is lost.
         """
+        if next_offset > self.next_offset:
+            for producer_id in list(self.open):
+                self._abort_unmarked(producer_id, self.open.pop(producer_id).first_offset)
+            start, self.next_offset = self.next_offset, next_offset
+            self._abort_unmarked(ANY_PRODUCER_ID, start)
         self.applied_index, self.next_offset = index, next_offset
-        self.producers.clear()
-        self.open.clear()
+        self.producers = {each: state for each, state in self.producers.items() if each in self.open}
         self.queues.forget_transactions()
+
+    def _abort_unmarked(self, producer_id: int, first_offset: int) -> None:
+        if first_offset < self.next_offset:
+            stable = self.last_stable_offset
+            self.aborted.append(
+                AbortedRange(producer_id, UNMARKED_EPOCH, first_offset, self.next_offset, stable)
+            )
 
     def apply_after_lost_entries(self, entry: Entry) -> None:
         """Apply an entry although earlier entries of the log are lost, without halting on the resulting

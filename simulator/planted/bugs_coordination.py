@@ -124,14 +124,14 @@ COORDINATION: Final = (
     _planted(
         "readers are not told which transactions were aborted",
         "raftlog.broker.requests.read_committed",
-        "return found, machine.aborted_in(offset, end) if end > offset else []",
+        "return found, _name_producers(aborted, found)",
         "return found, []",
     ),
     _planted(
         "an aborted transaction hides all batches of its producer",
-        "raftlog.client.consumer.assigned_partition",
-        "producer_id == batch.producer_id and first <= batch.base_offset < marker",
-        "producer_id == batch.producer_id",
+        "raftlog.record.control",
+        "first <= batch.base_offset < end\n",
+        "True\n",
     ),
     _planted(
         "duplicates are recognised without regard to epochs",

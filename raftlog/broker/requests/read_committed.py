@@ -11,8 +11,12 @@ import struct
 from typing import Final
 
 from raftlog.broker.partitions.partition_replica import PartitionReplica
+from raftlog.broker.queues.task_finder import batches_of
 from raftlog.net.rpc import READ_COMMITTED
+from raftlog.record.batch import BatchHeader
+from raftlog.record.control import ANY_PRODUCER_ID, is_aborted
 from raftlog.record.frame import FRAME_HEADER_BYTES, Buffer, FrameKind, frame_length
+from raftlog.state.aborted import UnmarkedAbort
 from raftlog.storage.volumes.replica_volumes import VolumeFrames
 
 _KIND_POSITION: Final = 12
@@ -42,7 +46,21 @@ def committed_only(
     if stable == machine.next_offset and not machine.aborted:
         return found, []  # most partitions never see a transaction
     found, end = truncate_before(found, stable)
-    return found, machine.aborted_in(offset, end) if end > offset else []
+    aborted = machine.aborted_in(offset, end) if end > offset else []
+    return found, _name_producers(aborted, found)
+
+
+def _name_producers(aborted: list[tuple[int, int, int]], buffers: list[Buffer]) -> list[tuple[int, int, int]]:
+    """Replace ``ANY_PRODUCER_ID`` with the producers in these log entries. Clients of 1.5 do not know that
+    wildcard, and would deliver the records that it hides.
+    """
+    wildcards = [each for each in aborted if each[0] == ANY_PRODUCER_ID]
+    if not wildcards:
+        return aborted
+    batches = (BatchHeader.parse(buffer, at + FRAME_HEADER_BYTES) for buffer, at in batches_of(buffers))
+    producer_ids = sorted({each.producer_id for each in batches if is_aborted(each, wildcards)})
+    named = [UnmarkedAbort(each, first, end) for _, first, end in wildcards for each in producer_ids]
+    return [*(each for each in aborted if each not in wildcards), *named]
 
 
 def truncate_before(buffers: list[Buffer], end: int) -> tuple[list[Buffer], int]:

@@ -22,6 +22,7 @@ from raftlog.client.cluster.metadata_cache import PartitionView
 from raftlog.client.consumer.offsets import UNKNOWN_TERM
 from raftlog.errors import CorruptBatch, CorruptFrame
 from raftlog.record.batch import BatchHeader
+from raftlog.record.control import is_aborted
 from raftlog.record.frame import FRAME_HEADER_BYTES, FrameHeader, FrameKind, iter_frames
 from raftlog.record.types import TopicPartition
 
@@ -403,10 +404,7 @@ def unreadable(name: TopicPartition, header: BatchHeader, error: CorruptBatch) -
 
 def is_hidden(batch: BatchHeader, aborted: Aborted) -> bool:
     """Return whether the batch belongs to an aborted transaction."""
-    return any(
-        producer_id == batch.producer_id and first <= batch.base_offset < marker
-        for producer_id, first, marker in aborted
-    )
+    return is_aborted(batch, aborted)
 
 
 def end_of(chunk: memoryview) -> tuple[int, int] | None:

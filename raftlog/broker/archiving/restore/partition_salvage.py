@@ -166,7 +166,8 @@ class PartitionSalvage:
     def _snapshot(self, volumes: Sequence[Volume], end: int) -> LogSnapshot:
         state = self.state
         index, term, crc = max([self._last_index_term_crc, *map(_last_entry_of, volumes)])
-        # This drops the records of open transactions, because they were never written to a volume file.
+        # Forget the open transactions. Their records are gone, because no volume file has them.
+        state.open.clear()
         state.skip(index, end)
         return LogSnapshot(index, term, crc, ConfState(), state.snapshot(), state.next_offset, self._time_ms)
 
