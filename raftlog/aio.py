@@ -30,6 +30,7 @@ from typing import Any, Literal, Self, Unpack
 from uuid import UUID
 
 from raftlog.api import connect as clusters
+from raftlog.client.admin.consents import ConsentMethods
 from raftlog.client.admin.groups import GroupMethods
 from raftlog.client.admin.points import PointMethods
 from raftlog.client.admin.queues import WORKERS, QueueMethods
@@ -184,6 +185,7 @@ class Log(
     TransactionMethods,
     SecurityMethods,
     PointMethods,
+    ConsentMethods,
 ):
     """A handle to a cluster. This is the async version of :class:`raftlog.Log`.
 

@@ -21,6 +21,7 @@ SOURCES = {
     "transactions": "TransactionMethods",
     "security": "SecurityMethods",
     "points": "PointMethods",
+    "consents": "ConsentMethods",
 }
 PROPERTIES = ("kafka_servers",)
 HEAD = '''"""The methods with which ``raftlog.Log`` administers a cluster. They wait for asynchronous ones.

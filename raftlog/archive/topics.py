@@ -12,6 +12,7 @@ from raftlog.archive.cuts import Cut, CutIndex, ObjectRange, newest_cut
 from raftlog.archive.volumes import unbundle_all
 from raftlog.errors import CorruptFrame, DamagedData, DataNotFound, IncompatibleVersion, UnknownTopic
 from raftlog.raft.types import Entry
+from raftlog.record.consents import ACCEPTED, ranges_of
 from raftlog.record.frame import (
     FRAME_BYTES_MAX,
     FRAME_HEADER_BYTES,
@@ -21,6 +22,7 @@ from raftlog.record.frame import (
     parse_frame,
 )
 from raftlog.record.restores import Restore
+from raftlog.record.runs import Runs
 from raftlog.record.volume import Volume
 from raftlog.state.image import Topic
 from raftlog.state.metadata import FEATURE_LEVEL_MAX, METADATA_TOPIC_ID, MetadataState
@@ -158,6 +160,10 @@ class ArchivedTopics:
     def origin_of(self, topic_id: bytes) -> Restore | None:
         """Return where a topic was restored from, or None if the topic was not created by a restore."""
         return self._metadata.restores.get(topic_id)
+
+    def accepted_losses(self, partition: ArchivedPartition) -> Runs:
+        """Return the offsets of a partition whose loss a user had accepted at the time of the cut."""
+        return ranges_of(self._metadata.known_losses_of(partition.topic_id, partition.index), ACCEPTED)
 
     def topic(self, name: str) -> Topic:
         """Return the topic with this name.

@@ -226,7 +226,10 @@ def shutdown(
 
 
 def upgrade(ctx: typer.Context, cluster: ClusterOption = "default") -> None:
-    """Enable the features of a new release once every broker runs it. This cannot be undone."""
+    """Enable the features of a new release once every broker runs it. This cannot be undone.
+
+    A drained broker that is down does not count. If it returns, it needs the new release.
+    """
     with connected(ctx, cluster) as log:
         level = log.upgrade()
     console().print(f"cluster {cluster} runs at feature level {level}, the newest that every broker supports")

@@ -21,6 +21,7 @@ from typing import Annotated, Any, Final
 import typer
 
 from raftlog.cli import (
+    accept_loss,
     acls,
     archive,
     autostart,
@@ -83,6 +84,7 @@ COMMANDS: Final[dict[str, dict[str, typer.Typer | Callable[..., None]]]] = {
     },
     "Backup and repair": {
         "archive": archive.app,
+        "accept-loss": accept_loss.accept_loss,
         "acknowledge": health.acknowledge,
         "transactions": transactions.app,
         "verify": verify.verify,

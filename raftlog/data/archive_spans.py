@@ -34,7 +34,9 @@ from raftlog.data.planning import SAMPLE_BYTES, sample_offsets, with_size_estima
 from raftlog.data.reading import Fetched, Sample, measure
 from raftlog.data.spans import Span, Where, resolve
 from raftlog.errors import ConfigError, CorruptBatch, DataNotFound, RaftlogError
+from raftlog.record.consents import covers
 from raftlog.record.frame import Buffer
+from raftlog.record.runs import Runs
 from raftlog.util.names import validate_topic_name
 
 if TYPE_CHECKING:
@@ -124,7 +126,7 @@ async def find_archived(
         )
         whole = whole.between(span.start, span.end)
         if not settings[span.topic].unclean_leader_election:
-            _check_no_lost_records(whole)
+            _check_no_lost_records(whole, found.accepted_losses(partition))
         is_compacted = settings[span.topic].is_compacted
         async with limit:
             samples = [await _sample(bucket, whole, at) for at in sample_offsets(whole, is_compacted)]
@@ -159,14 +161,15 @@ def _partition_batches(sizes: Sequence[int]) -> Iterator[list[int]]:
     yield some
 
 
-def _check_no_lost_records(span: Span) -> None:
-    """Check that no record in an offset range (span) was lost before it was archived.
+def _check_no_lost_records(span: Span, accepted: Runs) -> None:
+    """Check that no record in an offset range (span) was lost before it was archived, unless a user has
+    accepted that loss.
 
     Raises:
         CorruptBatch: Some records were lost.
     """
     for volume in span.volumes:
-        if volume.is_lost:
+        if volume.is_lost and not covers(accepted, volume.base_offset, volume.end_offset):
             raise CorruptBatch(
                 f"cannot read {span.topic}[{span.partition}]: the records from offset "
                 f"{volume.base_offset} to {volume.end_offset - 1} are lost, and no copy of them remains",

@@ -52,6 +52,7 @@ REQUESTS: Final[dict[int, type[rpc.Request[Any]]]] = {
         rpc_restores.FinishRestoreRequest,
         rpc_losses.StoreLossRequest,
         rpc_losses.AcknowledgeLossesRequest,
+        rpc_losses.AcceptLossesRequest,
         rpc.KeepOffsetsRequest,
         rpc_repair.LogFramesRequest,
         rpc_repair.SnapshotBytesRequest,

@@ -13,6 +13,7 @@ from typing import Any, ClassVar, Final, Generic, Protocol, TypeVar
 
 import msgspec
 
+from raftlog.record.consents import BlockedRange
 from raftlog.record.losses import Loss
 from raftlog.record.volume import Volume
 
@@ -608,6 +609,10 @@ class ReplicaRow(Struct, frozen=True):
     """In a partition of ``__transactions``, the number of ids of ``log.once``."""
     once_ids_max: int = 0
     """How many of those ids the partition may hold."""
+    blocked: Sequence[BlockedRange] = ()
+    """The damaged ranges that this replica keeps until they can be read, or their loss is accepted."""
+    accepted: Sequence[tuple[int, int]] = ()
+    """The [start, end) offset ranges of the partition whose loss a user has accepted."""
 
 
 class FormerDataRow(Struct, frozen=True):

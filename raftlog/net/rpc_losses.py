@@ -1,4 +1,4 @@
-"""RPCs that store and acknowledge reports of lost or skipped data. They go to the metadata leader.
+"""RPCs that accept losses, and store and acknowledge their reports. They go to the metadata leader.
 
 Brokers of release 1.2 reject these requests with IncompatibleVersion.
 """
@@ -6,6 +6,7 @@ Brokers of release 1.2 reject these requests with IncompatibleVersion.
 from __future__ import annotations
 
 from raftlog.net.rpc import Empty, Request
+from raftlog.record.consents import KnownLoss
 
 
 class StoreLossRequest(Request[Empty], frozen=True):
@@ -32,4 +33,13 @@ class AcknowledgeLossesRequest(Request[Empty], frozen=True):
     """
 
     api = 161
+    response = Empty
+
+
+class AcceptLossesRequest(Request[Empty], frozen=True):
+    """Stores a user's consents to losses. Repeating the request changes nothing."""
+
+    consents: list[KnownLoss]
+
+    api = 162
     response = Empty

@@ -18,6 +18,10 @@ LOSSES_LEVEL: Final = 10
 """The feature level from which the metadata stores reports of lost or skipped data."""
 SKIPPED: Final = "skipped"
 CAUSES: Final = (SKIPPED, *TABLE_FINDINGS)
+DAMAGED: Final = "damaged"
+"""The cause of a report about a partition's lost records, which only brokers store. In place of a group, such
+a report has a sentence that begins with the partition's name, such as "orders[0]".
+"""
 OTHER_GROUPS: Final = ""
 """A placeholder group name. Once the limit on stored data-loss reports is reached, the losses of any further
 consumer groups are reported together under this name.

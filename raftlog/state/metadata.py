@@ -30,8 +30,9 @@ from raftlog.errors import (
     UnknownUser,
 )
 from raftlog.raft.types import Entry
+from raftlog.record.consents import KnownLoss
 from raftlog.record.frame import Buffer
-from raftlog.record.losses import Loss
+from raftlog.record.losses import DAMAGED, Loss
 from raftlog.record.restores import Restore
 from raftlog.security.acls import Acl
 from raftlog.security.quotas import QuotaKey
@@ -57,6 +58,7 @@ from raftlog.state.metadata_commands import (
     BootstrapCluster,
     ChangeAcls,
     ChangeGroupSettings,
+    ChangeKnownLosses,
     Command,
     CompletePartition,
     CreateTopic,
@@ -117,6 +119,8 @@ _LOSSES_SNAPSHOT_VERSION: Final = 8
 """The version of the metadata's snapshot format that adds reports of lost data and restored topics. It needs
 feature level 10.
 """
+_KNOWN_LOSSES_SNAPSHOT_VERSION: Final = 9
+"""The snapshot version that adds the consents to losses, which need feature level 12."""
 GAPS_LEVEL: Final = 7
 
 
@@ -163,6 +167,10 @@ class _LossesSnapshot(_DeploymentsSnapshot, frozen=True):
     restores: dict[bytes, Restore] = msgspec.field(default_factory=dict)
 
 
+class _KnownLossesSnapshot(_LossesSnapshot, frozen=True):
+    known_losses: tuple[KnownLoss, ...] = ()
+
+
 _Check: TypeAlias = Callable[..., RaftlogError | None]
 _Apply: TypeAlias = Callable[..., object]
 
@@ -194,6 +202,7 @@ class MetadataState:
         "gaps",
         "group_settings",
         "initial_members",
+        "known_losses",
         "losses",
         "next_broker_id",
         "next_producer_id",
@@ -251,6 +260,8 @@ class MetadataState:
         self.deployments: dict[str, tuple[int, bytes]] = {}
         """The revision and the opaque declaration of each deployment, by name."""
         self.losses = Losses()
+        self.known_losses: dict[tuple[bytes, int], tuple[KnownLoss, ...]] = {}
+        """The consents and other known losses of each partition that has any, by topic id and partition."""
         self.restores: dict[bytes, Restore] = {}
         """Maps the id of each existing topic that was restored from the archive to a record of where it was
         restored from.
@@ -285,6 +296,10 @@ class MetadataState:
                 partition=index,
             )
         return topic.partitions[index]
+
+    def known_losses_of(self, topic_id: bytes, partition: int) -> tuple[KnownLoss, ...]:
+        """Return the consents and other known losses of a partition."""
+        return self.known_losses.get((topic_id, partition), ())
 
     def restores_by_name(self) -> dict[str, Restore]:
         """Return where each restored topic came from, by topic name. Topics that are still being restored are
@@ -577,6 +592,8 @@ class MetadataState:
         self.deletions[command.topic_id] = index, self.topics.pop(command.name)
         del self._topics_by_id[command.topic_id]
         self.restores.pop(command.topic_id, None)
+        for key in [key for key in self.known_losses if key[0] == command.topic_id]:
+            del self.known_losses[key]
         if len(self.deletions) > DELETIONS_KEPT:
             del self.deletions[next(iter(self.deletions))]
 
@@ -783,6 +800,22 @@ class MetadataState:
     def _acknowledge(self, command: AcknowledgeLosses) -> None:
         self.losses = self.losses.acknowledged(command.seen)
 
+    def _change_known_losses(self, command: ChangeKnownLosses) -> None:
+        for loss in command.removed:
+            key = loss.topic_id, loss.partition
+            if left := tuple(each for each in self.known_losses.pop(key, ()) if each != loss):
+                self.known_losses[key] = left
+        for loss, report in command.added:
+            if loss.topic_id in self._topics_by_id and self._add_known_loss(loss) and report:
+                self.losses = self.losses.added(DAMAGED, report, 1, command.wall_ms)
+
+    def _add_known_loss(self, loss: KnownLoss) -> bool:
+        """Store a loss, and return whether it is new."""
+        known = self.known_losses_of(loss.topic_id, loss.partition)
+        if loss not in known:
+            self.known_losses[loss.topic_id, loss.partition] = (*known, loss)
+        return loss not in known
+
     def _check_begin_restore(self, command: BeginRestore) -> RaftlogError | None:
         trial = self.copy()
         steps: tuple[Command, ...] = (*command.deleted, *(each for each, _ in command.created))
@@ -844,6 +877,7 @@ class MetadataState:
         AcknowledgeLosses: (_check_acknowledge, _acknowledge),
         BeginRestore: (_check_begin_restore, _begin_restore),
         FinishRestore: (_check_finish_restore, _finish_restore),
+        ChangeKnownLosses: (None, _change_known_losses),
     }
 
     # -- copies ----------------------------------------------------------------------------------------------
@@ -874,12 +908,13 @@ class MetadataState:
         secured = self.security, list(self.users.values()), list(self.acls), list(self.quotas.items())
         gaps = {topic_id: count for topic_id, count in self.gaps.items() if topic_id in self._topics_by_id}
         later = self.archive, self.group_settings, gaps, self.deployments
-        if self.losses != Losses() or self.restores:
+        with_losses = *state, *secured, *later, *self.losses, self.restores
+        if known := tuple(each for losses in self.known_losses.values() for each in losses):
             return msgspec.msgpack.encode(
-                _LossesSnapshot(
-                    _LOSSES_SNAPSHOT_VERSION, *state, *secured, *later, *self.losses, self.restores
-                )
+                _KnownLossesSnapshot(_KNOWN_LOSSES_SNAPSHOT_VERSION, *with_losses, known)
             )
+        if self.losses != Losses() or self.restores:
+            return msgspec.msgpack.encode(_LossesSnapshot(_LOSSES_SNAPSHOT_VERSION, *with_losses))
         if self.deployments:
             return msgspec.msgpack.encode(
                 _DeploymentsSnapshot(_DEPLOYMENTS_SNAPSHOT_VERSION, *state, *secured, *later)
@@ -918,6 +953,7 @@ class MetadataState:
             _OFFSET_GAPS_SNAPSHOT_VERSION: _GapsSnapshot,
             _DEPLOYMENTS_SNAPSHOT_VERSION: _DeploymentsSnapshot,
             _LOSSES_SNAPSHOT_VERSION: _LossesSnapshot,
+            _KNOWN_LOSSES_SNAPSHOT_VERSION: _KnownLossesSnapshot,
         }
         state = decode_snapshot(data, _Snapshot, _SNAPSHOT_VERSION, newer)
         restored = cls()
@@ -950,6 +986,9 @@ class MetadataState:
         if isinstance(state, _LossesSnapshot):
             restored.losses = Losses(state.losses, state.next_loss_number)
             restored.restores = state.restores
+        if isinstance(state, _KnownLossesSnapshot):
+            for loss in state.known_losses:
+                restored._add_known_loss(loss)
         return restored
 
     def __eq__(self, other: object) -> bool:

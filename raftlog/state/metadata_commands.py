@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from typing import Any, Final, TypeAlias
 
 from raftlog.errors import ConfigError
+from raftlog.record.consents import CONSENTS_LEVEL, KnownLoss
 from raftlog.record.losses import LOSSES_LEVEL
 from raftlog.record.restores import RESTORES_LEVEL, Restore
 from raftlog.security.acls import Acl
@@ -361,6 +362,20 @@ class FinishRestore(CommandStruct, frozen=True):
     topic_ids: tuple[bytes, ...]
 
 
+class ChangeKnownLosses(CommandStruct, frozen=True):
+    """Add and remove consents and other known losses (see ``record/consents.py``).
+
+    Each added loss comes with the sentence that ``raftlog health`` reports about it, or with an empty string.
+    A loss that is already known is not reported again, and one whose topic is gone is ignored.
+    """
+
+    type = 30
+    needs_level = CONSENTS_LEVEL
+    added: tuple[tuple[KnownLoss, str], ...]
+    removed: tuple[KnownLoss, ...]
+    wall_ms: int
+
+
 Command: TypeAlias = (
     BootstrapCluster
     | RegisterBroker
@@ -391,6 +406,7 @@ Command: TypeAlias = (
     | AcknowledgeLosses
     | BeginRestore
     | FinishRestore
+    | ChangeKnownLosses
 )
 
 COMMANDS: Final[tuple[type[Command], ...]] = (
@@ -423,6 +439,7 @@ COMMANDS: Final[tuple[type[Command], ...]] = (
     AcknowledgeLosses,
     BeginRestore,
     FinishRestore,
+    ChangeKnownLosses,
 )
 
 CODEC: Final[CommandCodec[Command]] = CommandCodec("metadata", *COMMANDS)

@@ -4,7 +4,7 @@ Both problems have the same symptom: the broker is alive, but its consumers rece
 problem lasts, the broker therefore transfers the leadership of its partitions to other brokers.
 
 A problem may also come from the load that the leadership brings, on disks that are all equally slow. Handing
-over then only moves the problem. A broker whose problem returns therefore declines new leaderships for a
+over then only moves the problem. A broker whose problem returns therefore leads only as a last resort for a
 while, so that the leaders stay where they are once every broker has had its turn.
 """
 

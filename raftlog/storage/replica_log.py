@@ -17,7 +17,8 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections import deque
-from collections.abc import Callable, Container, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from hashlib import sha256
 from operator import attrgetter
@@ -25,9 +26,10 @@ from typing import TYPE_CHECKING, Final, TypeAlias
 
 import msgspec
 
-from raftlog.errors import OffsetOutOfRange, RaftlogError
+from raftlog.errors import DamagedData, OffsetOutOfRange, RaftlogError
 from raftlog.raft.types import ConfState, Entry, HardState, Snapshot
 from raftlog.record.frame import CONF, SEGMENT_END, Buffer
+from raftlog.record.runs import Runs
 from raftlog.storage.config import ReplicaSpec, StorageConfig
 from raftlog.storage.log_tail import LogTail, TailMemory
 from raftlog.storage.segments.index import NO_TIMESTAMP
@@ -174,7 +176,7 @@ class ReplicaLog:
         """True if this replica may end a segment where the other replicas do not. A SEGMENT_END entry makes
         all replicas begin their next segment at the same entry again.
         """
-        self.unreadable_offsets = range(0)
+        self.unreadable_offsets = Runs()
         """The offsets of the records that no disk has been able to read for a long time."""
         last = segments[-1]
         base_time = max(segment.max_timestamp for segment in segments)
@@ -604,17 +606,22 @@ class ReplicaLog:
         """
         self._missing = [part for segment in self.segments for part in segment.missing]
 
-    async def mark_unreadable(self, start: int, end: int) -> None:
-        """Set :attr:`unreadable_offsets` to a range within one segment.
+    async def mark_unreadable(self, ranges: Iterable[tuple[int, int]]) -> None:
+        """Set :attr:`unreadable_offsets` to these (start, end) ranges, each of which lies within one segment.
 
-        The range is extended to the next item of the sparse index, because reads can begin only there.
+        A range is extended to the next item of the sparse index, because reads can begin only there.
         """
-        if self.start_offset <= start < min(end, self.flushed.offset):
-            segment = self._segment_by_offset(start)
-            offsets = (await self._reader.load_index(segment)).offsets
-            following = bisect_left(offsets, end)
-            stop = offsets[following] if following < len(offsets) else segment.end_offset
-            self.unreadable_offsets = range(start, stop)
+        marked = Runs()
+        for start, end in ranges:
+            if self.start_offset <= start < min(end, self.flushed.offset):
+                segment = self._segment_by_offset(start)
+                stop = segment.end_offset
+                with suppress(DamagedData):  # If the index is unreadable too, the rest of the segment is.
+                    offsets = (await self._reader.load_index(segment)).offsets
+                    following = bisect_left(offsets, end)
+                    stop = offsets[following] if following < len(offsets) else stop
+                marked.add(start, stop)
+        self.unreadable_offsets = marked
 
     def term_before(self, offset: int) -> int | None:
         """Return the term of the last record below ``offset``, or None if finding it requires reading the

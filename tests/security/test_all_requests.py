@@ -251,6 +251,9 @@ NATIVE: Final[dict[type[rpc.Request[Any]], list[Row]]] = {
     rpc_losses.AcknowledgeLossesRequest: [
         Row(lambda ids: rpc_losses.AcknowledgeLossesRequest({}), (on_cluster(ALTER),))
     ],
+    rpc_losses.AcceptLossesRequest: [
+        Row(lambda ids: rpc_losses.AcceptLossesRequest([]), (on_cluster(ALTER),))
+    ],
     processors.OldestUnreadRequest: [
         Row(lambda ids: processors.OldestUnreadRequest(ids.topic, 0, [0], []), None)
     ],

@@ -29,6 +29,7 @@ from raftlog.errors import (
     to_wire,
 )
 from raftlog.raft.types import Entry
+from raftlog.record.consents import KnownLoss
 from raftlog.record.frame import FrameKind
 from raftlog.record.restores import Restore
 from raftlog.security.acls import Acl, Operation, Pattern, Permission, Resource
@@ -53,6 +54,7 @@ from raftlog.state.metadata_commands import (
     BootstrapCluster,
     ChangeAcls,
     ChangeGroupSettings,
+    ChangeKnownLosses,
     Command,
     CompletePartition,
     CreateTopic,
@@ -453,6 +455,7 @@ EXAMPLES: list[Command] = [
         ((CreateTopic("t", b"b" * 16, {}, False, [[0]]), Restore(7, b"a" * 16, "")),),
     ),
     FinishRestore((b"b" * 16,)),
+    ChangeKnownLosses(((KnownLoss(b"b" * 16, 0, "accepted", 4, 6), "t[0] skips"),), (), 1_800_000_000_000),
 ]
 
 
@@ -495,6 +498,7 @@ def test_command_numbers_never_change() -> None:
         ("AcknowledgeLosses", 27, 1),
         ("BeginRestore", 28, 1),
         ("FinishRestore", 29, 1),
+        ("ChangeKnownLosses", 30, 1),
     ]
     assert tuple(type(command) for command in EXAMPLES) == COMMANDS
 

@@ -8,7 +8,11 @@ from pathlib import Path
 
 import pytest
 from tenacity import Retrying, retry_if_exception_type, stop_after_delay, wait_fixed
+from typer.testing import CliRunner
 
+from raftlog import Log
+from raftlog.cli.main import app
+from raftlog.cli.session import Session
 from raftlog.client.admin.health import judge
 from raftlog.storage import flusher
 from raftlog.testing import LocalCluster
@@ -123,3 +127,47 @@ def test_a_bad_sector_in_one_active_segment_is_rewritten(device: FaultyDevice, s
         eventually(is_rewritten)
         assert segment.read_bytes().startswith(before)
         assert read(cluster) == values
+
+
+@pytest.mark.parametrize("brokers", [1, 3])
+def test_the_runbook_gives_up_one_bad_sector_and_no_later_fault(device: FaultyDevice, brokers: int) -> None:
+    def run(*arguments: str, answer: str = "") -> str:
+        session = Session(lambda name: Log(cluster.bootstrap), start=None, shutdown=None, plan=None)
+        return " ".join(CliRunner().invoke(app, arguments, input=answer, obj=session).output.split())
+
+    def meet_fault() -> None:
+        with cluster.log.consumer("orders") as consumer:
+            consumer.poll(timeout=1.0)
+            consumer.poll(timeout=1.0)
+        assert "no disk can read the records of orders[0]" in run("health")
+
+    cluster, values, segments = start_with_orders(device, brokers)
+    with cluster:
+        assert read(cluster) == values
+    with LocalCluster(brokers, data_dir=device.path) as cluster:
+        for each in segments:
+            device.fail_reads(each, [5], is_lasting=True)
+        eventually(meet_fault)
+        assert "`raftlog accept-loss orders" in run("health")
+        assert "may be intact; no restore point has them Give up" in run(
+            "accept-loss", "orders", answer="n\n"
+        )
+        [loss] = cluster.log.accept_loss(dry_run=True)
+        assert "accepted 1 of 1" in run("accept-loss", "orders", answer="y\n")
+        del values[loss.start_offset : loss.end_offset]
+        assert len(values) >= 45
+        assert read(cluster) == values
+        run("acknowledge", *(each.id for each in cluster.log.describe_cluster().losses))
+        eventually(lambda: find_problems(cluster, are_expected=False))
+        cluster.log.alter_topic("orders", {"unclean_leader_election": True})
+    files = [each for segment in segments for each in segment.parent.iterdir()]
+    for each in files:
+        device.fail_reads(
+            each, set(range(each.stat().st_size // BLOCK_BYTES + 1)) - {5} if each in segments else None
+        )
+    with LocalCluster(brokers, data_dir=device.path) as cluster:
+        eventually(lambda: find_problems(cluster, are_expected=True))
+        assert all(each.exists() for each in files if each.suffix in (".seg", ".vol"))
+        device.recover()
+        assert read(cluster) == values
+        eventually(lambda: find_problems(cluster, are_expected=False))

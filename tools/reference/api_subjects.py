@@ -20,8 +20,8 @@ SUBJECTS: Final = {
         "API for clusters",
         "how to start a cluster, connect to it, check it and stop it",
         """start connect shutdown health console Log Log.name Log.cluster_id Log.bootstrap Log.transport
-        Log.kafka_servers Log.close Log.closed Log.describe_cluster Log.drain Log.acknowledge Log.upgrade
-        ClusterDescription BrokerDescription Health Problem LossDescription""",
+        Log.kafka_servers Log.close Log.closed Log.describe_cluster Log.drain Log.accept_loss Log.acknowledge
+        Log.upgrade ClusterDescription BrokerDescription Health Problem PendingLoss LossDescription""",
     ),
     "api-records.md": Subject(
         "API for producers and consumers",

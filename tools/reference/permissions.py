@@ -30,7 +30,8 @@ ALLOWS: Final[dict[Pair, str]] = {
         Resource.CLUSTER,
         Operation.ALTER,
     ): "change users, ACLs and the security settings; change a topic's number of replicas; "
-    "drain brokers; run `raftlog upgrade` and `raftlog acknowledge`; abort hanging transactions; "
+    "drain brokers; run `raftlog upgrade`, `raftlog accept-loss` and `raftlog acknowledge`; "
+    "abort hanging transactions; "
     "restore topics, and rewind groups to a point",
     (Resource.CLUSTER, Operation.DESCRIBE): "see nodes, clients, counters, users and ACLs",
     (Resource.CLUSTER, Operation.DESCRIBE_CONFIGS): "see quotas, and list the resources that have settings",

@@ -12,6 +12,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from typing import Any, Final
 
+from raftlog.broker.hosting.loss_reports import LossReports
 from raftlog.broker.hosting.replica_table import ReplicaTable
 from raftlog.broker.metadata.metadata_replica import MetadataReplica
 from raftlog.broker.partitions.partition_replica import PartitionReplica
@@ -76,14 +77,20 @@ async def follow_volumes(replicas: ReplicaTable) -> None:
     """Periodically let each replica fetch the volume files that it lacks, one replica at a time, until
     cancelled.
     """
-    await _for_partitions(replicas, lambda replica: replica.compaction.follow())
+    while True:
+        await asyncio.sleep(_INTERVAL_S)
+        await _work_once(replicas, lambda replica: replica.compaction.follow(), "compacted")
 
 
-async def compact_partitions(replicas: ReplicaTable) -> None:
+async def compact_partitions(replicas: ReplicaTable, losses: LossReports) -> None:
     """Periodically compact the partitions that this broker leads, until cancelled. Only one compaction runs
     at a time.
     """
-    await _for_partitions(replicas, lambda replica: replica.compaction.run_if_due())
+    while True:
+        await asyncio.sleep(_INTERVAL_S)
+        # Losses are reported first, because compaction forgets which transactions a loss has aborted.
+        await losses.review()
+        await _work_once(replicas, lambda replica: replica.compaction.run_if_due(), "compacted")
 
 
 async def archive_partitions(replicas: ReplicaTable) -> None:
@@ -108,14 +115,6 @@ async def archive_partitions(replicas: ReplicaTable) -> None:
         busy.clear()
         await _work_once(replicas, archive, "archived")
         await _work_once(replicas, lambda replica: replica.archiving.upkeep.run(), "checked in the archive")
-
-
-async def _for_partitions(
-    replicas: ReplicaTable, work: Callable[[PartitionReplica], Awaitable[None]]
-) -> None:
-    while True:
-        await asyncio.sleep(_INTERVAL_S)
-        await _work_once(replicas, work, "compacted")
 
 
 async def _work_once(

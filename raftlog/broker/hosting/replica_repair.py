@@ -29,6 +29,7 @@ readers are told which records are missing (:mod:`raftlog.storage.repair.missing
 
 Entries that a disk merely cannot read may be intact, so they never count as lacking. The repair waits until
 some disk can read them, or until the user accepts the loss (:mod:`raftlog.broker.partitions.other_copies`).
+In the meantime, it continues with the replica's other segments.
 """
 
 from __future__ import annotations
@@ -42,10 +43,9 @@ from random import Random
 from typing import Final, NamedTuple
 
 from raftlog.broker.hosting.replica_table import ReplicaTable
-from raftlog.broker.hosting.segment_salvage import SegmentSalvage
 from raftlog.broker.metadata.internal_topics import METADATA_TOPIC
-from raftlog.broker.partitions.other_copies import LASTING_S, accepts_loss, unreadable_error
-from raftlog.broker.replication.leader_router import LeaderRouter
+from raftlog.broker.partitions.host import PartitionHost
+from raftlog.broker.partitions.other_copies import BlockedRanges, check_accepted
 from raftlog.broker.replication.liveness import BrokerLiveness
 from raftlog.broker.replication.peers import Peers
 from raftlog.broker.replication.snapshot_transfer import CHUNK_BYTES, SNAPSHOT_BYTES_MAX
@@ -58,10 +58,12 @@ from raftlog.net.rpc_repair import (
     SnapshotBytesResponse,
 )
 from raftlog.raft.types import Role
+from raftlog.record.consents import LASTING_S, BlockedRange, KnownLoss
+from raftlog.record.runs import Runs
 from raftlog.storage.config import ReplicaSpec
 from raftlog.storage.repair.log_repair import LogRepair
 from raftlog.storage.segments.damage import BrokenLog, BrokenSnapshot
-from raftlog.storage.store import BrokerStore
+from raftlog.storage.segments.missing import MissingRecords
 from raftlog.storage.unreadable import UnreadablePage
 from raftlog.telemetry.logs import log_event
 
@@ -79,6 +81,8 @@ _UNREADABLE_BACKOFF_MAX_S: Final = 30.0
 """The longest time between two attempts to read unreadable entries. Each attempt scans a whole segment, and
 the fault may last for days.
 """
+_NO_SEGMENT: Final = 0
+"""Stands for the base index of a segment, if the damage is in another kind of file."""
 
 
 class _Wait(NamedTuple):
@@ -86,16 +90,16 @@ class _Wait(NamedTuple):
 
     since: float
     retry_at: float
+    known_losses: tuple[KnownLoss, ...]
+    """The partition's consents at the last attempt. A new consent ends the wait."""
 
 
 class ReplicaRepair:
     """Repairs the damaged replicas of one broker, one at a time.
 
     Args:
-        store: The broker's storage.
-        salvage: Searches for the entries that an ordinary repair cannot get.
+        host: The broker.
         peers: The broker's connections to other brokers.
-        router: Sends requests to other brokers.
         replicas: The running replicas. Replicas that cannot be repaired are recorded in this table.
         liveness: Wakes replicas in which damage was found.
         random: Chooses the order in which peers are asked.
@@ -107,22 +111,20 @@ class ReplicaRepair:
 
     def __init__(
         self,
-        store: BrokerStore,
-        salvage: SegmentSalvage,
+        host: PartitionHost,
         peers: Peers,
-        router: LeaderRouter,
         replicas: ReplicaTable,
         liveness: BrokerLiveness,
         random: Random,
         on_change: Callable[[], None],
     ) -> None:
         self.completed = 0
-        self._broker_id = peers.local.broker_id
-        self._store = store
-        self._damage = store.damage
-        self._salvage = salvage
+        self._host = host
+        self._broker_id = host.broker_id
+        self._store = host.store
+        self._damage = host.store.damage
         self._peers = peers
-        self._router = router
+        self._router = host.router
         self._replicas = replicas
         self._liveness = liveness
         self._random = random
@@ -132,6 +134,8 @@ class ReplicaRepair:
         self._has_skipped: set[int] = set()
         """The ids of the replicas whose current repair has given up some entries."""
         self._waits: dict[int, _Wait] = {}
+        self._blocked: dict[int, dict[int, BlockedRanges]] = {}
+        """The ranges that cannot be given up yet, by replica id and the base index of their segment."""
         self._dropped_below = 0
         """The highest log start index reported by a peer that could not supply entries for the current
         repair.
@@ -152,6 +156,10 @@ class ReplicaRepair:
         none.
         """
         return self._status_notes.get(replica_id, "")
+
+    def blocked_ranges(self, replica_id: int) -> list[BlockedRange]:
+        """Return the damaged ranges that a replica keeps, because they may still be intact somewhere."""
+        return [each for file in self._blocked.get(replica_id, {}).values() for each in file.describe()]
 
     def _log(self, level: int, event: str, replica_id: int, what: str) -> None:
         broker_id, spec = self._broker_id, self._damage.spec_of(replica_id)
@@ -186,8 +194,9 @@ class ReplicaRepair:
         while True:
             self._repair_requested.clear()
             before = self.completed
-            for removed in self._waits.keys() - set(self._damage.needing_repair):
-                del self._waits[removed]
+            for removed in self._blocked.keys() - set(self._damage.needing_repair):
+                del self._blocked[removed]
+                self._waits.pop(removed, None)
             for replica_id in self._damage.needing_repair:
                 if replica_id not in self._replicas.unrepairable:
                     await self._try_repair(replica_id)
@@ -224,67 +233,116 @@ class ReplicaRepair:
 
     async def _try_repair(self, replica_id: int) -> None:
         wait = self._waits.get(replica_id)
-        if wait is not None and asyncio.get_running_loop().time() < wait.retry_at:
+        is_early = wait is not None and asyncio.get_running_loop().time() < wait.retry_at
+        if wait is not None and is_early and wait.known_losses == self._known_losses(replica_id):
             return
+        postponed: dict[int, Exception | None] = {}
         try:
-            await self._repair(replica_id)
+            await self._repair(replica_id, postponed)
         # FileNotFoundError means that the replica was deleted in the meantime.
         except (RaftlogError, FileNotFoundError) as error:
-            note = f"cannot be repaired now: {error}"
+            postponed[_NO_SEGMENT] = error
+        if postponed:
+            self._note_postponed(replica_id, postponed)
+            if any(not each.brokers for each in self.blocked_ranges(replica_id)):
+                await self._wait_for_disk(replica_id)
+
+    def _known_losses(self, replica_id: int) -> tuple[KnownLoss, ...]:
+        spec = self._damage.spec_of(replica_id)
+        return () if spec is None else self._host.image.known_losses_of(spec.topic_id, spec.partition)
+
+    def _note_postponed(self, replica_id: int, postponed: dict[int, Exception | None]) -> None:
+        """Record why some segments of a replica could not be repaired, for the status report."""
+        earlier = self._blocked.get(replica_id, {})
+        blocked = self._blocked[replica_id] = {
+            key: earlier.get(key) or BlockedRanges(self._host) for key in postponed
+        }
+        errors = {key: error for key, error in postponed.items() if error is not None}
+        for key, error in errors.items():
+            if isinstance(error, RaftlogError):
+                blocked[key].note(error)
+        if errors:
+            note = f"cannot be repaired now: {next(iter(errors.values()))}"
             if self._status_notes.get(replica_id) != note:
                 self._status_notes[replica_id] = note
                 self._log(logging.WARNING, "repair_waits", replica_id, note)
-            if isinstance(error, RaftlogError) and "unreadable" in error.details:
-                await self._wait_for_disk(replica_id, *error.unreadable)
 
-    async def _wait_for_disk(self, replica_id: int, start: int, end: int) -> None:
-        """Schedule the next attempt to read the records from ``start`` to ``end``, and keep the replica
-        usable in the meantime.
+    async def _wait_for_disk(self, replica_id: int) -> None:
+        """Schedule the next attempt to read a replica's unreadable records, and keep the replica usable in
+        the meantime.
         """
         now, wait = asyncio.get_running_loop().time(), self._waits.get(replica_id)
         since = now if wait is None else wait.since
-        self._waits[replica_id] = _Wait(since, now + min((now - since) / 4, _UNREADABLE_BACKOFF_MAX_S))
+        retry_at = now + min((now - since) / 4, _UNREADABLE_BACKOFF_MAX_S)
+        self._waits[replica_id] = _Wait(since, retry_at, self._known_losses(replica_id))
         replica = self._replicas.by_id.get(replica_id)
         if replica is None:
             return
         with suppress(RaftlogError):  # The next attempt repeats these steps.
-            if now - since >= LASTING_S:
-                await replica.log.mark_unreadable(start, end)
+            await replica.log.mark_unreadable(
+                (each.start, each.end)
+                for each in self.blocked_ranges(replica_id)
+                if not each.brokers and each.age_s >= LASTING_S
+            )
             # With a snapshot and an index file, the replica can restart without reading the entries.
             if replica.log.bytes_since_snapshot:
                 replica.save_state()
             await self._store.seal(replica.log, save_index=True)
 
-    async def _repair(self, replica_id: int) -> None:
+    async def _repair(self, replica_id: int, postponed: dict[int, Exception | None]) -> None:
+        """Repair as much of a replica as possible.
+
+        Args:
+            postponed: Receives the base index of each segment that cannot be repaired now, with any error.
+        """
         steps, was_stopped = 0, replica_id in self._damage.unrecovered
         missing, previous = self._damage.missing.get(replica_id), ""
-        while (damage := await self._damage.next_damage(replica_id)) is not None:
+        while (damage := await self._damage.next_damage(replica_id, postponed)) is not None:
             spec = self._damage.spec_of(replica_id)
             if spec is None:
                 break
-            if damage.message == previous:
-                # The last step has not helped, as on a disk that fails every read. Back off before the next.
-                raise damage
-            previous = damage.message
-            if isinstance(damage, BrokenLog):
-                done = await self._repair_log(spec, damage)
-            elif isinstance(damage, BrokenSnapshot):
-                done = await self._repair_snapshot(spec, damage)
-            elif await self._skip_damage_if_only_replica(spec, damage):
-                done = True
-            else:
-                self.replace(spec, damage.message)
+            if postponed and not isinstance(damage, BrokenLog) and replica_id not in self._replicas.by_id:
+                # Keep the snapshot. If its fault passes, the replica can start without those segments.
                 return
-            if not done:
-                return
-            steps += 1
+            key = damage.segment.base_index if isinstance(damage, BrokenLog) else _NO_SEGMENT
+            try:
+                if damage.message == previous:
+                    raise damage  # The last step has not helped, as on a disk that fails every read.
+                previous = damage.message
+                if await self._repair_once(spec, damage):
+                    steps += 1
+                    continue
+                postponed[key] = None
+            except RaftlogError as error:
+                postponed[key] = error
+            if key == _NO_SEGMENT or replica_id in self._damage.unrecovered:
+                return  # The same damage would be found again.
+        if not postponed:
+            # A stopped replica counts as repaired even if no step succeeded just now: an earlier write may
+            # have reached the disk although it was reported as failed.
+            self._finish(replica_id, is_changed=bool(steps) or was_stopped, missing=missing)
+
+    async def _repair_once(self, spec: ReplicaSpec, damage: DamagedData) -> bool:
+        """Repair one piece of damage, and return whether that succeeded."""
+        if isinstance(damage, BrokenLog):
+            return await self._repair_log(spec, damage)
+        if isinstance(damage, BrokenSnapshot):
+            return await self._repair_snapshot(spec, damage)
+        if await self._skip_damage_if_only_replica(spec, damage):
+            return True
+        self.replace(spec, damage.message)
+        return False
+
+    def _finish(
+        self, replica_id: int, *, is_changed: bool, missing: tuple[MissingRecords, ...] | None
+    ) -> None:
+        """End the repair of a replica, which skipped the ranges in ``missing`` when the repair began."""
         self._status_notes.pop(replica_id, None)
+        self._blocked.pop(replica_id, None)
         has_waited = self._waits.pop(replica_id, None) is not None
         if log := self._store.logs.get(replica_id):
-            log.unreadable_offsets = range(0)
-        # A stopped replica counts as repaired even if no step succeeded just now: an earlier write may have
-        # reached the disk although it was reported as failed.
-        if steps or was_stopped:
+            log.unreadable_offsets = Runs()
+        if is_changed:
             if replica_id not in self._has_skipped:
                 self.completed += 1
                 self._log(logging.INFO, "replica_repaired", replica_id, "repaired")
@@ -353,21 +411,15 @@ class ReplicaRepair:
         is_only = hosts == {self._broker_id}
         if not self._damage.is_committed(damage):
             return is_only and await self._skip_damage(spec, damage)
-        if await self._salvage.salvage(damage, topic, partial(self._check_loss_is_accepted, spec)):
+        if await self._host.salvage.salvage(damage.segment):
             return True
         # Skip the log entries that could not be recovered. Internal topics are an exception, because clients
         # would lose committed offsets or transactions without being told. In an internal topic, the entries
         # are skipped only if the partition has no other replica.
         return (is_only or not spec.internal) and await self._skip_damage(spec, damage)
 
-    def _check_loss_is_accepted(self, spec: ReplicaSpec, start: int, end: int | None) -> None:
-        """Raise Busy, unless the user has accepted the loss of records that no disk can read."""
-        topic = self._replicas.metadata.machine.topic_by_id(spec.topic_id)
-        if topic is None or not accepts_loss(topic):
-            raise unreadable_error(start, end)
-
     async def _skip_damage(self, spec: ReplicaSpec, damage: DamagedData) -> bool:
-        on_unreadable = partial(self._check_loss_is_accepted, spec)
+        on_unreadable = partial(check_accepted, self._host, spec)
         if not await self._damage.skip_lost_entries(damage, spec.replica_id, on_unreadable):
             return False
         self._has_skipped.add(spec.replica_id)
@@ -567,7 +619,7 @@ class ReplicaRepair:
         replica = self._replicas.by_id.get(spec.replica_id)
         if await self._damage.drop_snapshot(spec.replica_id, index):
             # A log with lost or unreadable entries cannot be replayed, so it needs a new snapshot.
-            if replica is not None and (replica.log.missing or spec.replica_id in self._waits):
+            if replica is not None and (replica.log.missing or self._damage.has_damaged_segments):
                 replica.save_state()
             return True
         if replica is None:

@@ -22,17 +22,14 @@ from typing import Final
 from raftlog.archive.cuts import CutIndex, newest_cut
 from raftlog.archive.topics import read_range
 from raftlog.broker.partitions.host import PartitionHost
-from raftlog.broker.partitions.other_copies import is_written_off, waiting_error
+from raftlog.broker.partitions.other_copies import check_accepted, check_responded
 from raftlog.errors import Busy, DamagedData, ProtocolError, RaftlogError, StorageFailed
 from raftlog.net.rpc_repair import SegmentBytesRequest, SegmentBytesResponse
 from raftlog.record.frame import iter_frames
-from raftlog.state.image import Topic
 from raftlog.storage.disk import Disk
 from raftlog.storage.repair.intact_frames import READ_BYTES, frames_after, valid_run
 from raftlog.storage.repair.missing_records import DamagedRange
 from raftlog.storage.repair.segment_writer import SegmentWriter
-from raftlog.storage.segments.damage import BrokenLog
-from raftlog.storage.segments.missing import OnUnreadable
 from raftlog.storage.segments.segment import Segment, segment_path
 from raftlog.storage.unreadable import unreadable_ranges
 
@@ -49,21 +46,27 @@ class SegmentSalvage:
         self._host = host
         self._disk = disk
 
-    async def salvage(self, broken: BrokenLog, topic: Topic, on_unreadable: OnUnreadable) -> bool:
+    async def salvage(self, segment: Segment, *, is_final: bool = False) -> bool:
         """Fill the damaged ranges of a segment with every entry that a peer or the archive still has.
 
         Args:
-            on_unreadable: Called if damage is left that some peer's disk cannot read.
+            is_final: True if the ranges that the segment already skips are about to be deleted. Every replica
+                then has to respond for those too.
 
         Returns:
             True if no damage is left, and False if no peer can supply the remaining damaged entries.
 
         Raises:
-            RaftlogError: The archive, or a replica that may have the entries, does not respond.
+            RaftlogError: The archive, or a replica that may have the entries, does not respond. Or a
+                peer's disk cannot read the entries, and no user has accepted their loss.
+            FileNotFoundError: The topic, the replica or the segment has been removed.
         """
-        host, segment, spec = self._host, broken.segment, broken.segment.spec
-        find_ranges = partial(host.store.damage.find_damaged_ranges, broken)
-        ranges, silent, is_unreadable = await find_ranges(), set[int](), False
+        host, spec = self._host, segment.spec
+        topic = host.image.topic_by_id(spec.topic_id)
+        if topic is None:
+            raise FileNotFoundError(segment.path)
+        find_ranges = partial(host.store.damage.find_damaged_ranges, segment)
+        ranges, silent, is_unreadable = await find_ranges(), list[int](), False
         for member, broker_id in topic.partitions[spec.partition].members:
             if member == spec.replica_id:
                 continue
@@ -72,20 +75,18 @@ class SegmentSalvage:
             try:
                 copied = [await self._copy(*pair, writer) for pair in zip(sources, ranges, strict=True)]
             except RaftlogError:
-                if not is_written_off(host, topic, spec.partition, member):
-                    silent.add(broker_id)
+                silent.append(member)
             else:
                 await writer.flush()
                 is_unreadable |= any(source.is_unreadable for source in sources)
                 ranges = await find_ranges() if any(copied) else ranges
         if ranges and await self._copy_from_archive(segment, ranges):
             ranges = await find_ranges()
-        known = host.store.damage.missing.get(spec.replica_id, ())
-        new = [each.lost for each in ranges if each.lost not in known]
-        if new and silent:
-            raise waiting_error(new[0].start_offset, new[-1].end_offset, silent)
-        if ranges and is_unreadable:
-            on_unreadable(ranges[0].lost.start_offset, ranges[-1].lost.end_offset)
+        known = () if is_final else host.store.damage.missing.get(spec.replica_id, ())
+        new = [each.lost.span(spec) for each in ranges if each.lost not in known]
+        check_responded(host, topic, spec, new, silent)
+        if is_unreadable:
+            check_accepted(host, spec, [each.lost.span(spec) for each in ranges])
         return not ranges
 
     async def _copy(self, source: _PeerFile, damaged: DamagedRange, writer: SegmentWriter) -> bool:

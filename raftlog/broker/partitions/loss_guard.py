@@ -1,7 +1,7 @@
 """Keeps a leader from converting files to volumes while they hold records that may become readable again.
 
 Compaction, archiving and the salvage of volumes leave out damaged records, and every replica then deletes its
-old files. This is the step that makes a loss final.
+old files. This is the step that makes a loss final, so it reads every copy of those records again.
 """
 
 from __future__ import annotations
@@ -10,21 +10,29 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from typing import Final
 
-from raftlog.broker.partitions.other_copies import LASTING_S, unreadable_error
+from raftlog.broker.partitions.other_copies import BlockedRanges, check_accepted
 from raftlog.broker.partitions.record_replica import RecordReplica
-from raftlog.errors import Busy, DamagedData
+from raftlog.errors import Busy, DamagedData, RaftlogError
+from raftlog.record.consents import KnownLoss
 from raftlog.storage.segments.segment import Segment
 
 _RECHECK_MS: Final = 30_000
 
 
 class LossGuard:
-    """Guards the conversions of one partition's replica."""
+    """Guards the conversions of one partition's replica.
+
+    Attributes:
+        note: The reason why the last conversion has to wait, or an empty string.
+        blocked: The ranges for which it has to wait, or None.
+    """
 
     def __init__(self, partition: RecordReplica) -> None:
+        self.note = ""
+        self.blocked: BlockedRanges | None = None
         self._partition = partition
-        self._unreadable_since_ms: int | None = None
         self._next_check_ms = 0
+        self._known_at_last_check: tuple[KnownLoss, ...] = ()
 
     @asynccontextmanager
     async def converting(self, segments: Sequence[Segment]) -> AsyncIterator[None]:
@@ -35,51 +43,62 @@ class LossGuard:
             Busy: A segment has records that may become readable again.
         """
         partition, damage = self._partition, self._partition.host.store.damage
-        for segment in segments:
-            if segment.missing and not damage.is_damaged(segment):
-                await self._recheck(segment)
-            if damage.is_damaged(segment):
-                raise Busy(f"{segment.path} is damaged, and has to be repaired first")
+        await self._check_segments(segments)
+        left_out = [each.missing for each in segments]
         try:
             yield
         except DamagedData as error:
             damage.add_damaged_file(partition.replica_id, str(error.details.get("path")))
             raise
-        self.reset()
+        # A conversion can take minutes, and the fault may have passed in that time.
+        await self._check_segments([each for each in segments if each.missing])
+        if left_out != [each.missing for each in segments]:
+            raise Busy("some records have become readable during the conversion, which will be repeated")
 
-    async def _recheck(self, segment: Segment) -> None:
-        partition, damage = self._partition, self._partition.host.store.damage
+    async def _check_segments(self, segments: Sequence[Segment]) -> None:
+        damage = self._partition.host.store.damage
+        for segment in segments:
+            if segment.missing and not damage.is_damaged(segment):
+                await self._read_every_copy(segment)
+            if damage.is_damaged(segment):
+                raise Busy(f"{segment.path} is damaged, and has to be repaired first")
+
+    async def _read_every_copy(self, segment: Segment) -> None:
+        host, log = self._partition.host, self._partition.log
         if self.is_backing_off:
-            raise Busy(f"the disk could not read {segment.path} a moment ago")
-        if await damage.recheck_missing(partition.log, segment):
-            if not partition.settings.unclean_leader_election:
-                damage.add_damaged_segment(segment)  # The repair reports what it is waiting for.
-            self.check_unreadable(segment.missing[0].start_offset, segment.missing[-1].end_offset)
+            raise Busy(f"the damaged records in {segment.path} could not be given up a moment ago")
+        try:
+            await host.salvage.salvage(segment, is_final=True)
+            if await host.store.damage.recheck_missing(log, segment):
+                check_accepted(host, log.spec, [part.span(log.spec) for part in segment.missing])
+        except RaftlogError as error:
+            if "blocked" in error.details and not error.brokers:
+                # The repair takes over. It reports the unreadable records, and keeps readers from skipping
+                # them.
+                host.store.damage.add_damaged_segment(segment)
+            else:
+                self.postpone(error)
+            raise
+        self.reset()
 
     @property
     def is_backing_off(self) -> bool:
-        """True shortly after unreadable records were found. Each check reads whole files, which is too costly
-        to repeat every few seconds.
+        """True shortly after a conversion was postponed, unless a user has accepted a loss since. Each check
+        reads whole files, which is too costly to repeat every few seconds.
         """
-        return self._partition.host.now_ms() < self._next_check_ms
+        partition = self._partition
+        is_recent = partition.host.now_ms() < self._next_check_ms
+        return is_recent and partition.known_losses == self._known_at_last_check
 
-    def check_unreadable(self, start: int, end: int | None) -> None:
-        """Check that the unreadable records from ``start`` to ``end`` may be given up for good.
-
-        A topic may have accepted losses long before this fault began. The fault must therefore also have
-        lasted for a while.
-
-        Raises:
-            Busy: The records have to be kept.
-        """
-        now_ms = self._partition.host.now_ms()
-        if self._unreadable_since_ms is None:
-            self._unreadable_since_ms = now_ms
-        is_lasting = now_ms - self._unreadable_since_ms >= LASTING_S * 1000
-        if not (is_lasting and self._partition.settings.unclean_leader_election):
-            self._next_check_ms = now_ms + _RECHECK_MS
-            raise unreadable_error(start, end)
+    def postpone(self, error: RaftlogError) -> None:
+        """Record why damaged records cannot be given up now."""
+        self.note = f"cannot be repaired now: {error}"
+        if "blocked" in error.details:
+            self.blocked = self.blocked or BlockedRanges(self._partition.host)
+            self.blocked.note(error)
+            self._next_check_ms = self._partition.host.now_ms() + _RECHECK_MS
+            self._known_at_last_check = self._partition.known_losses
 
     def reset(self) -> None:
         """Forget the last fault, because it has passed or its records have been given up."""
-        self._unreadable_since_ms = None
+        self.note, self.blocked, self._next_check_ms = "", None, 0

@@ -1,62 +1,104 @@
 """Decides when damaged records count as lost.
 
 Two things must hold. Every replica that may have the records has responded, or is permanently gone. And all
-copies are known to be corrupt, or else the user has accepted the loss: a copy that a disk merely cannot read
-may be intact.
+copies are known to be corrupt, or else a user has accepted the loss of exactly these records: a copy that a
+disk merely cannot read may be intact.
+
+Until then, the checks in this module raise Busy, with the blocked ranges in the error's details.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection
-from typing import Final
+from collections.abc import Collection, Iterable, Iterator, Sequence
 
 from raftlog.broker.partitions.host import PartitionHost
-from raftlog.errors import Busy
+from raftlog.errors import Busy, RaftlogError
 from raftlog.net.rpc_repair import WAITS_FOR_BROKERS, WAITS_FOR_DISK
+from raftlog.record.consents import ACCEPTED, BlockedRange, covers, name_ranges, ranges_of
+from raftlog.record.runs import Runs
 from raftlog.state.image import Topic
-
-LASTING_S: Final = 600
-"""A read error that has persisted for this time is treated as lasting. Consumers then get an error instead of
-waiting, and an accepted loss becomes final.
-"""
+from raftlog.state.metadata import MetadataState
+from raftlog.storage.config import ReplicaSpec
 
 
-def accepts_loss(topic: Topic) -> bool:
-    """Return whether the user has accepted that the topic loses records which no replica can read."""
-    return bool(topic.config.get("unclean_leader_election"))
+def accepted_ranges(image: MetadataState, spec: ReplicaSpec) -> Runs:
+    """Return the ranges of a replica's partition whose loss a user has accepted."""
+    return ranges_of(image.known_losses_of(spec.topic_id, spec.partition), ACCEPTED)
 
 
-def is_written_off(host: PartitionHost, topic: Topic, partition: int, replica_id: int) -> bool:
-    """Return whether an unresponsive replica is permanently gone, so that a repair need not wait for its
-    records.
+def check_accepted(host: PartitionHost, spec: ReplicaSpec, unreadable: Sequence[tuple[int, int]]) -> None:
+    """Raise Busy, unless a user has accepted the loss of all these ranges, which no disk can read."""
+    accepted = accepted_ranges(host.image, spec)
+    if blocked := [each for each in Runs(unreadable) if not covers(accepted, *each)]:
+        place = name_ranges(blocked, is_internal=spec.internal)
+        raise Busy(f"it needs the records at {place}, but {WAITS_FOR_DISK}", blocked=blocked, brokers=())
 
-    A replica is permanently gone in two cases. Either its broker's disk is known to be lost, or an operator
-    has drained the broker and has enabled ``unclean_leader_election`` for the topic. A replica that the
-    controller is merely replacing does not count, because the controller replaces replicas after any long
-    outage.
+
+def check_responded(
+    host: PartitionHost,
+    topic: Topic,
+    spec: ReplicaSpec,
+    damaged: Sequence[tuple[int, int]],
+    silent: Collection[int],
+) -> None:
+    """Raise Busy if one of the ``silent`` replicas, which have not responded, may have the damaged ranges."""
+    hosts = topic.partitions[spec.partition].hosts
+    awaited = sorted(
+        {hosts[each] for each in silent if not _is_written_off(host, topic, spec, each, damaged)}
+    )
+    if damaged and awaited:
+        raise Busy(
+            f"it has damaged records at {name_ranges(damaged, is_internal=spec.internal)}, and "
+            f"{WAITS_FOR_BROKERS} (broker {' and '.join(map(str, awaited))})",
+            blocked=list(damaged),
+            brokers=tuple(awaited),
+        )
+
+
+def _is_written_off(
+    host: PartitionHost, topic: Topic, spec: ReplicaSpec, replica_id: int, damaged: Sequence[tuple[int, int]]
+) -> bool:
+    """Return whether an unresponsive replica's copy of the damaged ranges is permanently gone.
+
+    That is so if its broker's disk is known to be lost. Otherwise, an operator must have drained the broker,
+    and must have given up its copy of these ranges or have enabled ``unclean_leader_election``. A replica
+    that the controller is merely replacing does not count, because the controller replaces replicas after any
+    long outage.
     """
-    assignment = topic.partitions[partition]
+    assignment = topic.partitions[spec.partition]
     broker = host.image.brokers.get(assignment.hosts[replica_id])
     if broker is None or broker.broker_id in host.gone_brokers:
         return True
-    is_drained = broker.draining and replica_id not in assignment.wanted
-    return is_drained and accepts_loss(topic)
+    known = host.image.known_losses_of(spec.topic_id, spec.partition)
+    given_up = ranges_of((each for each in known if broker.broker_id in each.brokers), ACCEPTED)
+    is_allowed = bool(topic.config.get("unclean_leader_election")) and replica_id not in assignment.wanted
+    return broker.draining and (is_allowed or all(covers(given_up, *each) for each in damaged))
 
 
-def waiting_error(start: int, end: int, brokers: Collection[int]) -> Busy:
-    """Return an error which says that the records from ``start`` to ``end`` are damaged, and that their
-    repair is waiting for these unresponsive brokers.
-    """
-    listed = " and ".join(map(str, sorted(brokers)))
-    return Busy(
-        f"it has damaged records between offsets {start} and {max(start, end - 1)}, and "
-        f"{WAITS_FOR_BROKERS} (broker {listed})"
-    )
+class BlockedRanges:
+    """Remembers which ranges the checks of this module have blocked in one file, and since when."""
+
+    def __init__(self, host: PartitionHost) -> None:
+        self._host = host
+        self._brokers: tuple[int, ...] = ()
+        self._since_ms: dict[tuple[int, int], int] = {}
+
+    def note(self, error: RaftlogError) -> None:
+        """Record the result of an attempt. An error of another kind says nothing about the ranges."""
+        if "blocked" in error.details:
+            now_ms = self._host.now_ms()
+            earlier = self._since_ms if error.brokers == self._brokers else {}
+            self._brokers = error.brokers
+            self._since_ms = {each: _find_since_ms(each, earlier.items(), now_ms) for each in error.blocked}
+
+    def describe(self) -> Iterator[BlockedRange]:
+        """Yield the blocked ranges, with their ages."""
+        now_ms, brokers = self._host.now_ms(), self._host.image.brokers
+        are_drained = all(brokers[each].draining for each in self._brokers if each in brokers)
+        for (start, end), since_ms in self._since_ms.items():
+            yield BlockedRange(start, end, self._brokers, (now_ms - since_ms) // 1000, are_drained)
 
 
-def unreadable_error(start: int, end: int | None) -> Busy:
-    """Return an error which says that no disk can read the records from ``start`` to ``end``, which is None
-    if unknown.
-    """
-    which = f"from offset {start} on" if end is None else f"between offsets {start} and {max(start, end - 1)}"
-    return Busy(f"it needs records {which}, but {WAITS_FOR_DISK}", unreadable=[start, end or start])
+def _find_since_ms(span: tuple[int, int], earlier: Iterable[tuple[tuple[int, int], int]], now_ms: int) -> int:
+    # A range that has grown counts as new. Otherwise, a short fault next to a lasting one would look lasting.
+    return next((since for (start, end), since in earlier if start <= span[0] and span[1] <= end), now_ms)

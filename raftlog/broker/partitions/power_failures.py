@@ -5,7 +5,7 @@ If it may have, the next leader starts with an offset gap (see ``raftlog/record/
 is reused. A leader can be missing acknowledged records in two ways:
 
 - The leader lost them itself. With one or two voters it can lead immediately, and otherwise only after
-  ``unclean_leader_election`` has allowed it to vote.
+  a user's consent or ``unclean_leader_election`` has allowed it to vote.
 - Other replicas lost them, and were allowed to vote for a replica that never had them. This only happens
   after a long time without a leader.
 """
@@ -48,7 +48,7 @@ class PowerFailureLosses:
 
         Args:
             silence_ms: the time without a leader after which an election may lose records.
-            is_unclean: whether the topic allows unclean leader election.
+            is_unclean: whether a user's consent or the topic's settings allow an unclean election.
         """
         is_silent = now_ms - self._node.leader_heard_ms >= silence_ms
         return self.has_forgotten or (self._flushes_by_interval and is_unclean and is_silent)

@@ -10,6 +10,7 @@ from raftlog.broker.partitions.host import PartitionHost
 from raftlog.broker.replication.replica import Done
 from raftlog.config import TopicConfig
 from raftlog.errors import RaftlogError
+from raftlog.record.consents import ACCEPTED, KnownLoss, covers, ranges_of
 from raftlog.record.frame import COMMAND, SEGMENT_END, Buffer
 from raftlog.record.volume import Volume
 from raftlog.state.partition import Command, PartitionState, encode_command
@@ -30,6 +31,35 @@ class RecordReplica(AssignedReplica[PartitionState]):
 
     host: PartitionHost
     settings: TopicConfig
+    skipped: frozenset[tuple[int, int]] = frozenset()
+    """The lost ranges that readers have skipped, until ``hosting/loss_reports.py`` has reported them."""
+
+    @property
+    def known_losses(self) -> tuple[KnownLoss, ...]:
+        """The partition's consents, and its other losses that the metadata has recorded."""
+        return self.host.image.known_losses_of(self.log.spec.topic_id, self.log.spec.partition)
+
+    def find_lost_range(self, offset: int) -> tuple[int, int] | None:
+        """Return the (start, end) of the lost records that made a read at ``offset`` raise DamagedData, or
+        None if the records may still be repaired.
+        """
+        log = self.log
+        for start, end in log.missing_ranges():
+            if start <= offset < end:
+                # While a segment awaits its repair, a range that it skips may be merely unreadable. Release
+                # 1.5 skipped such ranges, and a consent may have lapsed.
+                is_in_doubt = any(
+                    self.host.store.damage.is_damaged(log.segment_of(part.base_index))
+                    for part in log.missing
+                    if part.start_offset <= offset < part.end_offset
+                )
+                return None if is_in_doubt and not self.is_accepted(start, end) else (start, end)
+        volume = self.find_unreadable_volume(offset)
+        return None if volume is None else (volume.base_offset, volume.end_offset)
+
+    def is_accepted(self, start: int, end: int) -> bool:
+        """Return whether a user has accepted the loss of all offsets from ``start`` to ``end``."""
+        return covers(ranges_of(self.known_losses, ACCEPTED), max(start, self.machine.log_start), end)
 
     async def read(self, offset: int, bytes_max: int) -> list[Buffer]:
         """Read log frames, starting with the batch that contains ``offset`` or else the next batch after it.

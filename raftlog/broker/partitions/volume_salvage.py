@@ -9,58 +9,61 @@ from __future__ import annotations
 from functools import partial
 
 from raftlog.archive.volumes import volume_name
-from raftlog.broker.partitions.other_copies import is_written_off, waiting_error
+from raftlog.broker.partitions.other_copies import check_accepted, check_responded
 from raftlog.broker.partitions.record_replica import RecordReplica
 from raftlog.broker.partitions.volume_transfer import VolumeTransfer
 from raftlog.errors import ArchiveUnavailable, RaftlogError
 from raftlog.record.frame import Buffer
 from raftlog.record.volume import Volume
-from raftlog.storage.segments.missing import OnUnreadable
 from raftlog.storage.volumes.volume_file import ReadPart
 
 
-async def salvage_volumes(
-    partition: RecordReplica, transfer: VolumeTransfer, on_unreadable: OnUnreadable
-) -> list[Volume] | None:
+async def salvage_volumes(partition: RecordReplica, transfer: VolumeTransfer) -> list[Volume] | None:
     """Return the leader's list of volumes, with replacements for the damaged ones.
 
     The result is None if a replica may still have the damaged records in other files.
 
     Raises:
-        RaftlogError: The archive, or a replica that may have the records, does not respond. Or
-            ``on_unreadable`` has raised the error, because some disk cannot read its copy.
+        RaftlogError: The archive, or a replica that may have the records, does not respond. Or some disk
+            cannot read its copy, and no user has accepted the loss.
     """
     host, spec, volumes = partition.host, partition.log.spec, partition.log.volumes
     topic = host.image.topic_by_id(spec.topic_id)
     damaged = [each for each in volumes.listed if each in volumes.damaged]
-    start, end = damaged[0].base_offset, damaged[-1].end_offset
+    end = damaged[-1].end_offset
     if topic is None or partition.log.start_offset < end or any(each.is_bundle for each in damaged):
         return None
-    members, silent = [], set()
-    for member, broker_id in topic.partitions[spec.partition].members:
+    members, silent = [], []
+    for member, _ in topic.partitions[spec.partition].members:
         if member == spec.replica_id:
             continue
         try:
             found = await transfer.ask(member)
         except RaftlogError:
-            if not is_written_off(host, topic, spec.partition, member):
-                silent.add(broker_id)
+            silent.append(member)
             continue
         is_new = not found.volumes and member not in partition.node.conf.voters
         if not is_new and (found.start_offset < end or not set(damaged) <= set(found.volumes)):
             return None
         members.append(member)
-    if silent:
-        raise waiting_error(start, end, silent)
+    check_responded(host, topic, spec, [(each.base_offset, each.end_offset) for each in damaged], silent)
+    unreadable: list[tuple[int, int]] = []
+    left: dict[Volume, list[ReadPart]] = {}
+    for volume in damaged:
+        sources: list[ReadPart] = [partial(transfer.read_part, each, volume) for each in members]
+        sources.append(partial(read_archived, partition, volume))
+        if not await volumes.restore(volume, sources):
+            left[volume] = sources
+            unreadable += await volumes.find_unreadable(volume, sources)
+    # Check all volumes before any is rewritten, so that their unreadable ranges are reported together.
+    on_unreadable = partial(check_accepted, host, spec)
+    on_unreadable(unreadable)
     result: list[Volume] = []
     for volume in volumes.listed:
-        if volume in damaged:
-            sources: list[ReadPart] = [partial(transfer.read_part, each, volume) for each in members]
-            sources.append(partial(read_archived, partition, volume))
-            if not await volumes.restore(volume, sources):
-                result += await volumes.salvage(volume, sources, partition.leader_time_ms(), on_unreadable)
-                continue
-        result.append(volume)
+        if volume in left:
+            result += await volumes.salvage(volume, left[volume], partition.leader_time_ms(), on_unreadable)
+        else:
+            result.append(volume)
     return result
 
 

@@ -12,6 +12,7 @@ from raftlog.broker.partitions.record_replica import RecordReplica
 from raftlog.errors import CorruptBatch
 from raftlog.record.batch import BatchHeader
 from raftlog.record.codec import decode_batch, uncompressed
+from raftlog.record.control import is_aborted
 from raftlog.record.frame import BATCH, FRAME_HEADER_BYTES, Buffer, frame_length
 from raftlog.record.gap import is_gap
 from raftlog.record.record_keys import keys_of
@@ -102,14 +103,11 @@ class TaskFinder:
 
         Return False if this offset is not in such a range.
         """
-        lost = self._replica.log.missing_ranges()
-        if volume := self._replica.find_unreadable_volume(offset):
-            lost.append((volume.base_offset, volume.end_offset))
-        for first, end in lost:
-            if first <= offset < end:
-                self.unread.remove(first, end)
-                return True
-        return False
+        lost = self._replica.find_lost_range(offset)
+        if lost is not None:
+            self.unread.remove(*lost)
+            self._replica.skipped |= {lost}
+        return lost is not None
 
     def classify(self, frames: list[Buffer], start: int, end: int) -> ScanResult | None:
         """Classify the offsets from ``start`` to ``end`` that these frames cover, and mark them as scanned.
@@ -198,8 +196,4 @@ def _batch_in(buffer: Buffer, at: int) -> memoryview:
 
 
 def _is_aborted(buffer: Buffer, at: int, aborted: list[tuple[int, int, int]]) -> bool:
-    header = BatchHeader.parse(buffer, at + FRAME_HEADER_BYTES)
-    return any(
-        header.producer_id == producer_id and first <= header.base_offset < marker
-        for producer_id, first, marker in aborted
-    )
+    return is_aborted(BatchHeader.parse(buffer, at + FRAME_HEADER_BYTES), aborted)

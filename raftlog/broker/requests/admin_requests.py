@@ -8,13 +8,14 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
 from raftlog.broker.broker import Broker
 from raftlog.broker.metadata.internal_topics import COORDINATOR_TOPICS, check_reserved
 from raftlog.broker.metadata.metadata_service import TOPIC_PARTITIONS_MAX
 from raftlog.broker.metadata.topic_config import check_min_insync_replicas, plan_change
 from raftlog.broker.partitions.skipped_tasks import store_skipped_tasks
+from raftlog.broker.requests.consents import find_lasting_faults, plan_consents
 from raftlog.broker.requests.metadata_changes import propose_changes
 from raftlog.broker.requests.replies import fail_reply_on_error, respond
 from raftlog.config import TopicConfig
@@ -33,6 +34,7 @@ from raftlog.net.rpc_cluster import (
     DrainResponse,
 )
 from raftlog.net.server import Reply
+from raftlog.record.consents import CONSENTS_LEVEL, KnownLoss
 from raftlog.state.image import Topic
 from raftlog.state.metadata import MetadataState
 from raftlog.state.metadata_commands import (
@@ -41,6 +43,8 @@ from raftlog.state.metadata_commands import (
     SetDraining,
     SetReplication,
 )
+
+_UNCLEAN: Final = "unclean_leader_election"
 
 
 class AdminRequests:
@@ -117,11 +121,31 @@ class AdminRequests:
         return [AddPartitions(topic.topic_id, current, assignment)]
 
     def _configure_topic(self, request: ConfigureTopicRequest, payload: memoryview, reply: Reply) -> None:
+        staged = self._broker.metadata.replica.check_serving()
+        # An internal topic has no settings for users, except the one with which they accept a loss.
+        is_consent = request.config.keys() == {_UNCLEAN} and not request.replace
+        check_reserved(request.name, internal=is_consent and request.name in COORDINATOR_TOPICS)
+        topic = staged.topics.get(request.name)
+        names_setting = any(
+            value is not None and _UNCLEAN in TopicConfig.names_of([name])
+            for name, value in request.config.items()
+        )
+        if topic is None or not names_setting or staged.feature_level < CONSENTS_LEVEL:
+            self._change_settings(request, [], reply)
+            return
+
+        async def find_faults_and_change() -> None:
+            with fail_reply_on_error(reply):
+                self._change_settings(request, await find_lasting_faults(self._broker.router, topic), reply)
+
+        self._broker.spawn(find_faults_and_change())
+
+    def _change_settings(
+        self, request: ConfigureTopicRequest, lasting: list[KnownLoss], reply: Reply
+    ) -> None:
+        """Change a topic's settings, and accept the ``lasting`` faults if ``_UNCLEAN`` is then true."""
         replica = self._broker.metadata.replica
         staged = replica.check_serving()
-        # An internal topic has no settings for users, except the one with which they accept a loss.
-        is_consent = request.config.keys() == {"unclean_leader_election"} and not request.replace
-        check_reserved(request.name, internal=is_consent and request.name in COORDINATOR_TOPICS)
         config: dict[str, Any] = {}
 
         def decide() -> list[Command]:
@@ -129,7 +153,8 @@ class AdminRequests:
             archive = self._broker.config.archive
             command = plan_change(staged, topic, request.config, request.replace, archive=archive)
             config.update(command.config)
-            return [] if config == topic.config else [command]
+            consents = plan_consents(staged, lasting if config.get(_UNCLEAN) else [], self._broker.wall_ms())
+            return consents if config == topic.config else [command, *consents]
 
         def done() -> ConfigureTopicResponse:
             return ConfigureTopicResponse(self._broker.metadata.image.applied_index, config)

@@ -1,16 +1,18 @@
-"""Handles the requests that store and acknowledge reports of lost or skipped data, on the metadata leader."""
+"""Handles the metadata leader's requests that accept losses, and store and acknowledge their reports."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Protocol
 
 from raftlog.broker.metadata.metadata_service import MetadataService
+from raftlog.broker.requests.consents import plan_consents
 from raftlog.broker.requests.metadata_changes import propose_changes
 from raftlog.errors import ConfigError
 from raftlog.net.network import Runtime
 from raftlog.net.rpc import Empty
-from raftlog.net.rpc_losses import AcknowledgeLossesRequest, StoreLossRequest
+from raftlog.net.rpc_losses import AcceptLossesRequest, AcknowledgeLossesRequest, StoreLossRequest
 from raftlog.net.server import Reply
 from raftlog.raft.types import Role
 from raftlog.record.losses import CAUSES, LOSSES_LEVEL, SKIPPED, Loss
@@ -45,6 +47,7 @@ class LossRequests:
         self.handlers: dict[type[Any], Callable[[Any, memoryview, Reply], None]] = {
             StoreLossRequest: self._store,
             AcknowledgeLossesRequest: self._acknowledge,
+            AcceptLossesRequest: self._accept,
         }
 
     def listing(self) -> list[Loss] | None:
@@ -88,6 +91,11 @@ class LossRequests:
 
     def _acknowledge(self, request: AcknowledgeLossesRequest, payload: memoryview, reply: Reply) -> None:
         propose_changes(self._host.metadata.replica, lambda: [AcknowledgeLosses(request.seen)], reply, Empty)
+
+    def _accept(self, request: AcceptLossesRequest, payload: memoryview, reply: Reply) -> None:
+        replica, wall_ms = self._host.metadata.replica, self._host.runtime.wall_ms()
+        decide = partial(plan_consents, replica.check_leading(), request.consents, wall_ms)
+        propose_changes(replica, decide, reply, Empty)
 
 
 def _check(request: StoreLossRequest) -> None:

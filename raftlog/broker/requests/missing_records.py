@@ -1,7 +1,9 @@
 """Handles reads of records that no replica has any more.
 
-The reader gets an error that says where the next records are. If the topic accepts data loss
-(``unclean_leader_election``), the read skips to those records automatically, as it does after compaction.
+The reader gets an error that says where the next records are. The read skips to those records
+automatically, as it does after compaction, if a user has accepted this loss or the topic has
+``unclean_leader_election``. Records that are merely unreadable do not count as lost until a user accepts
+that.
 """
 
 from __future__ import annotations
@@ -12,12 +14,13 @@ from raftlog.record.frame import BATCH, Buffer, encode_frame
 from raftlog.record.gap import BATCH_OFFSETS_MAX
 from raftlog.record.subset import batch_without_records
 from raftlog.storage.replica_log import ReplicaLog
+from raftlog.util.commands import UNKNOWN_CLUSTER, shell_command
 
 
 async def read_skipping_lost(
     replica: PartitionReplica, offset: int, bytes_max: int, end: int
 ) -> list[Buffer]:
-    """Read like :meth:`PartitionReplica.read`, but skip lost records if the topic allows that.
+    """Read like :meth:`PartitionReplica.read`, but skip lost records if the user has agreed to that.
 
     ``end`` is the offset up to which the reader may read.
 
@@ -27,12 +30,19 @@ async def read_skipping_lost(
     try:
         return await replica.read(offset, bytes_max)
     except DamagedData as error:
-        lost = _find_lost_range(replica, offset, error)
+        lost = replica.find_lost_range(offset)
         if lost is None:
+            if offset in (unreadable := replica.log.unreadable_offsets):
+                why = "unreadable on every replica's disk, but may be intact"
+                raise _missing_records_error(replica.log, offset, unreadable.end_of(offset), why) from None
             raise  # the damage can be repaired from another replica
-        following, why = lost
-        if not replica.settings.unclean_leader_election:
+        start, following = lost
+        if not (replica.settings.unclean_leader_election or replica.is_accepted(start, following)):
+            why = "damaged, and no other replica has them"
+            if replica.find_unreadable_volume(offset):
+                why = f"damaged or missing in the archive: {error.message}"
             raise _missing_records_error(replica.log, offset, following, why) from None
+        replica.skipped |= {lost}
         if following < end:
             return await read_skipping_lost(replica, following, bytes_max, end)
         return [_empty_entry(offset, end)]
@@ -48,26 +58,10 @@ def _empty_entry(start: int, end: int) -> bytes:
     return encode_frame(prev_crc=0, kind=BATCH, term=0, index=0, leader_time_ms=0, payload=batch)
 
 
-def _find_lost_range(replica: PartitionReplica, offset: int, error: DamagedData) -> tuple[int, str] | None:
-    """Check whether the record at ``offset`` is permanently lost.
-
-    Returns:
-        The first offset after the lost records and the reason for the loss, or None if the record is not
-        lost.
-    """
-    for first, following in replica.log.missing_ranges():
-        if first <= offset < following:
-            return following, "damaged, and no other replica has them"
-    if offset in (unreadable := replica.log.unreadable_offsets):
-        return unreadable.stop, "unreadable on every replica's disk, but may be intact"
-    if volume := replica.find_unreadable_volume(offset):
-        return volume.end_offset, f"damaged or missing in the archive: {error.message}"
-    return None
-
-
 def _missing_records_error(log: ReplicaLog, offset: int, following: int, why: str) -> CorruptBatch:
     topic, partition = log.spec.topic, log.spec.partition
     upto = f" to {following - 1}" if following - offset > 1 else ""
+    health = shell_command("raftlog health", cluster=UNKNOWN_CLUSTER)
     return CorruptBatch(
         f"{topic}[{partition}]: the records at offset {offset}{upto} are {why}",
         topic=topic,
@@ -76,5 +70,6 @@ def _missing_records_error(log: ReplicaLog, offset: int, following: int, why: st
         next_offset=following,
         hint=f"skip them with consumer.seek(({topic!r}, {partition}), {following}), or for a group "
         f"without members with log.reset_offsets(group, {topic!r}, "
-        f"{{({topic!r}, {partition}): {following}}})",
+        f"{{({topic!r}, {partition}): {following}}}); {health} says how to let all "
+        "consumers skip them",
     )

@@ -44,7 +44,7 @@ from raftlog.net import rpc_transactions as txn
 from raftlog.net.frames import Buffer
 from raftlog.net.handshake import encode_error
 from raftlog.net.server import Reply, ServerConnection
-from raftlog.record.losses import OTHER_GROUPS
+from raftlog.record.losses import DAMAGED, OTHER_GROUPS, Loss
 from raftlog.record.worker_status import WorkerReport, error_type_of
 from raftlog.security.acls import ANY_NAME, CLUSTER_NAME, Operation, Resource
 from raftlog.security.users import Client, User
@@ -399,11 +399,7 @@ def _filter_status(
         elif topic is not None and topic.internal:
             replicas.append(_without_offsets_and_sizes(row))  # all users may see if coordinators are healthy
     settings = response.settings if user.allows(Operation.DESCRIBE_CONFIGS, Resource.CLUSTER) else None
-    shown = response.losses and [
-        each
-        for each in response.losses
-        if (shows_all if each.group == OTHER_GROUPS else user.allows(DESCRIBE, Resource.GROUP, each.group))
-    ]
+    shown = response.losses and [each for each in response.losses if _sees_loss(user, each)]
     if shows_all:
         mixed = [name for name in response.mixed_partitioners if user.sees_topic(name)]
         former = [_filter_former_data(user, each) for each in response.former_data]
@@ -423,6 +419,15 @@ def _filter_status(
     )
 
 
+def _sees_loss(user: UserAccess, loss: Loss) -> bool:
+    if loss.group == OTHER_GROUPS:
+        return user.allows(DESCRIBE, Resource.CLUSTER)
+    if loss.cause != DAMAGED:
+        return user.allows(DESCRIBE, Resource.GROUP, loss.group)
+    topic, _, _ = loss.group.partition("[")
+    return user.allows(DESCRIBE, Resource.CLUSTER) if topic in COORDINATOR_TOPICS else user.sees_topic(topic)
+
+
 def _filter_former_data(user: UserAccess, row: rpc.FormerDataRow) -> rpc.FormerDataRow:
     return replace(row, ranges=[each for each in row.ranges if user.sees_topic(each[0])])
 
@@ -439,6 +444,8 @@ def _without_offsets_and_sizes(row: rpc.ReplicaRow) -> rpc.ReplicaRow:
         applied_index=0,
         durable_index=0,
         size_bytes=0,
+        blocked=(),
+        accepted=(),
         followers=[rpc.FollowerRow(each.broker, each.state, -1) for each in row.followers],
     )
 
@@ -729,6 +736,7 @@ PERMISSIONS: Final[dict[type[rpc.Struct], PerPartition | Needs | TrustedOnly]] =
     restores.FinishRestoreRequest: Needs(cluster(ALTER)),
     losses.StoreLossRequest: Needs(group(READ)),
     losses.AcknowledgeLossesRequest: Needs(cluster(ALTER)),
+    losses.AcceptLossesRequest: Needs(cluster(ALTER)),
     # The permissions needed to list and manage restore points (snapshots of the cluster in the archive).
     points.DescribePointsRequest: Needs(cluster(DESCRIBE)),
     points.TakeCutRequest: Needs(cluster(ALTER)),

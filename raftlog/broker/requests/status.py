@@ -14,6 +14,7 @@ from typing import Any, Final
 
 from raftlog.broker.broker import Broker
 from raftlog.broker.coordinators.transaction_replica import TransactionReplica
+from raftlog.broker.partitions.other_copies import accepted_ranges
 from raftlog.broker.partitions.partition_replica import PartitionReplica
 from raftlog.broker.queues.custom_task_ids import forgets_ids_early
 from raftlog.broker.replication.replica import Replica
@@ -104,9 +105,15 @@ def replica_row(broker: Broker, replica: Replica[Any]) -> ReplicaRow:
     node, log = replica.node, replica.log
     start, committed, markers, clean_bytes, dirty_bytes = log.start_offset, 0, 0, 0, 0
     repair_note = broker.replica_repair.progress_of(replica.replica_id)
+    blocked = broker.replica_repair.blocked_ranges(replica.replica_id)
     if isinstance(replica, PartitionReplica):
+        guard = replica.compaction.loss_guard
+        # Only a leader converts files, so what a follower's guard has noted is out of date.
+        if replica.staged is not None:
+            repair_note = repair_note or guard.note
+            blocked += guard.blocked.describe() if guard.blocked else ()
         if log.volumes.damaged:
-            repair_note = repair_note or replica.compaction.repair_note or "a volume file is being repaired"
+            repair_note = repair_note or "a volume file is being repaired"
         start, committed, markers = replica.first_offset, replica.committed_offset, replica.markers
         # A client counts a partition's records by subtracting ``markers`` (offsets without a record) and
         # ``missing`` (lost records) from the range of offsets. Records that were lost from volume files
@@ -161,6 +168,8 @@ def replica_row(broker: Broker, replica: Replica[Any]) -> ReplicaRow:
         has_overdue_transaction=_has_overdue_transaction(broker, replica),
         once_ids=once_ids,
         once_ids_max=once_ids_max,
+        blocked=blocked,
+        accepted=list(accepted_ranges(broker.image, log.spec)),
     )
 
 
@@ -225,10 +234,10 @@ def out_of_service_rows(broker: Broker) -> list[ReplicaRow]:
             found[replica_id] = (store.logs[replica_id].spec, note)
     for replica_id, error in broker.replicas.halted.items():
         found[replica_id] = (store.logs[replica_id].spec, str(error))
-    return [_out_of_service_row(spec, fault) for spec, fault in found.values()]
+    return [_out_of_service_row(broker, spec, fault) for spec, fault in found.values()]
 
 
-def _out_of_service_row(spec: ReplicaSpec, fault: str) -> ReplicaRow:
+def _out_of_service_row(broker: Broker, spec: ReplicaSpec, fault: str) -> ReplicaRow:
     return ReplicaRow(
         topic=spec.topic,
         partition=spec.partition,
@@ -245,4 +254,6 @@ def _out_of_service_row(spec: ReplicaSpec, fault: str) -> ReplicaRow:
         durable_index=0,
         voters=[],
         fault=fault,
+        blocked=broker.replica_repair.blocked_ranges(spec.replica_id),
+        accepted=list(accepted_ranges(broker.image, spec)),
     )

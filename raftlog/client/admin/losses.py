@@ -14,7 +14,7 @@ from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.errors import ConfigError, IncompatibleVersion, NeedsUpgrade, RaftlogError
 from raftlog.net.rpc import BrokerStatusResponse
 from raftlog.net.rpc_losses import StoreLossRequest
-from raftlog.record.losses import SKIPPED
+from raftlog.record.losses import DAMAGED, SKIPPED
 
 log = logging.getLogger("raftlog.client")
 
@@ -30,17 +30,22 @@ class LossDescription(Description, frozen=True):
     id: str
     """The id to pass to ``log.acknowledge``. It changes whenever further losses are added to this report."""
     cause: str
-    """The kind of loss. It is "skipped" for skipped records. For wrong values in a table, it is the name of
+    """The kind of loss. It is "skipped" for records that were deleted before a group had read them, and
+    "damaged" for records that a partition has lost. For wrong values in a table, it is the name of
     the ``WriteResult`` field that gave the warning.
     """
     group: str
     """The group's name. The number of reports is limited, so the losses of all further groups are combined in
-    one report, whose group is empty.
+    one report, whose group is empty. It is also empty for damaged records.
     """
     records: int | None
-    """An upper bound on the number of skipped records, or None if this report is about a table's values."""
+    """An upper bound on the number of skipped records, or None for any other cause."""
     start_ms: int
     """When the first loss in this report happened."""
+    what: str = ""
+    """For damaged records, a sentence that names the partition and the offsets."""
+
+    _first_fields = 5
 
 
 def describe_losses(
@@ -54,9 +59,10 @@ def describe_losses(
         LossDescription(
             f"{each.number}-{each.total}",
             each.cause,
-            each.group,
+            "" if each.cause == DAMAGED else each.group,
             each.total - each.acknowledged if each.cause == SKIPPED else None,
             each.start_ms,
+            each.group if each.cause == DAMAGED else "",
         )
         for each in listed
     ]

@@ -11,9 +11,11 @@ from datetime import datetime, tzinfo
 from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
 from raftlog.archive.point import Point, PointName
+from raftlog.client.admin.consents import ConsentMethods
 from raftlog.client.admin.descriptions import ClusterDescription, GroupDescription, TopicDescription
 from raftlog.client.admin.groups import GroupMethods, ResetTo
 from raftlog.client.admin.methods import CALL_TIMEOUT_S, OfCluster
+from raftlog.client.admin.pending_losses import PendingLoss
 from raftlog.client.admin.points import MarkedPoint, PointMethods, PointsDescription
 from raftlog.client.admin.queues import WORKERS, QueueDescription, QueueMethods
 from raftlog.client.admin.schedules import Missed, ScheduleDescription, ScheduleMethods
@@ -40,6 +42,7 @@ class AllMethods(
     TransactionMethods,
     SecurityMethods,
     PointMethods,
+    ConsentMethods,
     OfCluster,
 ):
     """The asynchronous methods, for one client."""
@@ -274,8 +277,8 @@ class BlockingMethods(ABC):
         self._call(self._admin().drain(brokers, undo, timeout))
 
     def acknowledge(self, losses: str | Sequence[str], timeout: float = CALL_TIMEOUT_S) -> None:
-        """Acknowledge reports of skipped records or of wrong values in tables, so that the health check stops
-        listing them.
+        """Acknowledge reports of skipped or damaged records, or of wrong values in tables, so that the health
+        check stops listing them.
 
         An id covers only what had been lost when you read the id. Anything that was lost after that is still
         reported. Acknowledging an id twice changes nothing.
@@ -295,7 +298,8 @@ class BlockingMethods(ABC):
     def upgrade(self, level: int = 0, timeout: float = CALL_TIMEOUT_S) -> int:
         """Raise the cluster's feature level, to enable the features of a new release.
 
-        Every broker must already run that release. The level cannot be lowered again.
+        Every broker must already run that release, unless it is drained and down. The level cannot be lowered
+        again.
 
         Args:
             level: The new feature level, or 0 for the highest level that all brokers support.
@@ -832,3 +836,35 @@ class BlockingMethods(ABC):
             timeout: The timeout in seconds.
         """
         self._call(self._admin().expire_points(before, timeout))
+
+    def accept_loss(
+        self,
+        topic: str | None = None,
+        *,
+        only: Sequence[PendingLoss] | None = None,
+        dry_run: bool = False,
+        timeout: float = CALL_TIMEOUT_S,
+    ) -> list[PendingLoss]:
+        """Give up the unreadable or lost records that the health check reports now, and no others.
+
+        Within seconds, consumers skip the records, and raftlog may then delete them. The consent lapses for
+        any record that becomes readable first. The health check reports each range until you acknowledge it.
+        After a power failure, the partition continues with its remaining records within half a minute.
+
+        Args:
+            topic: The topic's name, or None for all topics.
+            only: The result of a dry run. Any loss that has appeared or grown since then is left alone.
+            dry_run: Only return the losses, and say which restore point has the records of each. This
+                process needs access to the archive's store for that.
+            timeout: The timeout in seconds.
+
+        Returns:
+            The losses that were accepted, or that would be. The list is empty if there are none.
+
+        Raises:
+            UnknownTopic, ConfigError: Nothing was accepted.
+            PermissionDenied: The user may not alter the cluster.
+            NeedsUpgrade: The cluster is below feature level 12.
+            ConnectionLost, RequestTimeout: The losses may have been accepted.
+        """
+        return self._call(self._admin().accept_loss(topic, only=only, dry_run=dry_run, timeout=timeout))

@@ -197,7 +197,9 @@ class TopicMethods(ClusterMethods):
         row = next((row for row in answer.topics if row.name == name), None)
         if row is None:
             raise UnknownTopic(f"there is no topic {name!r}")
-        hosts = {broker for partition in row.partitions for broker in partition.replicas}
+        hosts = {
+            broker for partition in row.partitions for broker in (*partition.replicas, *partition.leaving)
+        }
         brokers = [each for each in answer.brokers if each.id in hosts]
         statuses = await self._statuses(brokers, [name], [row])
         return describe_topics([row], statuses)[0]
@@ -490,8 +492,8 @@ class TopicMethods(ClusterMethods):
         await self._cluster.call_leader(self._cluster.metadata_view, request, timeout=timeout)
 
     async def acknowledge(self, losses: str | Sequence[str], timeout: float = CALL_TIMEOUT_S) -> None:
-        """Acknowledge reports of skipped records or of wrong values in tables, so that the health check stops
-        listing them.
+        """Acknowledge reports of skipped or damaged records, or of wrong values in tables, so that the health
+        check stops listing them.
 
         An id covers only what had been lost when you read the id. Anything that was lost after that is still
         reported. Acknowledging an id twice changes nothing.
@@ -515,7 +517,8 @@ class TopicMethods(ClusterMethods):
     async def upgrade(self, level: int = 0, timeout: float = CALL_TIMEOUT_S) -> int:
         """Raise the cluster's feature level, to enable the features of a new release.
 
-        Every broker must already run that release. The level cannot be lowered again.
+        Every broker must already run that release, unless it is drained and down. The level cannot be lowered
+        again.
 
         Args:
             level: The new feature level, or 0 for the highest level that all brokers support.

@@ -2,8 +2,8 @@
 
 With ``flush="interval"``, a replica whose machine went down may have lost records that it had acknowledged.
 Such a replica (an *amnesiac*) does not vote until it has caught up with a leader. If a majority lost power
-together, no leader can be elected. The partition then continues with the remaining records only if the topic
-sets ``unclean_leader_election``.
+together, no leader can be elected. The partition then continues with the remaining records only if a user
+accepts the loss, or the topic sets ``unclean_leader_election``.
 
 The metadata group has no leader without a majority of its voters, no matter how many other brokers are
 running.
@@ -74,13 +74,10 @@ def _explain_lost_quorum(statuses: Sequence[BrokerStatusResponse], cluster: str)
     )
 
 
-def unclean_election_command(topic: str, cluster: str) -> str:
-    """Return the shell command that enables unclean leader election for a topic, accepting possible data
-    loss.
-    """
-    return shell_command(
-        "raftlog topics alter", topic, config="unclean_leader_election=true", cluster=cluster
-    )
+def accept_loss_command(topic: str | None, cluster: str) -> str:
+    """Return the shell command that accepts the current losses of one topic, or of all topics."""
+    topics = [] if topic is None else [topic]
+    return shell_command("raftlog accept-loss", *topics, cluster=cluster)
 
 
 class LeaderlessDiagnosis:
@@ -137,9 +134,8 @@ class LeaderlessDiagnosis:
                 why = _explain_lost_quorum(statuses, self._cluster)
             elif lost_power(view.replicas, faults.get((view.topic, view.index), {})):
                 why = (
-                    f"{POWER_LOSS_CAUSE}; {unclean_election_command(view.topic, self._cluster)} lets it "
-                    "continue with the remaining "
-                    "records"
+                    f"{POWER_LOSS_CAUSE}; {accept_loss_command(view.topic, self._cluster)} lets it "
+                    "continue with the remaining records"
                 )
             if why and why != self.why(view):
                 log.warning("%s has no leader: %s", view, why)

@@ -102,7 +102,9 @@ async def load_segments(
     leftovers = [
         path
         for name in files
-        if (path := f"{folder}/{name}") not in used and _is_unreferenced(name, base, flushed.index)
+        if (path := f"{folder}/{name}") not in used
+        and _is_unreferenced(name, base, flushed.index)
+        and not _is_covered(name, checkpoint)
     ]
     return LoadedSegments(segments, flushed, leftovers)
 
@@ -129,6 +131,16 @@ def _is_unreferenced(name: str, first_index: int, flushed_index: int) -> bool:
     """
     snapshot = parse_snapshot_name(name)
     return snapshot is None or not first_index - 1 <= snapshot <= flushed_index
+
+
+def _is_covered(name: str, checkpoint: Checkpoint) -> bool:
+    """Return whether a segment or its index file begins within the entries that the checkpoint covers.
+
+    If such a file is not part of the log, it is almost always left over from truncated entries. But it could
+    also hold committed records that a skipped range has hidden, so it stays until the log starts after it.
+    """
+    parsed = parse_segment_name(name.replace(".idx", ".seg"))
+    return parsed is not None and checkpoint.first_index <= parsed[0] <= checkpoint.index
 
 
 async def _load_chain(

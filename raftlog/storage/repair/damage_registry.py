@@ -15,7 +15,7 @@ consent. Until then, their segment stays registered as damaged.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Container, Iterable, Mapping
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 
 import msgspec
@@ -181,11 +181,14 @@ class DamageRegistry:
 
     # -- repair ----------------------------------------------------------------------------------------------
 
-    async def next_damage(self, replica_id: int) -> DamagedData | None:
+    async def next_damage(self, replica_id: int, postponed: Container[int] = ()) -> DamagedData | None:
         """Return the next damage to repair in a replica, or None if no damage is left and the replica is
         running.
 
         A BrokenLog or BrokenSnapshot can be repaired from peers. Any other DamagedData cannot be repaired.
+
+        Args:
+            postponed: The base indexes of the segments to leave out, if the replica's log has been recovered.
         """
         damaged = self.unrecovered.get(replica_id)
         if damaged is not None:
@@ -194,7 +197,7 @@ class DamageRegistry:
         if log is None:
             self.forget(replica_id)
             return None
-        return await self._next_segment(log) or await self._next_snapshot(log)
+        return await self._next_segment(log, postponed) or await self._next_snapshot(log)
 
     async def _try_to_recover(self, damaged: UnrecoveredReplica) -> DamagedData | None:
         spec = damaged.spec
@@ -216,9 +219,11 @@ class DamageRegistry:
             await self._reopen(found)
         return None
 
-    async def _next_segment(self, log: ReplicaLog) -> BrokenLog | None:
+    async def _next_segment(self, log: ReplicaLog, postponed: Container[int]) -> BrokenLog | None:
         known = self._segments.get(log.spec.replica_id, {})
         for base_index, segment in sorted(known.items()):
+            if base_index in postponed:
+                continue
             broken = await find_first_damage(self._disk, segment) if segment in log.segments else None
             if broken is not None and segment in log.segments:
                 return broken
@@ -306,7 +311,7 @@ class DamageRegistry:
         damaged = self.unrecovered.get(broken.segment.spec.replica_id)
         return damaged is None or broken.segment.last_index < damaged.checkpoint.index
 
-    async def find_damaged_ranges(self, broken: BrokenLog) -> list[DamagedRange]:
+    async def find_damaged_ranges(self, segment: Segment) -> list[DamagedRange]:
         """Return the ranges of the damaged segment that have no valid entries.
 
         These are the ranges that :meth:`skip_lost_entries` would skip.
@@ -314,7 +319,7 @@ class DamageRegistry:
         Raises:
             FileNotFoundError: The replica or the segment has been removed.
         """
-        segment, replica_id = broken.segment, broken.segment.spec.replica_id
+        replica_id = segment.spec.replica_id
         if (damaged := self.unrecovered.get(replica_id)) is not None:
             return await find_damaged_ranges(self._disk, segment, damaged.checkpoint)
         log = self._logs.get(replica_id)

@@ -14,7 +14,7 @@ from raftlog.storage.journal.replay import ReferencedFrames, UnrecoveredReplica
 from raftlog.storage.repair.segment_writer import LockSegment, SegmentWriter
 from raftlog.storage.segments.index import write_index
 from raftlog.storage.segments.missing import MissingRecords, OnUnreadable
-from raftlog.storage.segments.segment import Segment, batch_base_offset
+from raftlog.storage.segments.segment import Segment, batch_base_offset, batch_fields
 
 
 async def skip_lost_in_journal(
@@ -39,10 +39,12 @@ async def skip_lost_in_journal(
                 frame = await source.read(replica_id, journaled)
             if frame is not None:
                 held.append(Entry.of(journaled.header, bytes(frame)))
-    if source.unreadable:
-        on_unreadable(last.end_offset, None)
     if not held or damaged.entries[-1].header.index != held[-1].index or held[-1].kind != BATCH:
+        if source.unreadable:
+            raise next(iter(source.unreadable.values()))
         return ()
+    if source.unreadable:
+        on_unreadable(_find_lost_spans(last, held))
     missing: list[MissingRecords] = []
     segment, start, buffers = last, last.end_position, list[Buffer]()
     for number, entry in enumerate(held):
@@ -57,6 +59,20 @@ async def skip_lost_in_journal(
         buffers.append(entry.frame)
     await _save_segment(disk, segment, lock, start, buffers)
     return tuple(missing)
+
+
+def _find_lost_spans(last: Segment, held: Sequence[Entry]) -> list[tuple[int, int]]:
+    """Return the ranges that are missing between the segment ``last`` and the entries in ``held``."""
+    spans, index, offset = [], last.last_index, last.end_offset
+    for number, entry in enumerate(held):
+        if entry.index != index + 1:
+            end = next(batch_base_offset(each.frame) for each in held[number:] if each.kind == BATCH)
+            spans.append(MissingRecords(0, 0, index + 1, entry.index - 1, offset, end).span(last.spec))
+            offset = end
+        index = entry.index
+        if entry.kind == BATCH:
+            offset, _ = batch_fields(entry.frame)
+    return spans
 
 
 def _next_segment(segment: Segment) -> Segment:

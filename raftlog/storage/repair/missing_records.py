@@ -40,7 +40,7 @@ from raftlog.storage.checked_file import decode_checked_as, encode_checked
 from raftlog.storage.disk import Disk, DiskFile, Write
 from raftlog.storage.repair.intact_frames import READ_BYTES, frames_after
 from raftlog.storage.segments.damage import BrokenLog
-from raftlog.storage.segments.index import SparseIndex, read_index, write_index
+from raftlog.storage.segments.index import SparseIndex, read_index, read_summary, write_index
 from raftlog.storage.segments.missing import MissingRecords, OnUnreadable
 from raftlog.storage.segments.scan import scan_frames
 from raftlog.storage.segments.segment import (
@@ -53,7 +53,8 @@ from raftlog.storage.segments.segment import (
     replica_folder,
     segment_path,
 )
-from raftlog.storage.unreadable import UnreadablePage, unreadable_ranges
+from raftlog.storage.snapshot_file import read_snapshot
+from raftlog.storage.unreadable import UnreadablePage, unreadable_error, unreadable_ranges
 
 MISSING_PATH: Final = "MISSING"
 _MAGIC: Final = b"RLOGMISS"
@@ -100,8 +101,6 @@ class _SegmentEnd:
     """The record offset after the segment's last entry."""
     position: int = 0
     """The file position at which the last entry ends, or 0 if unknown."""
-    is_guessed: bool = False
-    """True if the segment may end earlier, because the header of a later segment is unreadable."""
 
     @classmethod
     def of(cls, segment: Segment) -> _SegmentEnd:
@@ -120,8 +119,8 @@ class SegmentScan(NamedTuple):
 
     def check(self, on_unreadable: OnUnreadable) -> None:
         """Call ``on_unreadable`` if the ranges without valid entries may be intact."""
-        if self.is_unreadable and (parts := self.segment.missing):
-            on_unreadable(parts[0].start_offset, parts[-1].end_offset)
+        if self.is_unreadable and self.segment.missing:
+            on_unreadable([part.span(self.segment.spec) for part in self.segment.missing])
 
 
 class _WatchedFile:
@@ -254,24 +253,40 @@ async def skip_lost_entries(
 async def _find_end(disk: Disk, segment: Segment, checkpoint: Checkpoint) -> _SegmentEnd:
     """Determine the last entry of a damaged segment.
 
-    The entry is described in the header of the next flushed segment. If there is no such segment, it is the
-    entry of the journal's checkpoint.
+    The entry precedes the next flushed segment. If there is no such segment, it is the entry of the journal's
+    checkpoint.
+
+    Raises:
+        DamagedData: No file that describes the entry can be read. A guess would extend the segment over the
+            later ones, and hide all their records.
     """
     replica_id = segment.spec.replica_id
     names = [name for name in map(parse_segment_name, await disk.list(replica_folder(replica_id))) if name]
-    is_guessed = False
     for base_index, base_offset in sorted(names):
-        if segment.base_index < base_index <= checkpoint.index:
-            path = segment_path(replica_id, base_index, base_offset)
-            with contextlib.closing(await disk.open(path)) as file:
-                head = await file.read(0, SEGMENT_HEADER_BYTES)
-            is_guessed |= bool(unreadable_ranges(head))
-            with contextlib.suppress(DamagedData):
-                header = decode_segment_header(head, path)
-                return _SegmentEnd(
-                    base_index - 1, header.prev_term, header.prev_crc, base_offset, 0, is_guessed
-                )
-    return _SegmentEnd(checkpoint.index, checkpoint.term, checkpoint.crc, checkpoint.offset, 0, is_guessed)
+        if not segment.base_index < base_index <= checkpoint.index:
+            continue
+        path = segment_path(replica_id, base_index, base_offset)
+        with contextlib.closing(await disk.open(path)) as file:
+            head = await file.read(0, SEGMENT_HEADER_BYTES)
+        with contextlib.suppress(DamagedData):
+            header = decode_segment_header(head, path)
+            return _SegmentEnd(base_index - 1, header.prev_term, header.prev_crc, base_offset)
+        with contextlib.suppress(FileNotFoundError, DamagedData):
+            summary = await read_summary(disk, segment.index_path)
+            if (summary.last_index, summary.end_offset) == (base_index - 1, base_offset):
+                return _SegmentEnd(summary.last_index, summary.last_term, summary.last_crc, base_offset)
+        with contextlib.suppress(FileNotFoundError, DamagedData):
+            snapshot = await read_snapshot(disk, replica_id, base_index - 1)
+            if snapshot.next_offset == base_offset:
+                return _SegmentEnd(snapshot.index, snapshot.term, snapshot.crc, base_offset)
+        if unreadable_ranges(head):
+            raise unreadable_error(path, 0)
+        # A file whose header is still zeros was never flushed. It is left over from entries that Raft has
+        # truncated, so the search continues.
+        if any(head):
+            what = "the header is corrupt, so the end of the damaged segment before it is unknown"
+            raise DamagedData(f"{path}: {what}", path=path, position=0)
+    return _SegmentEnd(checkpoint.index, checkpoint.term, checkpoint.crc, checkpoint.offset)
 
 
 async def _scan_for_lost_ranges(disk: Disk, segment: Segment, end: _SegmentEnd) -> SegmentScan:
@@ -291,7 +306,7 @@ async def _scan_for_lost_ranges(disk: Disk, segment: Segment, end: _SegmentEnd) 
                 break
             await _skip_lost_range(disk, file, found, end, known)
     found.append_position = found.end_position
-    return SegmentScan(found, file.is_unreadable or end.is_guessed)
+    return SegmentScan(found, file.is_unreadable)
 
 
 async def _indexed_crcs(disk: Disk, segment: Segment) -> dict[int, int]:

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import TypeAlias
 
 import msgspec
 
-OnUnreadable: TypeAlias = Callable[[int, int | None], None]
+from raftlog.storage.config import ReplicaSpec
+
+OnUnreadable: TypeAlias = Callable[[Sequence[tuple[int, int]]], None]
 """Called before records are given up that a disk cannot read, and that may therefore be intact. It receives
-their start offset and, if known, their end offset. It raises an error unless the user has accepted the loss.
+their ranges as (start, end) pairs, and raises an error unless the user has accepted the loss of all of them.
 """
 
 
@@ -26,3 +28,13 @@ class MissingRecords(msgspec.Struct, frozen=True, array_like=True):
     """The offset of the first lost record."""
     end_offset: int
     """The offset after the last lost record. It equals ``start_offset`` if the range contained no records."""
+
+    def span(self, spec: ReplicaSpec) -> tuple[int, int]:
+        """Return the (start, end) by which reports and consents name this range, which is never empty.
+
+        These are offsets, except in an internal topic. Its entries have no offsets, so their indexes are
+        used.
+        """
+        if spec.internal:
+            return self.first_index, self.last_index + 1
+        return self.start_offset, max(self.end_offset, self.start_offset + 1)

@@ -29,7 +29,7 @@ from raftlog.storage.segments.segment import Segment, replica_folder
 from raftlog.storage.volumes import compaction
 from raftlog.storage.volumes.bundles import entry_at, position_of
 from raftlog.storage.volumes.reader import VolumeReader
-from raftlog.storage.volumes.restore import restore_volume
+from raftlog.storage.volumes.restore import read_remains, restore_volume
 from raftlog.storage.volumes.salvage import salvage_volume
 from raftlog.storage.volumes.transfer import IncomingVolume, has_volume, read_volume_chunk
 from raftlog.storage.volumes.volume_file import ReadPart, is_volume_name, volume_path
@@ -515,6 +515,13 @@ class ReplicaVolumes:
             self._reader.close_volume(self._spec.replica_id, volume)
             self.damaged.discard(volume)
         return True
+
+    async def find_unreadable(self, volume: Volume, sources: Sequence[ReadPart]) -> list[tuple[int, int]]:
+        """Return the ranges that :meth:`salvage` would leave out although some copy of them may be intact."""
+        unreadable: list[tuple[int, int]] = []
+        async for _ in read_remains(self._disk, self._spec, volume, sources, unreadable.extend):
+            pass
+        return unreadable
 
     async def salvage(
         self, volume: Volume, sources: Sequence[ReadPart], now_ms: int, on_unreadable: OnUnreadable

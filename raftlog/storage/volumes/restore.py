@@ -94,18 +94,21 @@ async def read_remains(
     # file as a single damaged block.
     positions = [HEADER_BYTES, volume.length] if index is None else [*index.positions, index.end]
     offsets = [*([volume.base_offset] if index is None else index.offsets), volume.end_offset]
-    slot = 0
+    slot, reached = 0, volume.base_offset
     while slot < len(positions) - 1:
         if index is not None and (part := await _find_part(index, slot, everywhere)):
             for header, at in iter_frames(part, check=False):
+                reached, _ = batch_fields(part, at)
                 yield part[at : at + header.length]
             slot = index.slot_after(slot, positions[slot] + len(part))
             continue
         position, offset, end = positions[slot], offsets[slot], offsets[slot + 1]
         copies = [await each.read(position, positions[slot + 1] - position) for each in everywhere]
         async for found in _search_block(copies, offset, end):
-            if isinstance(found, int) and any(each.is_unreadable for each in everywhere):
-                on_unreadable(offset, end)
+            if not isinstance(found, int):
+                reached, _ = batch_fields(found)
+            elif found > reached and any(each.is_unreadable for each in everywhere):
+                on_unreadable([(reached, found)])
             yield found
         slot += 1
 

@@ -7,6 +7,8 @@ from typing import Any
 
 import pytest
 
+from raftlog import PendingLoss
+from raftlog.client.admin.sync_methods import AllMethods
 from raftlog.client.admin.topics import Admin
 from raftlog.controller.reconcile import Policy
 from simulator.environment.loop import ConditionTimeout
@@ -47,7 +49,15 @@ def all_but(lost: int, count: int = RECORDS) -> list[int]:
     return [each for each in range(count) if each != lost]
 
 
-def consent(host: Host) -> None:
+def accept(host: Host, topic: str | None = TOPIC, **options: Any) -> list[PendingLoss]:
+    """Call ``log.accept_loss``, and give the brokers time to act on it."""
+
+    accepted = host.cluster.run(AllMethods(host.client("admin")).accept_loss(topic, **options), node="admin")
+    host.loop.run_for(0.0 if options.get("dry_run") else 6.0)
+    return accepted
+
+
+def enable_setting(host: Host) -> None:
     async def alter() -> None:
         await Admin(host.client("admin")).alter_topic(TOPIC, config={"unclean_leader_election": True})
 
@@ -70,22 +80,23 @@ def test_only_what_no_replica_has_is_lost(host: Host, lost: int, is_restarted: b
         host.cluster.start_all()
     assert read_all(host) == (all_but(lost), [(lost, lost + 1)])
     assert f"offset {lost}, " in problems(host)["missing"]
-    assert "unclean_leader_election=true" in problems(host)["missing"]
+    assert f"`raftlog accept-loss {TOPIC} " in problems(host)["missing"]
     for broker_id in range(3):
         restart(host, broker_id)
     host.produce(5)
     scrub(host)
     assert read_all(host) == (all_but(lost, host.count), [(lost, lost + 1)])
-    consent(host)
+    assert [(each.cause, each.start_offset) for each in accept(host)] == [("corrupt", lost)]
     assert read_all(host) == (all_but(lost, host.count), [])
-    assert problems(host) == {}
+    assert f"skips the damaged records at offset {lost} " in problems(host)["missing"]
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("lost", [25, 75])
-@pytest.mark.parametrize("fate", ["returns", "disk is lost", "given up"])
+@pytest.mark.parametrize("fate", ["returns", "disk is lost", "given up", "given up by the setting"])
 def test_nothing_is_skipped_while_the_last_copy_is_merely_down(host: Host, fate: str, lost: int) -> None:
-    consent(host)
+    if fate != "given up":
+        enable_setting(host)
     away, gone = host.leader_id, set()
     controllers = Reassignments(host.cluster, Policy(replace_after_ms=3000), gone)
     controllers.run_controller()
@@ -96,15 +107,19 @@ def test_nothing_is_skipped_while_the_last_copy_is_merely_down(host: Host, fate:
     with pytest.raises(ConditionTimeout):
         host.consume()
     host.loop.kill("consumer")
-    assert f"offsets {lost} and {lost}, " in problems(host)["repair"]
+    assert f"offset {lost}, " in problems(host)["repair"]
     if fate == "returns":
         host.cluster.start_broker(away)
         assert read_all(host) == (list(range(RECORDS)), [])
         return
-    if fate == "given up":
-        controllers.drain([away], True)
-    else:
+    assert accept(host) == [], "the copy of a broker that is merely down cannot be given up"
+    if fate == "disk is lost":
         gone.add(away)
+    else:
+        controllers.drain([away], True)
+    if fate == "given up":
+        host.loop.run_for(10.0)
+        assert [(each.cause, each.brokers) for each in accept(host)] == [("drained", (away,))]
     assert read_all(host) == (all_but(lost), [])
     host.wait(lambda: host.find(new) and not host.replica(new).assignment.leaving, 120)
     assert host.replica(new).log.missing_ranges() == [(lost, lost + 1)]
@@ -191,7 +206,7 @@ def test_lost_records_are_subtracted_from_the_count_once(host: Host) -> None:
 
 @pytest.mark.slow
 def test_an_accepted_loss_of_the_newest_record_is_skipped(host: Host) -> None:
-    consent(host)
+    enable_setting(host)
     lost = RECORDS - 1
     for broker_id in range(3):
         spoil(host, broker_id, lost)

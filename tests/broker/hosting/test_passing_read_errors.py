@@ -9,7 +9,7 @@ from contextlib import closing
 import pytest
 
 from raftlog.broker.hosting import replica_repair
-from raftlog.broker.partitions import loss_guard
+from raftlog.broker.requests import consents
 from raftlog.client.admin.groups import GroupAdmin
 from raftlog.client.admin.topics import Admin
 from raftlog.errors import InvalidTopic
@@ -22,7 +22,7 @@ from simulator.environment.sim_cluster import broker_name
 from simulator.faults.half_working import empty_caches, end_read_errors
 from tests.broker.archiving.archive_kit import Site
 from tests.broker.host_kit import TOPIC, Host
-from tests.broker.hosting.test_lost_everywhere import consent, spoil
+from tests.broker.hosting.test_lost_everywhere import accept, enable_setting, spoil
 from tests.broker.hosting.test_only_replica import read_all
 from tests.broker.hosting.test_replica_repair import restart
 from tests.broker.hosting.test_unreadable_disks import problems, scrub
@@ -35,7 +35,7 @@ LASTING_S = 40
 
 @pytest.fixture(autouse=True)
 def short_faults_count_as_lasting(monkeypatch: pytest.MonkeyPatch) -> None:
-    for module in (loss_guard, replica_repair):
+    for module in (consents, replica_repair):
         monkeypatch.setattr(module, "LASTING_S", LASTING_S)
 
 
@@ -85,6 +85,18 @@ def assert_whole(host: Host) -> None:
     assert problems(host) == {}
 
 
+def acknowledge_all(host: Host) -> list[str]:
+    """Acknowledge the reports of losses, and return what they said."""
+
+    async def acknowledge() -> list[str]:
+        admin = Admin(host.client("admin"))
+        losses = (await admin.describe_cluster()).losses
+        await admin.acknowledge([each.id for each in losses])
+        return [each.what for each in losses]
+
+    return host.cluster.run(acknowledge(), node="admin")
+
+
 @pytest.mark.quick_cases("1")
 @pytest.mark.parametrize("host", [1, 3], indirect=True)
 def test_compaction_waits_for_records_that_no_disk_can_read(host: Host) -> None:
@@ -93,8 +105,8 @@ def test_compaction_waits_for_records_that_no_disk_can_read(host: Host) -> None:
     alter(host, cleanup_policy="compact")
     host.loop.run_for(LASTING_S + 30)
     assert not host.leader.log.volumes.listed
-    assert "between offsets 4 and 5" in problems(host)["repair"]
-    assert "unclean_leader_election=true" in problems(host)["repair"]
+    assert "at offsets 4 to 5" in problems(host)["repair"]
+    assert f"`raftlog accept-loss {TOPIC} " in problems(host)["repair"]
     assert "missing" not in problems(host)
     alter(host, cleanup_policy="delete")
     end_read_errors(host.cluster)
@@ -142,7 +154,8 @@ def test_a_replica_that_cannot_rebuild_its_state_waits(host: Host, outcome: str)
     assert list(problems(host)) == ["repair"]
     assert "cannot be written or read" in problems(host)["repair"]
     if outcome == "is accepted":
-        consent(host)
+        accept(host)
+        assert len(acknowledge_all(host)) == 1
         host.produce(3)
         assert host.leader.log.missing_ranges()
         assert host.cluster.disks[0].content(path) == before
@@ -171,12 +184,13 @@ def test_all_replicas_rejoin_as_soon_as_a_loss_is_accepted(host: Host, page: int
     last_index, last_term = last.last_index, last.last_term
     fail_reads(host, segment=-1, page=page)
     restart_all()
-    consent(host)
+    accept(host)
     host.produce(3)
-    host.loop.run_for(LASTING_S - 5)
-    assert problems(host) == {}
+    assert acknowledge_all(host)
     for broker_id in range(3):
         assert host.replica(broker_id).node._node.log.term(last_index) == last_term
+    host.loop.run_for(LASTING_S)
+    assert problems(host) == {}
 
 
 @pytest.mark.quick_cases("True")
@@ -277,27 +291,44 @@ def test_a_peer_that_cannot_read_a_record_is_not_taken_to_lack_it(host: Host, ou
         end_read_errors(host.cluster)
         assert_whole(host)
     else:
-        consent(host)
+        accept(host)
         offsets, errors = read_all(host)
         assert (errors, set(range(RECORDS)) - set(offsets) <= {4, 5}, 5 in offsets) == ([], True, False)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("is_lasting", [False, True])
-def test_a_standing_consent_does_not_make_a_short_fault_final(host: Host, is_lasting: bool) -> None:
-    host.loop.on_step = None
-    consent(host)
+@pytest.mark.quick_cases("1")
+@pytest.mark.parametrize("host", [1, 3], indirect=True)
+def test_the_setting_never_skips_or_deletes_unreadable_records(host: Host) -> None:
+    enable_setting(host)
     fail_reads(host)
-    assert read_all(host) == ([each for each in range(RECORDS) if not 4 <= each <= 5], [])
-    host.loop.run_for(LASTING_S - 20)
-    assert not host.leader.log.volumes.listed
-    if is_lasting:
-        host.wait(lambda: host.leader.log.start_offset > 6, 180)
-        assert host.leader.log.missing_ranges() == [(4, 6)]
-    else:
-        end_read_errors(host.cluster)
-        host.wait(lambda: not host.leader.log.missing_ranges())
-        assert_whole(host)
+    meet_fault(host)
+    host.loop.run_for(2 * LASTING_S)
+    _, ((first, _),) = read_all(host)
+    assert first == 4
+    assert not host.leader.log.missing
+    end_read_errors(host.cluster)
+    assert_whole(host)
+
+
+@pytest.mark.quick_cases("1")
+@pytest.mark.parametrize("host", [1, 3], indirect=True)
+def test_enabling_the_setting_again_accepts_only_lasting_faults(host: Host) -> None:
+    host.loop.on_step = None
+    enable_setting(host)
+    fail_reads(host)
+    meet_fault(host)
+    enable_setting(host)
+    host.loop.run_for(LASTING_S)
+    assert not host.leader.log.missing_ranges()
+    fail_reads(host, segment=1)
+    with pytest.raises(ConditionTimeout):
+        host.cluster.run(host._consume("earliest", 17), node="consumer", seconds=8.0)
+    host.loop.kill("consumer")
+    enable_setting(host)
+    host.loop.run_for(10.0)
+    assert host.leader.log.missing_ranges() == [(4, 6)]
+    assert acknowledge_all(host) == [f"{TOPIC}[0] skips the damaged records at offsets 4 to 5"]
+    assert [each.start_offset for each in accept(host, dry_run=True)] == [20]
 
 
 @pytest.mark.quick_cases("restart-1")
@@ -347,7 +378,7 @@ def test_a_volume_that_no_disk_can_read_is_kept(outcome: str) -> None:
         end_read_errors(host.cluster)
         assert read_all(host) == (before, [])
     else:
-        consent(host)
+        accept(host)
         host.wait(lambda: host.leader_id is not None and host.leader.log.missing_ranges(), 180)
         assert len(before) / 2 < len(read_all(host)[0]) < len(before)
     host.close()

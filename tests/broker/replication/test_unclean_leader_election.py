@@ -8,10 +8,12 @@ import pytest
 
 from raftlog.client.admin.groups import GroupAdmin
 from raftlog.client.admin.health import judge
+from raftlog.client.admin.sync_methods import AllMethods
 from raftlog.client.admin.topics import Admin
 from raftlog.client.producer.core import ProducerCore
 from raftlog.config import ProducerConfig
 from raftlog.errors import DeliveryTimeout, RequestTimeout
+from raftlog.record.gap import GAP_OFFSETS
 from simulator.environment.disk import CrashMode
 from simulator.environment.sim_cluster import broker_name
 from tests.broker.host_kit import TOPIC, Host
@@ -50,7 +52,8 @@ def test_a_replica_that_kept_more_entries_than_the_new_leader_is_replaced(fresh:
 
 
 @pytest.mark.slow
-def test_unclean_election_can_be_enabled_on_a_leaderless_partition() -> None:
+@pytest.mark.parametrize("way", ["command", "setting"])
+def test_the_loss_can_be_accepted_on_a_leaderless_partition(way: str) -> None:
     host = Host(25, topic={"flush": "interval", "flush_interval_ms": 2_000})
     host.produce(3)
     host.loop.run_for(2.5)
@@ -62,7 +65,7 @@ def test_unclean_election_can_be_enabled_on_a_leaderless_partition() -> None:
         host.cluster.start_broker(broker_id)
     host.loop.run_for(90.0)
     assert host.leader_id is None
-    command = f"`raftlog topics alter {TOPIC} --config unclean_leader_election=true --cluster sim`"
+    command = f"`raftlog accept-loss {TOPIC} --cluster sim`"
 
     async def allow() -> None:
         client = host.client("operator")
@@ -80,7 +83,11 @@ def test_unclean_election_can_be_enabled_on_a_leaderless_partition() -> None:
             await producer.send(TOPIC, b"x", None, (), None, None)
         assert command in str(told.value)
         producer.sender.stop()
-        await Admin(client).alter_topic(TOPIC, {"unclean_leader_election": True}, timeout=60.0)
+        if way == "setting":
+            await Admin(client).alter_topic(TOPIC, {"unclean_leader_election": True}, timeout=60.0)
+        else:
+            [loss] = await AllMethods(client).accept_loss(TOPIC)
+            assert (loss.cause, loss.start_offset, loss.end_offset) == ("power", 3, None)
         await client.close()
 
     host.cluster.run(allow(), node="operator")
@@ -88,4 +95,12 @@ def test_unclean_election_can_be_enabled_on_a_leaderless_partition() -> None:
     assert host.leader.machine.next_offset == 3
     host.produce(1)
     host.wait(host.is_equal)
+    assert host.leader.machine.next_offset > GAP_OFFSETS
+    # The command has covered one power failure, whereas the setting covers all.
+    host.loop.run_for(2.5)
+    for broker_id in range(3):
+        host.cluster.cut_power(broker_id, CrashMode.NONE)
+    host.cluster.start_all()
+    host.loop.run_for(90.0)
+    assert (host.leader_id is None) == (way == "command")
     host.close()

@@ -58,7 +58,7 @@ from raftlog.net.rpc_cluster import (
     ImageRequest,
     ReportRequest,
 )
-from raftlog.net.rpc_losses import AcknowledgeLossesRequest, StoreLossRequest
+from raftlog.net.rpc_losses import AcceptLossesRequest, AcknowledgeLossesRequest, StoreLossRequest
 from raftlog.net.rpc_processors import (
     CountDeadLettersRequest,
     GroupStatusRequest,
@@ -112,6 +112,7 @@ from raftlog.net.rpc_transactions import (
     OutcomesRequest,
     WriteMarkersRequest,
 )
+from raftlog.record.consents import KnownLoss
 from raftlog.record.restores import Restore
 from raftlog.record.schedule import Schedule
 from raftlog.record.volume import Volume
@@ -261,6 +262,13 @@ STRATEGIES: dict[type[Any], st.SearchStrategy[Any]] = {
     StoreLossRequest: st.builds(StoreLossRequest, names, st.just("skipped") | names, numbers),
     AcknowledgeLossesRequest: st.builds(
         AcknowledgeLossesRequest, st.dictionaries(numbers, numbers, max_size=2)
+    ),
+    AcceptLossesRequest: st.builds(
+        AcceptLossesRequest,
+        st.lists(
+            st.builds(KnownLoss, topic_ids, numbers, st.just("accepted") | names, numbers, numbers),
+            max_size=2,
+        ),
     ),
     KeepOffsetsRequest: st.builds(KeepOffsetsRequest, topic_ids, numbers, names),
     DeleteGroupRequest: st.builds(DeleteGroupRequest, topic_ids, numbers, names),

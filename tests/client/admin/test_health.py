@@ -22,6 +22,7 @@ from raftlog.client.admin.descriptions import (
     TopicDescription,
 )
 from raftlog.client.admin.health import Health, judge
+from raftlog.client.admin.pending_losses import PendingLoss
 from raftlog.config import BrokerConfig
 from raftlog.net.rpc import AMNESIAC
 from raftlog.security.authority import VALIDITY, Authority
@@ -144,17 +145,15 @@ def powerless(topic_name: str, *faulty: int, **config: Any) -> TopicDescription:
     return TopicDescription(topic_name, "t", {"flush": "interval"} | config, [stuck])
 
 
-def test_partitions_that_lost_power_need_unclean_election_to_be_allowed() -> None:
+def test_partitions_that_lost_power_need_a_consent() -> None:
     health = judge(cluster(), [powerless("orders", 0, 1, 2)])
     assert (health.state, kinds(health)) == ("failing", ["power"])
     assert str(health) == (
         "orders[0] cannot be written or read: most of its replicas lost power together and may lack their "
-        "last records: `raftlog topics alter orders --config unclean_leader_election=true` lets it continue "
-        "with the remaining records"
+        "last records: `raftlog accept-loss orders` lets it continue with the remaining records"
     )
     several = str(judge(cluster(), [powerless("orders", 0, 1), powerless("payments", 1, 2)]))
-    assert "alter orders" in several
-    assert several.endswith("; do the same for payments")
+    assert "`raftlog accept-loss` lets them continue" in several
     allowed = judge(cluster(), [powerless("orders", 0, 1, unclean_leader_election=True)])
     assert "wait half a minute" in str(allowed)
     others = judge(cluster(b1={"state": "lost"}, b2={"state": "lost"}), [powerless("orders", 0)])
@@ -262,13 +261,13 @@ def test_health_of_a_real_cluster(real: LocalCluster) -> None:
 
 
 def test_records_lost_by_a_sole_replica_are_reported() -> None:
-    lacks = msgspec.structs.replace(partition(), replicas=[0], missing=[(100, 250), (300, 301)])
+    pending = [PendingLoss("orders", "t", 0, "corrupt", *each) for each in [(100, 250), (300, 301)]]
+    lacks = msgspec.structs.replace(partition(), replicas=[0], pending_losses=pending)
     health = judge(cluster(), [topic(lacks)])
     assert (health.state, kinds(health)) == ("attention", ["missing"])
-    assert "orders[0] has lost the records at offset 100 to 249, 300," in str(health)
+    assert "orders[0] has lost the records at offsets 100 to 249, 300," in str(health)
     assert "raftlog consume orders --skip-unreadable" in str(health)
-    accepts = msgspec.structs.replace(topic(lacks), config={"unclean_leader_election": True})
-    assert judge(cluster(), [accepts]).state == "well"
+    assert "raftlog accept-loss orders" in str(health)
 
 
 def test_sole_replica_that_cannot_run_is_reported() -> None:

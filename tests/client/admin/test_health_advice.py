@@ -19,6 +19,7 @@ from raftlog.client.admin.former_data import FormerDataDescription, RemovedFolde
 from raftlog.client.admin.health import Health, judge
 from raftlog.client.admin.health.deployments import deployment_problems
 from raftlog.client.admin.losses import LossDescription
+from raftlog.client.admin.pending_losses import PendingLoss
 from raftlog.client.admin.queues import QueueDescription
 from raftlog.deployment.status import DeploymentStatus
 from raftlog.net.rpc import AMNESIAC
@@ -60,16 +61,21 @@ def reports_on_brokers(cluster: d.ClusterDescription) -> Iterator[Health]:
         {"former_data": [FormerDataDescription("old", ["h:/data"], 1, [], "")]},
         {"removed_folders": [RemovedFolderDescription(3, "h:/data", 1)]},
         {"losses": [LossDescription("1-5", "skipped", NAME, 5, 0)]},
+        {"losses": [LossDescription("3-1", "damaged", "", None, 0, f"{TOPIC.name}[0] skips offset 4")]},
+        {"internal": [replace(TOPIC, partitions=[replace(PARTITION, faults={0: WAITS_FOR_BROKERS})])]},
         {"losses": [LossDescription("2-1", "sibling_values", NAME, None, 0)]},
     ):
         yield judge(replace(cluster, **fields), [TOPIC])
 
 
 def reports_on_topics(cluster: d.ClusterDescription) -> Iterator[Health]:
+    pending = [PendingLoss(TOPIC.name, "t", 0, each, 1, 5) for each in ("unreadable", "corrupt", "drained")]
     for fields in (
         {"leader": None, "faults": dict.fromkeys(range(3), AMNESIAC)},
         {"leader": None, "faults": dict.fromkeys(range(3), WAITS_FOR_BROKERS)},
-        {"missing": [(1, 5)], "lagging": [1], "listed_volumes": 10**7},
+        {"leader": None, "faults": dict.fromkeys(range(3), "damaged")},
+        {"pending_losses": pending, "faults": {0: WAITS_FOR_BROKERS}},
+        {"lagging": [1], "listed_volumes": 10**7},
         {"has_overdue_transaction": True, "forgets_task_ids": True},
     ):
         yield judge(cluster, [replace(TOPIC, partitions=[replace(PARTITION, **fields)])])

@@ -9,13 +9,15 @@ from raftlog.client.admin.health.archive import unsaved_s
 from raftlog.client.admin.health.phrases import brokers_phrase, counted, format_names, is_or_are, nodes_phrase
 from raftlog.client.admin.health.report import Problem
 from raftlog.client.admin.health.survey import Survey
+from raftlog.client.admin.pending_losses import CORRUPT, DRAINED, UNREADABLE
 from raftlog.client.cluster.leaderless import (
     POWER_LOSS_CAUSE,
     RECOVER_ADVICE,
+    accept_loss_command,
     lost_power,
-    unclean_election_command,
 )
 from raftlog.net.rpc_repair import WAITS_FOR_BROKERS, WAITS_FOR_DISK
+from raftlog.record.consents import name_ranges
 from raftlog.util.commands import shell_command
 from raftlog.util.visible import visible
 
@@ -52,9 +54,8 @@ def power_losses(survey: Survey) -> Iterator[Problem]:
         "power",
         "failing",
         f"{format_names(stuck)} cannot be written or read: {POWER_LOSS_CAUSE}",
-        f"{unclean_election_command(asked[0], cluster)} lets "
+        f"{accept_loss_command(None if asked[1:] else asked[0], cluster)} lets "
         f"{'it' if len(stuck) == 1 else 'them'} continue with the remaining records"
-        + (f"; do the same for {format_names(asked[1:])}" if asked[1:] else "")
         if asked
         else "wait half a minute; the topic settings let these partitions continue with the remaining "
         "records",
@@ -65,16 +66,16 @@ def damaged_partitions(survey: Survey) -> Iterator[Problem]:
     """Report partitions in which no replica can run. Their data is kept on disk."""
     for topic in survey.all_topics:
         for each in topic.partitions:
-            if _is_damaged(each, survey.cluster) and not (
-                _needs_unclean_election(each) or _find_fault(each, WAITS_FOR_DISK)
-            ):
+            if _is_damaged(each, survey.cluster) and not (_needs_unclean_election(each) or _is_blocked(each)):
                 broker, fault = next(iter(each.faults.items()))
                 yield Problem(
                     "damaged",
                     "failing",
                     f"{topic.name}[{each.index}] cannot be written or read, because its replica on broker "
                     f"{broker} is not running ({fault})",
-                    "keep its data, and see docs/operate/cluster-failures.md for how to recover",
+                    f"keep its data; {_restore_advice(survey)}"
+                    if _is_internal(survey, topic)
+                    else "keep its data, and see docs/operate/cluster-failures.md for how to recover",
                 )
 
 
@@ -112,41 +113,75 @@ def blocked_repairs(survey: Survey) -> Iterator[Problem]:
     for topic in survey.all_topics:
         for each in topic.partitions:
             if fault := _find_fault(each, WAITS_FOR_BROKERS):
-                yield Problem(
-                    "repair",
-                    "attention",
-                    f"a replica of {visible(topic.name)}[{each.index}] {visible(fault)}",
-                    "bring those brokers back; if their disks are lost for good, see "
-                    "docs/operate/cluster-failures.md for how to accept the loss",
-                )
-            elif fault := _find_fault(each, WAITS_FOR_DISK):
-                yield _unreadable_records(survey, topic, each, fault)
+                yield _awaited_brokers(survey, topic, each, fault)
+            if _find_fault(each, WAITS_FOR_DISK) or _name_losses(survey, topic, each, UNREADABLE):
+                yield _unreadable_records(survey, topic, each)
 
 
-def _unreadable_records(
+def _awaited_brokers(
     survey: Survey, topic: TopicDescription, partition: PartitionDescription, fault: str
 ) -> Problem:
-    brokers = sorted(broker for broker, each in partition.faults.items() if WAITS_FOR_DISK in each)
-    is_down = partition.leader is None
-    effect = (
-        "the partition cannot be written or read"
-        if is_down
-        else "consumers, compaction and archiving stop there"
-    )
-    if topic.config.get("unclean_leader_election"):
-        otherwise = (
-            "the topic accepts the loss, so the records are given up once the fault has lasted ten minutes"
-        )
+    accept = f"{accept_loss_command(topic.name, survey.cluster.name)} gives up their copies of those records"
+    if _is_internal(survey, topic):
+        otherwise = _restore_advice(survey)
+    elif _name_losses(survey, topic, partition, DRAINED):
+        otherwise = f"if their disks are lost for good, {accept}"
     else:
-        command = unclean_election_command(topic.name, survey.cluster.name)
-        otherwise = f"if the fault is permanent, {command} accepts this loss and any later one"
+        drain = survey.command("raftlog drain", "BROKER")
+        otherwise = f"if their disks are lost for good, run {drain} for each, and then {accept}"
     return Problem(
         "repair",
-        "failing" if is_down else "attention",
-        f"a replica of {visible(topic.name)}[{partition.index}] {visible(fault)}; {effect}",
-        f"check the disk of {brokers_phrase(brokers)}; the files are kept, and everything continues when "
-        f"they are readable again; {otherwise}",
+        "failing" if partition.leader is None else "attention",
+        f"a replica of {visible(topic.name)}[{partition.index}] {visible(fault)}",
+        f"bring those brokers back; {otherwise}",
     )
+
+
+def _unreadable_records(survey: Survey, topic: TopicDescription, partition: PartitionDescription) -> Problem:
+    name = f"{visible(topic.name)}[{partition.index}]"
+    brokers = sorted(broker for broker, each in partition.faults.items() if WAITS_FOR_DISK in each)
+    command = accept_loss_command(topic.name, survey.cluster.name)
+    otherwise = f"if the fault is permanent, {command} gives up these records"
+    if place := _name_losses(survey, topic, partition, UNREADABLE):
+        what = f"no disk can read the records of {name} at {place}"
+    else:
+        what = f"a replica of {name} {visible(_find_fault(partition, WAITS_FOR_DISK))}"
+        if _is_internal(survey, topic) and len({*partition.replicas, *partition.faults}) > 1:
+            otherwise = _restore_advice(survey)
+    if partition.leader is None:
+        effect = "the partition cannot be written or read"
+    else:
+        effect = "consumers, compaction, archiving and new replicas stop there"
+    return Problem(
+        "repair",
+        "failing" if partition.leader is None else "attention",
+        f"{what}; {effect}",
+        f"check the disk of {brokers_phrase(brokers or sorted(partition.faults))}; the files are kept, and "
+        f"everything continues when they are readable again; {otherwise}",
+    )
+
+
+def _is_internal(survey: Survey, topic: TopicDescription) -> bool:
+    return any(each.name == topic.name for each in survey.cluster.internal)
+
+
+def _restore_advice(survey: Survey) -> str:
+    return (
+        "this internal topic cannot skip records, so if they are gone for good, run "
+        f"{survey.command('raftlog shutdown', force=True)}, and go back to a restore point with "
+        f"{survey.command('raftlog archive restore', to='POINT')}, or to a copy of the data directories"
+    )
+
+
+def _name_losses(survey: Survey, topic: TopicDescription, partition: PartitionDescription, cause: str) -> str:
+    """Return a phrase that names the pending losses with this cause, or an empty string if there are none."""
+    losses = [each for each in partition.pending_losses if each.cause == cause]
+    ranges = [(each.start_offset, each.end_offset or 0) for each in losses]
+    return name_ranges(ranges, is_internal=_is_internal(survey, topic)) if ranges else ""
+
+
+def _is_blocked(partition: PartitionDescription) -> bool:
+    return bool(_find_fault(partition, WAITS_FOR_DISK) or _find_fault(partition, WAITS_FOR_BROKERS))
 
 
 def _find_fault(partition: PartitionDescription, phrase: str) -> str:
@@ -155,23 +190,21 @@ def _find_fault(partition: PartitionDescription, phrase: str) -> str:
 
 
 def missing_records(survey: Survey) -> Iterator[Problem]:
-    """Report records that all replicas have lost. Topics whose settings accept data loss are skipped."""
-    cluster = survey.cluster.name
+    """Report records that all replicas have lost, and at which consumers stop.
+
+    Once consumers skip such records, ``wrong_results.stored_losses`` reports them instead.
+    """
     for topic in survey.all_topics:
         for each in topic.partitions:
-            if each.missing and not topic.config.get("unclean_leader_election"):
-                ranges = [
-                    f"{first} to {end - 1}" if end - first > 1 else f"{first}" for first, end in each.missing
-                ]
+            if place := _name_losses(survey, topic, each, CORRUPT):
                 skip = survey.command("raftlog consume", topic.name, skip_unreadable=True)
+                accept = accept_loss_command(topic.name, survey.cluster.name)
                 yield Problem(
                     "missing",
                     "attention",
-                    f"{topic.name}[{each.index}] has lost the records at offset {format_names(ranges)}, and "
-                    "no other replica has them",
-                    f"{skip} reads the remaining records, and "
-                    f"{unclean_election_command(topic.name, cluster)} lets "
-                    "all consumers skip the lost ones, and any that are lost later",
+                    f"{topic.name}[{each.index}] has lost the records at {place}, and no other replica has "
+                    "them",
+                    f"{skip} reads the remaining records, and {accept} lets all consumers skip the lost ones",
                 )
 
 
@@ -182,7 +215,8 @@ def lagging_replicas(survey: Survey) -> Iterator[Problem]:
         f"{topic.name}[{each.index}]": each
         for topic in survey.all_topics
         for each in topic.partitions
-        if each.leader is not None and each.lagging
+        # A replica cannot catch up past records whose repair is blocked, which ``blocked_repairs`` reports.
+        if each.leader is not None and each.lagging and not _is_blocked(each)
     }
     if behind:
         brokers = sorted({broker for each in behind.values() for broker in each.lagging})

@@ -13,7 +13,7 @@ from raftlog.client.admin.health.report import Problem
 from raftlog.client.admin.health.survey import Survey
 from raftlog.client.admin.losses import LossDescription
 from raftlog.errors import ConfigError
-from raftlog.record.losses import recovery_advice
+from raftlog.record.losses import DAMAGED, recovery_advice
 from raftlog.record.table_findings import TABLES_PREFIX, parse_findings, parse_long_history
 from raftlog.record.worker_status import REMEMBERED_S
 from raftlog.util.commands import shell_command
@@ -62,6 +62,11 @@ def explain_loss(loss: LossDescription, cluster: str) -> Problem:
     """
     group = f"group {visible(loss.group)}" if loss.group else "another group"
     since = f"since {datetime.fromtimestamp(loss.start_ms / 1000, UTC):%Y-%m-%d %H:%M} UTC"
+    if loss.cause == DAMAGED:
+        what, topic = visible(loss.what) or "further partitions have lost records", loss.what.split("[")[0]
+        points = shell_command("raftlog archive points", topic=topic or None, cluster=cluster)
+        do = f"if you need the records, send them again, or look for a restore point with {points}"
+        return Problem("missing", "attention", f"{what} ({since})", do)
     if loss.records is not None:
         what = f"{group} has skipped up to {loss.records:,} records that were deleted unread ({since})"
         return Problem("skipped", "attention", what, _skipped_advice(loss.group or "GROUP", cluster))

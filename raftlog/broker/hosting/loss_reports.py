@@ -1,0 +1,185 @@
+"""Keeps the metadata's record of each partition's losses up to date (see ``record/consents.py``).
+
+The leader of a partition reports the ranges that are skipped without a consent, and the transactions that a
+loss has aborted. It also removes each consent that is no longer needed, so that it cannot cover a later
+fault.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator, Sequence
+from typing import Any, Final, NamedTuple
+
+from msgspec.structs import replace
+
+from raftlog.broker.hosting.replica_table import ReplicaTable
+from raftlog.broker.metadata.metadata_service import MetadataService
+from raftlog.broker.partitions.assigned_replica import AssignedReplica
+from raftlog.broker.partitions.host import PartitionHost
+from raftlog.broker.partitions.partition_replica import PartitionReplica
+from raftlog.broker.queues.task_finder import batches_of
+from raftlog.errors import DamagedData, RaftlogError
+from raftlog.record.consents import (
+    ABORTED,
+    ACCEPTED,
+    CONSENTS_LEVEL,
+    POWER,
+    REPORTED,
+    KnownLoss,
+    covers,
+    name_ranges,
+    ranges_of,
+    skip_report,
+)
+from raftlog.record.control import ANY_PRODUCER_ID
+from raftlog.record.losses import DAMAGED, LOSSES_LEVEL
+from raftlog.record.runs import Runs
+from raftlog.state.aborted import UnmarkedAbort
+from raftlog.state.metadata_commands import ChangeKnownLosses, StoreLoss
+from raftlog.storage.segments.segment import batch_fields
+
+logger = logging.getLogger("raftlog.broker")
+
+_READ_BYTES: Final = 1 << 20
+_BACKOFF_MAX_MS: Final = 3_600_000
+"""The longest time between two attempts to read a lost range. Each attempt may scan a whole segment."""
+
+
+class _Backoff(NamedTuple):
+    """Says when a leader first saw these losses, and when it tries again to read their ranges."""
+
+    known: Sequence[KnownLoss]
+    since_ms: int
+    retry_at_ms: int
+
+
+class LossReports:
+    """Reviews the losses of the partitions that one broker leads."""
+
+    def __init__(self, host: PartitionHost, metadata: MetadataService, replicas: ReplicaTable) -> None:
+        self._host = host
+        self._metadata = metadata
+        self._replicas = replicas
+        self._backoffs: dict[int, _Backoff] = {}
+        self._reported_before_upgrade: set[KnownLoss] = set()
+        """Below feature level 12, the metadata cannot say what has been reported. A report may then return
+        after a restart or an election, although it was acknowledged.
+        """
+
+    async def review(self) -> None:
+        """Report new losses, and remove what has lapsed. A step that fails is repeated by the next call."""
+        host = self._host
+        if host.feature_level < LOSSES_LEVEL or not host.is_in_contact_with_metadata_leader:
+            return
+        for replica_id in self._backoffs.keys() - self._replicas.by_id.keys():
+            del self._backoffs[replica_id]
+        for replica in [each for each in self._replicas.by_partition.values() if each.staged is not None]:
+            spec = replica.log.spec
+            known = host.image.known_losses_of(spec.topic_id, spec.partition)
+            try:
+                await self._report(replica, known)
+                if known and self._is_due(replica, known):
+                    await self._remove_lapsed(replica, known)
+            # FileNotFoundError means that the replica was deleted in the meantime.
+            except (RaftlogError, FileNotFoundError) as error:
+                logger.warning("the losses of %s cannot be reviewed now: %s", replica.name, error)
+
+    async def _report(self, replica: AssignedReplica[Any], known: Sequence[KnownLoss]) -> None:
+        spec, wall_ms = replica.log.spec, self._host.wall_ms()
+        lost = _lost_ranges(replica)
+        skipped = replica.skipped if isinstance(replica, PartitionReplica) else frozenset()
+        if not (lost or skipped or known):
+            return
+        reported, new = ranges_of(known, ACCEPTED, REPORTED), list[tuple[KnownLoss, str]]()
+        skips_all = not isinstance(replica, PartitionReplica) or replica.settings.unclean_leader_election
+        for start, end in sorted(skipped.union(lost if skips_all else ())):
+            if not covers(reported, max(start, _first_offset(replica)), end):
+                report = skip_report(spec.topic, spec.partition, start, end, is_internal=spec.internal)
+                new.append((KnownLoss(spec.topic_id, spec.partition, REPORTED, start, end), report))
+        if isinstance(replica, PartitionReplica):
+            aborts = _find_aborts(replica, Runs([*lost, *reported]))
+            new += [each for each in aborts if each[0] not in known]
+        if new and self._host.feature_level >= CONSENTS_LEVEL:
+            await self._metadata.call(ChangeKnownLosses(tuple(new), (), wall_ms))
+        else:
+            for loss, report in [each for each in new if each[0] not in self._reported_before_upgrade]:
+                await self._metadata.call(StoreLoss(DAMAGED, report, 1, wall_ms))
+                self._reported_before_upgrade.add(loss)
+        if isinstance(replica, PartitionReplica):
+            replica.skipped -= skipped
+
+    def _is_due(self, replica: AssignedReplica[Any], known: Sequence[KnownLoss]) -> bool:
+        now_ms, last = self._host.now_ms(), self._backoffs.get(replica.replica_id)
+        if last is None or last.known != known:
+            last = _Backoff(known, now_ms, now_ms)
+        if now_ms < last.retry_at_ms:
+            return False
+        backoff_ms = min((now_ms - last.since_ms) // 4, _BACKOFF_MAX_MS)
+        self._backoffs[replica.replica_id] = last._replace(retry_at_ms=now_ms + backoff_ms)
+        return True
+
+    async def _remove_lapsed(self, replica: AssignedReplica[Any], known: Sequence[KnownLoss]) -> None:
+        log, damage = replica.log, self._host.store.damage
+        for segment in [log.segment_of(index) for index in sorted({each.base_index for each in log.missing})]:
+            if not damage.is_damaged(segment):
+                await damage.recheck_missing(log, segment)
+        kept = [part for loss in known for part in await self._find_remains(replica, loss)]
+        removed = tuple(each for each in known if each not in kept)
+        if removed:
+            added = tuple((each, "") for each in kept if each not in known)
+            await self._metadata.call(ChangeKnownLosses(added, removed, self._host.wall_ms()))
+
+    async def _find_remains(self, replica: AssignedReplica[Any], loss: KnownLoss) -> list[KnownLoss]:
+        """Return the parts of a known loss that the metadata still has to keep."""
+        if loss.kind == POWER:
+            # The election is over. If this leader's offset gap is not committed, the next one has to repeat
+            # it.
+            return [loss] if isinstance(replica, PartitionReplica) and replica.is_leaving_gap else []
+        if loss.end <= _first_offset(replica):
+            return []
+        if loss.kind == ABORTED:
+            return [loss]
+        remains = Runs([(loss.start, loss.end)])
+        for start, end in list(_lost_ranges(replica).missing(loss.start, loss.end)):
+            if await self._is_readable(replica, start, end):
+                remains.remove(start, end)
+        return [replace(loss, start=start, end=end) for start, end in remains]
+
+    async def _is_readable(self, replica: AssignedReplica[Any], start: int, end: int) -> bool:
+        """Read a range that the replica does not skip. If that fails, the repair starts, and uses the
+        consent.
+        """
+        if not isinstance(replica, PartitionReplica):
+            return not self._host.store.damage.has_damage(replica.replica_id)
+        offset = max(start, replica.first_offset)
+        try:
+            while offset < end and (batches := list(batches_of(await replica.read(offset, _READ_BYTES)))):
+                offset, _ = batch_fields(*batches[-1])
+        except DamagedData:
+            return False
+        return True
+
+
+def _first_offset(replica: AssignedReplica[Any]) -> int:
+    return replica.first_offset if isinstance(replica, PartitionReplica) else replica.log.first_index
+
+
+def _lost_ranges(replica: AssignedReplica[Any]) -> Runs:
+    log, first = replica.log, _first_offset(replica)
+    spans = [*(part.span(log.spec) for part in log.missing), *log.missing_ranges()]
+    return Runs(each for each in spans if each[1] > first)
+
+
+def _find_aborts(replica: PartitionReplica, lost: Runs) -> Iterator[tuple[KnownLoss, str]]:
+    """Yield each transaction that counts as aborted because of the lost ranges, together with its report."""
+    spec = replica.log.spec
+    for start, end in lost:
+        for each in replica.machine.aborted_in(start, end):
+            if isinstance(each, UnmarkedAbort) and each.producer_id != ANY_PRODUCER_ID:
+                yield (
+                    KnownLoss(spec.topic_id, spec.partition, ABORTED, each.first_offset, each.end_offset),
+                    f"{spec.topic}[{spec.partition}] has lost records from offset {each.end_offset} on, so "
+                    f"the transaction of producer {each.producer_id} counts as aborted at "
+                    f"{name_ranges([each[1:]])}, although it may have committed in other partitions",
+                )

@@ -1,0 +1,77 @@
+"""``raftlog accept-loss`` gives up records that cannot be read."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from raftlog.cli.advice import suggest
+from raftlog.cli.flags import flag_option
+from raftlog.cli.questions import ask
+from raftlog.cli.session import ClusterOption, connected, console, waiting_for
+from raftlog.util.visible import visible
+
+if TYPE_CHECKING:
+    from raftlog.client.admin.pending_losses import PendingLoss
+
+
+def accept_loss(
+    ctx: typer.Context,
+    topic: Annotated[str | None, typer.Argument(help="Name of the topic. The default is all topics.")] = None,
+    cluster: ClusterOption = "default",
+    yes: Annotated[bool, flag_option("--yes", help="Give up the records without asking.")] = False,
+) -> None:
+    """Give up the unreadable or lost records that `raftlog health` reports now, and no others.
+
+    The command shows the partitions and offsets, says whether a restore point has the records, and asks
+    first. Consumers then skip the records, and raftlog may delete them, unless they become readable first.
+    After a power failure, the partitions continue with their remaining records. A later loss needs a new
+    consent.
+    """
+    with connected(ctx, cluster) as log:
+        health = suggest("raftlog health")
+        with waiting_for("the brokers and the archive"):
+            shown = log.accept_loss(topic, dry_run=True)
+        for each in shown:
+            _say(f"{_describe(each)}; {_describe_archive(each)}")
+        if not shown:
+            _say(f"there is no loss to accept; {health} reports any other problem")
+            return
+        if not yes:
+            ask("Give up these records?")
+        accepted = log.accept_loss(topic, only=shown)
+    if accepted:
+        _say(f"accepted {len(accepted)} of {len(shown)}, with effect within half a minute")
+    if len(accepted) < len(shown):
+        _say(f"the losses that have passed or grown in the meantime were not accepted; see {health}")
+
+
+def _say(text: str) -> None:
+    console().print(visible(text), markup=False)
+
+
+def _describe(loss: PendingLoss) -> str:
+    from raftlog.broker.metadata.internal_topics import COORDINATOR_TOPICS
+    from raftlog.client.admin.health.phrases import brokers_phrase
+    from raftlog.client.admin.pending_losses import UNREADABLE
+    from raftlog.record.consents import name_ranges
+
+    name, start = f"{loss.topic}[{loss.partition}]", loss.start_offset
+    if loss.end_offset is None:
+        return f"{name}: a power failure may have lost acknowledged records from offset {start} on"
+    place = name_ranges([(start, loss.end_offset)], is_internal=loss.topic in COORDINATOR_TOPICS)
+    if loss.brokers:
+        return f"{name}, {place}: only {brokers_phrase(loss.brokers)}, drained and down, may have the records"
+    if loss.cause == UNREADABLE:
+        return f"{name}, {place}: no disk can read the records, but they may be intact"
+    return f"{name}, {place}: every copy of the records is corrupt"
+
+
+def _describe_archive(loss: PendingLoss) -> str:
+    if loss.archive_error:
+        return f"the restore points cannot be searched: {loss.archive_error}"
+    if loss.restore_point is None:
+        return "no restore point has them"
+    restore = suggest("raftlog topics restore", loss.topic, from_=loss.restore_point)
+    return f"restore point {loss.restore_point} has them, and {restore} lists the steps to get them back"

@@ -1,0 +1,152 @@
+"""Gives up records that cannot be read, with the consent of a user."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from msgspec.structs import replace
+
+from raftlog.archive.bucket import Bucket
+from raftlog.archive.point import Point
+from raftlog.client.admin.methods import CALL_TIMEOUT_S, ClusterMethods
+from raftlog.client.admin.pending_losses import PendingLoss
+from raftlog.client.admin.topics import Admin
+from raftlog.client.cluster.cluster_client import ClusterClient
+from raftlog.client.consumer.offsets import check_timeout
+from raftlog.errors import ConfigError, IncompatibleVersion, NeedsUpgrade, RaftlogError
+from raftlog.net.rpc_losses import AcceptLossesRequest
+from raftlog.net.rpc_points import DescribePointsRequest
+from raftlog.record.consents import ACCEPTED, POWER, KnownLoss
+from raftlog.util.commands import shell_command
+
+
+class ConsentMethods(ClusterMethods):
+    """The method with which an administrator accepts a loss."""
+
+    async def accept_loss(
+        self,
+        topic: str | None = None,
+        *,
+        only: Sequence[PendingLoss] | None = None,
+        dry_run: bool = False,
+        timeout: float = CALL_TIMEOUT_S,
+    ) -> list[PendingLoss]:
+        """Give up the unreadable or lost records that the health check reports now, and no others.
+
+        Within seconds, consumers skip the records, and raftlog may then delete them. The consent lapses for
+        any record that becomes readable first. The health check reports each range until you acknowledge it.
+        After a power failure, the partition continues with its remaining records within half a minute.
+
+        Args:
+            topic: The topic's name, or None for all topics.
+            only: The result of a dry run. Any loss that has appeared or grown since then is left alone.
+            dry_run: Only return the losses, and say which restore point has the records of each. This
+                process needs access to the archive's store for that.
+            timeout: The timeout in seconds.
+
+        Returns:
+            The losses that were accepted, or that would be. The list is empty if there are none.
+
+        Raises:
+            UnknownTopic, ConfigError: Nothing was accepted.
+            PermissionDenied: The user may not alter the cluster.
+            NeedsUpgrade: The cluster is below feature level 12.
+            ConnectionLost, RequestTimeout: The losses may have been accepted.
+        """
+        check_timeout(timeout)
+        if only is not None and not (
+            isinstance(only, Sequence) and all(isinstance(each, PendingLoss) for each in only)
+        ):
+            raise ConfigError(f"only must be the list that a dry run has returned, got {only!r}")
+        cluster, admin = self._cluster, Admin(self._cluster)
+        described, topics = await admin.survey(timeout)
+        topics = [each for each in (*topics, *described.internal) if topic in (None, each.name)]
+        if topic is not None and not topics:
+            await admin.describe_topic(topic)  # This raises the usual error for a missing or hidden topic.
+        losses = [loss for each in topics for part in each.partitions for loss in part.pending_losses]
+        if only is not None:
+            losses = [each for each in losses if any(_includes(shown, each) for shown in only)]
+        if dry_run:
+            return await _with_restore_points(cluster, losses, timeout)
+        if losses:
+            request = AcceptLossesRequest([_consent_to(each) for each in losses])
+            try:
+                await cluster.call_leader(cluster.metadata_view, request, timeout=timeout)
+            except (NeedsUpgrade, IncompatibleVersion) as error:
+                raise _needs_upgrade(cluster.name) from error
+        return losses
+
+
+def _includes(shown: PendingLoss, current: PendingLoss) -> bool:
+    """Return whether a user who has agreed to the loss ``shown`` has thereby agreed to ``current``."""
+    if (shown.topic_id, shown.partition, shown.term) != (current.topic_id, current.partition, current.term):
+        return False
+    if shown.end_offset is None or current.end_offset is None:
+        return shown.cause == current.cause
+    is_within = shown.start_offset <= current.start_offset and current.end_offset <= shown.end_offset
+    return is_within and set(current.brokers) <= set(shown.brokers)
+
+
+def _consent_to(loss: PendingLoss) -> KnownLoss:
+    topic_id = bytes.fromhex(loss.topic_id)
+    if loss.end_offset is None:
+        return KnownLoss(topic_id, loss.partition, POWER, term=loss.term)
+    return KnownLoss(topic_id, loss.partition, ACCEPTED, loss.start_offset, loss.end_offset, loss.brokers)
+
+
+def _needs_upgrade(cluster: str) -> NeedsUpgrade:
+    return NeedsUpgrade(
+        "cannot accept a loss, because the cluster is below feature level 12",
+        hint=f"install this release on every node, drain any broker that is lost for good, and run "
+        f"{shell_command('raftlog upgrade', cluster=cluster)}",
+    )
+
+
+async def _with_restore_points(
+    cluster: ClusterClient, losses: list[PendingLoss], timeout: float
+) -> list[PendingLoss]:
+    """Return the losses, each with a restore point that has its records, if there is one."""
+    from raftlog.archive.points import list_points
+
+    if not losses:
+        return []
+    try:
+        request = DescribePointsRequest(only_url=True)
+        found, _ = await cluster.call_leader(cluster.metadata_view, request, timeout=timeout)
+        if not found.archive:
+            return losses
+        bucket = cluster.open_bucket(found.archive)
+        points = {name: await list_points(bucket, name) for name in {each.topic for each in losses}}
+        return [
+            replace(each, restore_point=await _find_point(bucket, points[each.topic], each))
+            for each in losses
+        ]
+    except RaftlogError as error:
+        return [replace(each, archive_error=str(error)) for each in losses]
+
+
+async def _find_point(bucket: Bucket, points: Sequence[Point], loss: PendingLoss) -> int | None:
+    """Return the number of a restore point that has the records of a loss, or None.
+
+    Of the points that reach beyond the loss, the newest is the most useful. If it lacks the records, it was
+    taken after the damage, and the oldest is the most likely to have them.
+    """
+    from raftlog.archive.points import resolve_point
+    from raftlog.archive.topics import ArchivedTopics
+
+    start, end = loss.start_offset, loss.end_offset or loss.start_offset + 1
+    reaching = [
+        each.cut
+        for each in points
+        if each.topic_id == loss.topic_id
+        and not each.is_abandoned
+        and loss.partition < len(each.end_offsets)
+        and each.end_offsets[loss.partition] >= end
+    ]
+    for number in dict.fromkeys(reaching[-1:] + reaching[:1]):
+        topics = await ArchivedTopics.read(bucket, (await resolve_point(bucket, number, 0))[1])
+        stored = await topics.partition(topics.topic(loss.topic), loss.partition, "read_uncommitted")
+        lost = [each for each in stored.volumes if each.is_lost]
+        if stored.start <= start and not any(e.base_offset < end and start < e.end_offset for e in lost):
+            return number
+    return None

@@ -1,0 +1,409 @@
+"""A consent covers one loss, and that loss stays as small as the damage."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Iterator
+from contextlib import closing
+
+import pytest
+
+from raftlog import aio
+from raftlog.broker.hosting import replica_repair
+from raftlog.broker.requests.reading import try_read
+from raftlog.client.admin.groups import GroupAdmin
+from raftlog.client.admin.topics import Admin
+from raftlog.controller.reconcile import Policy
+from raftlog.errors import ConfigError, NeedsUpgrade, UnknownTopic
+from raftlog.kafka.batches import FetchedBatches
+from raftlog.net.rpc import READ_COMMITTED
+from raftlog.record.batch import BatchHeader
+from raftlog.state.metadata import FEATURE_LEVEL_MAX, MetadataState
+from simulator.checks.accepted_loss import AcceptedLoss
+from simulator.environment.loop import ConditionTimeout
+from simulator.environment.page_cache import PAGE_BYTES
+from simulator.environment.sim_cluster import broker_name
+from simulator.faults.half_working import empty_caches, end_read_errors
+from simulator.faults.reassignments import Reassignments
+from tests.broker.archiving.archive_kit import Site
+from tests.broker.host_kit import TOPIC, Host
+from tests.broker.hosting.test_lost_everywhere import accept, enable_setting, spoil
+from tests.broker.hosting.test_only_replica import read_all
+from tests.broker.hosting.test_passing_read_errors import acknowledge_all, fail_reads, flush, meet_fault
+from tests.broker.hosting.test_replica_repair import restart
+from tests.broker.hosting.test_unreadable_disks import problems
+
+RECORDS = 40
+
+
+def filled(brokers: int, **options) -> Host:
+    host = Host(7, brokers, internal_partitions=1, **options)
+    host.loop.lift_limits()
+    host.loop.on_step = None  # The invariants do not allow for lost entries.
+    host.produce(RECORDS)
+    host.wait(host.is_equal)
+    flush(host)
+    return host
+
+
+@pytest.fixture
+def host(request: pytest.FixtureRequest) -> Iterator[Host]:
+    with closing(filled(getattr(request, "param", 1))) as made:
+        yield made
+
+
+replicated = pytest.mark.parametrize("host", [3], indirect=True)
+with_any_replicas = pytest.mark.parametrize("host", [1, 3], indirect=True)
+
+
+def without(*lost: int) -> list[int]:
+    return [each for each in range(RECORDS) if each not in lost]
+
+
+def ranges(losses) -> list[tuple[int, int]]:
+    return [(each.start_offset, each.end_offset) for each in losses]
+
+
+def meet_fault_at(host: Host, offset: int) -> None:
+    with pytest.raises(ConditionTimeout):
+        host.cluster.run(host._consume("earliest", offset), node="consumer", seconds=8.0)
+    host.loop.kill("consumer")
+
+
+def known_losses(host: Host) -> dict:
+    return next(iter(host.cluster.brokers.values())).image.known_losses
+
+
+# -- what a consent covers -----------------------------------------------------------------------------------
+
+
+@pytest.mark.quick_cases("1")
+@with_any_replicas
+def test_a_consent_does_not_cover_a_later_fault(host: Host) -> None:
+    for broker_id, disk in host.cluster.disks.items():
+        disk.make_unreadable(host.replica(broker_id).log.segments[0].path, 5 * PAGE_BYTES)
+    meet_fault(host)
+    assert ranges(accept(host)) == [(4, 6)]
+    assert read_all(host) == (without(4, 5), [])
+    assert acknowledge_all(host) == [f"{TOPIC}[0] skips the damaged records at offsets 4 to 5"]
+    host.loop.run_for(20.0)
+    flush(host)
+    for disk in host.cluster.disks.values():
+        for path in [each for each in disk.paths() if each.endswith((".seg", ".vol")) and "/100" in each]:
+            disk.begin_read_errors(path, range(len(disk.content(path)) // PAGE_BYTES + 1))
+    meet_fault(host)
+    for broker_id in host.cluster.disks:
+        restart(host, broker_id)
+    host.loop.run_for(30.0)
+    end_read_errors(host.cluster)
+    assert read_all(host) == (without(4, 5), [])
+    host.loop.run_for(40.0)
+    assert problems(host) == {}
+
+
+def test_only_the_losses_that_were_shown_are_accepted(host: Host) -> None:
+    fail_reads(host)
+    fail_reads(host, segment=1)
+    meet_fault(host)
+    meet_fault_at(host, 17)
+    shown = accept(host, dry_run=True)
+    assert (ranges(shown), known_losses(host)) == ([(4, 6), (20, 22)], {})
+    fail_reads(host, segment=1, page=6)
+    host.loop.run_for(10.0)
+    assert ranges(accept(host, only=shown)) == [(4, 6)]
+    assert ranges(accept(host, dry_run=True)) == [(20, 23)]
+
+
+@pytest.mark.slow
+def test_a_consent_does_not_cover_a_recreated_topic(host: Host) -> None:
+    fail_reads(host)
+    meet_fault(host)
+    shown = accept(host)
+    host.cluster.run(host.replace_topic(), node="admin")
+    assert known_losses(host) == {}
+    host.count = 0
+    host.produce(RECORDS)
+    flush(host)
+    fail_reads(host)
+    meet_fault(host)
+    assert ranges(accept(host, dry_run=True)) == ranges(shown)
+    assert accept(host, only=shown) == []
+
+
+def test_bad_arguments_accept_nothing(host: Host) -> None:
+    assert accept(host, None) == []
+    with pytest.raises(UnknownTopic):
+        accept(host, "typo")
+    with pytest.raises(ConfigError, match="dry run"):
+        accept(host, only=[(4, 6)])
+
+
+def test_a_consent_lapses_when_the_records_become_readable(host: Host) -> None:
+    fail_reads(host)
+    meet_fault(host)
+    accept(host)
+    end_read_errors(host.cluster)
+    host.wait(lambda: not known_losses(host))
+    fail_reads(host)
+    meet_fault(host)
+    end_read_errors(host.cluster)
+    assert read_all(host) == (without(), [])
+    assert len(acknowledge_all(host)) == 1, "readers may have skipped the records in the meantime"
+
+
+@pytest.mark.slow
+@replicated
+@pytest.mark.parametrize("peer", ["is readable again", "is down"])
+def test_every_copy_is_read_again_before_records_are_deleted(host: Host, peer: str) -> None:
+    fail_reads(host)
+    meet_fault(host)
+    leader, other = host.leader, host.followers()[0]
+    host.cluster.run(leader.compaction.changing.acquire(), node=broker_name(host.leader_id))
+    accept(host)
+    assert leader.log.missing_ranges() == [(4, 6)]
+    if peer == "is down":
+        host.cluster.kill_broker(other)
+    host.cluster.disks[other].end_read_errors()
+    host.loop.call_soon(leader.compaction.changing.release)
+    host.loop.run_for(20.0)
+    assert not any(each.is_lost for each in leader.log.volumes.listed)
+    if peer == "is down":
+        assert f"(broker {other})" in problems(host)["repair"]
+        host.cluster.start_broker(other)
+    host.wait(lambda: not known_losses(host), 120)
+    assert read_all(host) == (without(), [])
+
+
+def test_a_range_that_the_setting_skips_is_reported_until_it_is_acknowledged(host: Host) -> None:
+    enable_setting(host)
+    spoil(host, 0, 5)
+    assert read_all(host) == (without(5), [])
+    host.loop.run_for(6.0)
+    assert "raftlog acknowledge" in problems(host)["missing"]
+    assert acknowledge_all(host) == [f"{TOPIC}[0] skips the damaged records at offset 5"]
+    restart(host, 0)
+    assert read_all(host) == (without(5), [])
+    host.loop.run_for(12.0)
+    assert problems(host) == {}
+
+
+def test_consents_end_with_the_retention_of_their_records(host: Host) -> None:
+    spoil(host, 0, 5)
+    read_all(host)
+    accept(host)
+    host.cluster.run(Admin(host.client("admin")).delete_records(TOPIC, {(TOPIC, 0): 30}), node="admin")
+    host.wait(lambda: not known_losses(host))
+
+
+# -- the size of a loss --------------------------------------------------------------------------------------
+
+
+@pytest.mark.quick_cases("1")
+@with_any_replicas
+def test_two_bad_sectors_do_not_hide_the_records_between(host: Host, monkeypatch) -> None:
+    monkeypatch.setattr(replica_repair, "LASTING_S", 10)
+    fail_reads(host, page=2)
+    fail_reads(host, page=12)
+    meet_fault(host)
+    host.loop.run_for(20.0)
+    offsets, errors = read_all(host)
+    assert (len(errors), {6, 7, 8, 9} <= set(offsets)) == (2, True)
+    assert ranges(accept(host)) == [(1, 3), (11, 13)]
+    assert read_all(host) == (without(1, 2, 11, 12), [])
+
+
+@replicated
+def test_a_segment_that_cannot_be_repaired_does_not_hold_up_others(host: Host) -> None:
+    fail_reads(host)
+    meet_fault(host)
+    victim = host.leader_id
+    segment = host.replica(victim).log.segments[1]
+    intact = host.cluster.disks[victim].content(segment.path)
+    spoil(host, victim, 20)
+    assert [each.offset for each in host.consume(start=17)] == list(range(17, RECORDS))
+    host.wait(lambda: host.cluster.disks[victim].content(segment.path) == intact)
+
+
+@pytest.mark.parametrize("spared", ["nothing", ".snap", ".idx"])
+def test_a_damaged_segment_is_never_extended_over_later_ones(host: Host, spared: str) -> None:
+    first, second, *_ = paths = [each.path for each in host.replica(0).log.segments]
+    host.cluster.kill_broker(0)
+    disk = host.cluster.disks[0]
+    for path in [each for each in disk.paths() if each.startswith(first.rpartition("/")[0])]:
+        if not path.endswith((".seg", spared)):
+            disk.begin_read_errors(path, [0])
+    disk.flip(first, 10)
+    disk.begin_read_errors(first, [5])
+    disk.begin_read_errors(second, [0])
+    host.cluster.start_broker(0)
+    host.loop.run_for(10.0)
+    accepted = accept(host)
+    assert ranges(accepted) == ([] if spared == "nothing" else [(4, 6)])
+    assert set(paths) <= set(host.cluster.disks[0].paths())
+    assert ("damaged" in problems(host)) == (spared == "nothing")
+    end_read_errors(host.cluster)
+    host.wait(lambda: host.leader_id is not None and not host.leader.log.missing, 120)
+    assert read_all(host) == (without(), [])
+
+
+def test_recovery_keeps_a_segment_file_within_the_checkpoint(host: Host) -> None:
+    segment = host.replica(0).log.segments[0]
+    stray = f"{segment.path.rpartition('/')[0]}/{5:016x}-{3:016x}.seg"
+    host.cluster.run(host.cluster.brokers[0].store._disk.replace_file(stray, b""), node=broker_name(0))
+    restart(host, 0)
+    assert read_all(host) == (without(), [])
+    assert stray in host.cluster.disks[0].paths()
+
+
+# -- transactions --------------------------------------------------------------------------------------------
+
+
+@pytest.mark.quick_cases("0")
+@pytest.mark.parametrize("seed", range(12))
+def test_a_lost_abort_marker_shows_no_aborted_records(seed: int) -> None:
+    with closing(Host(seed, 3, internal_partitions=1)) as host:
+        host.loop.lift_limits()
+
+        def is_settled() -> bool:
+            host.loop.run_for(1.0)
+            return True
+
+        def wait_until(condition) -> None:
+            for _ in range(200):
+                if condition():
+                    return
+                host.loop.run_for(0.5)
+            pytest.fail("no progress")
+
+        AcceptedLoss(host.cluster, random.Random(seed), wait_until).run(is_settled)
+        assert host.cluster.invariants.counts["losses accepted"]
+
+
+def test_a_transaction_that_spans_a_loss_is_aborted_up_to_it_and_reported() -> None:
+    async def write() -> None:
+        log = aio.Log(host.cluster.bootstrap, lambda _: host.client("writer"))
+        producer = log.producer(transactional_id="t", compression="none")
+        async with producer, producer.transaction() as transaction:
+            for number in range(8):
+                await (await transaction.send(TOPIC, b"%d:xxxx" % number))
+
+    with closing(Host(7, 1, internal_partitions=1)) as host:
+        host.loop.on_step = None
+        host.cluster.run(write(), node="writer")
+        host.loop.run_for(1.0)
+        flush(host)
+        spoil(host, 0, 4)
+        restart(host, 0)
+        assert read_all(host) == ([5, 6, 7], [(4, 5)])
+        host.loop.run_for(6.0)
+        [report] = acknowledge_all(host)
+        assert "counts as aborted at offsets 0 to 3, although it may have committed in other" in report
+        restart(host, 0)
+        assert read_all(host) == ([5, 6, 7], [(4, 5)])
+        host.loop.run_for(6.0)
+        assert acknowledge_all(host) == []
+
+        # A Kafka client would skip the producer's records until an abort marker, which never comes.
+        batches = FetchedBatches(0, 1 << 20, at_least_one=True)
+        for offset in (0, 5):
+            batches.add(*try_read(host.leader, offset, 1 << 20, READ_COMMITTED))
+        assert [BatchHeader.parse(each).base_offset for each in batches.found] == [5, 6, 7, 8]
+        assert batches.aborted() == []
+
+
+# -- advice --------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.slow
+@with_any_replicas
+def test_only_an_unreplicated_internal_topic_can_skip(host: Host) -> None:
+    def reset(group: str) -> None:
+        admin = GroupAdmin(host.client("admin"))
+        host.cluster.run(admin.reset_offsets(group, TOPIC, 0, create=True), node="admin")
+
+    for number in range(60):
+        reset(f"group-{number}")
+    host.loop.run_for(1.0)
+    flush(host)
+    for broker_id, broker in list(host.cluster.brokers.items()):
+        (log,) = (each for each in broker.store.logs.values() if each.spec.topic == "__groups")
+        host.cluster.kill_broker(broker_id)
+        host.cluster.disks[broker_id].make_unreadable(log.segments[0].path, PAGE_BYTES)
+    host.cluster.start_all()
+    host.loop.run_for(20.0)
+    advice = problems(host)["repair"]
+    if len(host.cluster.brokers) == 1:
+        assert "raftlog accept-loss __groups" in advice
+        assert accept(host, "__groups")
+        reset("another")
+    else:
+        assert ("raftlog archive restore" in advice, "accept-loss" in advice) == (True, False)
+        assert accept(host, None) == []
+
+
+@pytest.mark.slow
+def test_health_names_the_bad_sector_that_blocks_a_drain(host: Host) -> None:
+    host.cluster.disks[0].make_unreadable(host.replica(0).log.segments[0].path, 5 * PAGE_BYTES)
+    controllers = Reassignments(host.cluster, Policy(), set())
+    controllers.run_controller()
+    new = host.cluster.join_broker()
+    controllers.drain([0], True)
+    host.loop.run_for(60.0)
+    found = problems(host)
+    assert "at offsets 4 to 5" in found["repair"]
+    assert f"{TOPIC}[0]" not in found.get("behind", "")
+    accept(host)
+    host.wait(lambda: host.find(0) is None and host.leader_id == new, 180)
+    assert read_all(host) == (without(4, 5), [])
+
+
+@pytest.mark.slow
+def test_the_command_names_a_restore_point_that_has_the_records() -> None:
+    site = Site(5, 1)
+    site.create(TOPIC, segment_bytes=64 << 10, cleanup_policy="compact", min_cleanable_dirty_ratio=0.0)
+    site.write(TOPIC, range(40), 4000)
+    site.cluster.loop.run_for(20.0)
+    point = site.ask(lambda log: log.mark_point("good")).cut
+    # While the store is away, the repair cannot use it. It then lacks the file for a moment.
+    disk, names = site.cluster.disks[0], [each for each in site.store.objects if each.endswith(".vol")]
+    hidden = {name: site.store.objects.pop(name) for name in names}
+    empty_caches(site.cluster, 0)
+    disk.flip(next(each for each in disk.paths() if each.endswith(".vol")), 10_000)
+    _, [lost] = site.read(TOPIC)
+    site.store.objects.update(hidden)
+    site.save()
+    [loss] = site.ask(lambda log: log.accept_loss(dry_run=True))
+    assert ranges([loss]) == [lost]
+    assert loss.restore_point is not None
+    assert loss.restore_point <= point + 5 < site.newest().number + 5
+    site.store.is_away = True
+    [loss] = site.ask(lambda log: log.accept_loss(dry_run=True))
+    assert (loss.restore_point, bool(loss.archive_error)) == (None, True)
+    site.cluster.close()
+
+
+@pytest.mark.slow
+def test_a_lost_broker_of_the_previous_release_does_not_prevent_the_consent(monkeypatch) -> None:
+    def upgrade() -> int:
+        return host.cluster.run(Admin(host.client("admin")).upgrade(), node="admin")
+
+    monkeypatch.setattr(MetadataState, "level_max", 11)
+    with closing(filled(3)) as host:
+        controllers = Reassignments(host.cluster, Policy(replace_after_ms=3000), set())
+        controllers.run_controller()
+        fail_reads(host)
+        host.cluster.kill_broker(2)
+        monkeypatch.setattr(MetadataState, "level_max", FEATURE_LEVEL_MAX)
+        for broker_id in (0, 1):
+            restart(host, broker_id)
+        new = host.cluster.join_broker()
+        host.loop.run_for(30.0)
+        assert upgrade() == 11
+        controllers.drain([2], True)
+        host.loop.run_for(10.0)
+        with pytest.raises(NeedsUpgrade, match="raftlog upgrade"):
+            accept(host)
+        assert upgrade() == FEATURE_LEVEL_MAX
+        assert ranges(accept(host)) == [(4, 6)]
+        host.wait(lambda: host.find(new) and not host.replica(new).assignment.leaving, 180)
+        assert read_all(host) == (without(4, 5), [])
