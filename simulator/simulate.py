@@ -81,6 +81,7 @@ EVENTS_EXPECTED: Final = (
     "records acknowledged in lives",
     "tables read",
     "records kept through read errors",
+    "losses accepted",
     "volumes",
     "Kafka sends ok",
     "Kafka records polled",

@@ -75,7 +75,9 @@ HALF_WORKING: Final = {
 """Faults of brokers that only half work, which are added to two fifths of the runs."""
 
 PASSING_READ_ERRORS: Final = {"passing read errors": 2.5}
-"""A fault that is added to 30 % of runs. Those runs end with the scenario of ``checks.passing_faults``."""
+"""A fault that is added to 30 % of runs. Those runs end with the scenarios of ``checks.passing_faults`` and
+``checks.accepted_loss``.
+"""
 
 LAST_VOTERS: Final = 0.16
 """The probability that a run with at least three brokers includes the scenario of ``faults.last_voters``.

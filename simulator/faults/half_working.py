@@ -27,9 +27,15 @@ def empty_caches(cluster: SimCluster, broker_id: int) -> None:
                 log._reader.close_segment(segment)
 
 
-def begin_read_errors(cluster: SimCluster, broker_id: int, rng: random.Random, prefix: str) -> str:
-    """Make reads fail in a broker's files whose paths begin with ``prefix``, and say which pages fail."""
-    disk, kind = cluster.disks[broker_id], rng.choice(["all", "last", "first", "some"])
+def begin_read_errors(
+    cluster: SimCluster, broker_id: int, rng: random.Random, prefix: str, kind: str = ""
+) -> str:
+    """Make reads fail in a broker's files whose paths begin with ``prefix``, and say which pages fail.
+
+    Args:
+        kind: Which pages of each file fail: "all", "last", "first" or "some". The default is a random choice.
+    """
+    disk, kind = cluster.disks[broker_id], kind or rng.choice(["all", "last", "first", "some"])
     if broker_id in cluster.brokers:
         empty_caches(cluster, broker_id)
     for path in disk.paths():

@@ -14,6 +14,13 @@ _SHORT: Final = {
     "total_loss": False,
 }
 _WITHOUT_NEMESIS: Final = _SHORT | {"fault_count": 0}
+_SETTING_IS_CONSENT: Final = (
+    "raftlog.broker.partitions.other_copies",
+    "    accepted = accepted_ranges(host.image, spec)\n",
+    "    accepted = accepted_ranges(host.image, spec)\n"
+    "    if host.image.topic(spec.topic).config.get('unclean_leader_election'):\n"
+    "        return\n",
+)
 
 HALF_WORKING_BUGS: Final = (
     Mutation(
@@ -35,12 +42,38 @@ HALF_WORKING_BUGS: Final = (
         _WITHOUT_NEMESIS,
     ),
     Mutation(
-        "records that cannot be read for a moment are declared lost",
-        "raftlog.broker.partitions.other_copies",
-        'return bool(topic.config.get("unclean_leader_election"))',
-        "return True",
+        "the setting gives up records that cannot be read for a moment",
+        *_SETTING_IS_CONSENT,
         ("passing read errors",),
-        _SHORT,
+        _WITHOUT_NEMESIS,
+    ),
+    Mutation(
+        "a restart during read errors deletes the later segments",
+        "raftlog.storage.recovery.segments",
+        "and not _is_covered(name, checkpoint)",
+        "",
+        ("passing read errors",),
+        _WITHOUT_NEMESIS,
+        also=(
+            _SETTING_IS_CONSENT,
+            ("raftlog.storage.repair.missing_records", "raise unreadable_error(path, 0)", "continue"),
+        ),
+    ),
+    Mutation(
+        "skipped entries make an open transaction count as committed",
+        "raftlog.state.partition",
+        "self._abort_unmarked(producer_id, self.open.pop(producer_id).first_offset)",
+        "del self.open[producer_id]",
+        ("passing read errors",),
+        _WITHOUT_NEMESIS,
+    ),
+    Mutation(
+        "skipped entries that become readable show their aborted records",
+        "raftlog.state.partition",
+        "self._abort_unmarked(ANY_PRODUCER_ID, start)",
+        "pass",
+        ("passing read errors",),
+        _WITHOUT_NEMESIS,
     ),
     Mutation(
         "compaction drops records that cannot be read for a moment",

@@ -412,11 +412,12 @@ def check_applies(mutation: Mutation) -> None:
     Raises:
         PatchFailed, SyntaxError: the mutation does not apply any more.
     """
-    spec = importlib.util.find_spec(mutation.module)
-    assert spec is not None, mutation.module
-    assert spec.origin is not None, mutation.module
-    source = patched_source(mutation, Path(spec.origin).read_text(encoding="utf-8"))
-    compile(source, spec.origin, "exec")
+    for change in mutation.changes:
+        spec = importlib.util.find_spec(change.module)
+        assert spec is not None, change.module
+        assert spec.origin is not None, change.module
+        source = patched_source(change, Path(spec.origin).read_text(encoding="utf-8"))
+        compile(source, spec.origin, "exec")
 
 
 def shaped(mutation: Mutation, profile: Profile) -> Profile:

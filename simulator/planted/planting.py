@@ -62,7 +62,7 @@ def _run_mutant(answer: Connection, mutation: Mutation, seed: int) -> None:
     """Reimport all modules with the bug planted, and run the seed. This runs in a forked process, and sends
     back the fields of Failure, or None if the run passed."""
     end_with_parent()
-    sys.meta_path.insert(0, _Finder(mutation))
+    sys.meta_path[:0] = map(_Finder, mutation.changes)
     for name in [name for name in sys.modules if name.partition(".")[0] in PACKAGES]:
         del sys.modules[name]
     run = importlib.import_module("simulator.run")

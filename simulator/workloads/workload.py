@@ -24,6 +24,7 @@ from raftlog.errors import CorruptFrame, DamagedData, OffsetOutOfRange, RaftlogE
 from raftlog.record.batch import BatchHeader
 from raftlog.record.codec import decode_batch
 from raftlog.record.frame import FrameKind
+from simulator.checks.accepted_loss import AcceptedLoss
 from simulator.checks.checker import check
 from simulator.checks.history import History, Outcome, Place, Read, Send
 from simulator.checks.observed_state import Violation
@@ -220,6 +221,8 @@ class Workload:
         if PASSING_READ_ERRORS.keys() <= profile.weights.keys() and not profile.is_large:
             rng = random.Random(f"passing faults of {profile.seed}")
             PassingFaults(cluster, rng, self._wait_until).run(self.nemesis.heal, self._is_settled)
+            if profile.config.archive is None:  # An archive would supply the damaged entries.
+                AcceptedLoss(cluster, rng, self._wait_until).run(self._is_settled)
         for group in cluster.invariants.groups.values():
             if not group.internal:
                 self.history.starts[group.name] = group.starts

@@ -1,4 +1,4 @@
-"""Damage in records that nobody reads, which only scrubbing can find."""
+"""Damage in records that nobody reads, which only scrubbing can find, and losses that an operator accepts."""
 
 from __future__ import annotations
 
@@ -7,13 +7,19 @@ from contextlib import ExitStack, suppress
 from typing import Final, NamedTuple
 
 from raftlog.errors import DamagedData
+from raftlog.record.losses import DAMAGED
 from raftlog.storage.replica_log import ReplicaLog
+from simulator.checks.observed_state import Violation
 from simulator.environment.sim_cluster import broker_name
 from simulator.faults.half_working import end_read_errors
+from simulator.year.site import OPERATOR
 from simulator.year.workloads.workload import Workload
 
 _TOPIC: Final = "unread"
+_WORN_TOPIC: Final = "worn"
 _REPAIR_DAYS_MAX: Final = 7
+_LOSS_INTERVAL_DAYS: Final = 14
+_CONVERSION_S: Final = 30.0
 _READ_ERRORS_S: Final = 0.3
 """The fault is shorter than an election timeout. Weekly elections would make this quiet log grow all year."""
 
@@ -28,6 +34,9 @@ class _Damage(NamedTuple):
 class Damage(Workload):
     """Every week, one replica's segment gets a flipped bit or an unreadable sector. It must be repaired
     within that week. Before that, no disk can read the segment for a moment, which must leave no trace.
+
+    Every two weeks, all copies of a record in another topic get a bad sector. An operator accepts and
+    acknowledges the loss, and retention must later remove the consent.
     """
 
     name = "damage"
@@ -36,10 +45,12 @@ class Damage(Workload):
         self.site.create_topic(_TOPIC, retention_ms=None)
         self.site.run(self.writer, self._write())
         self._damage: _Damage | None = None
+        self.site.create_topic(_WORN_TOPIC, retention_ms="3d")
+        self._next_loss_day = 0
 
-    async def _write(self) -> None:
+    async def _write(self, topic: str = _TOPIC) -> None:
         async with self.log.producer() as producer:
-            await producer.send(_TOPIC, self.site.random.randbytes(20_000))
+            await producer.send(topic, self.site.random.randbytes(20_000))
 
     async def feed(self) -> None:
         """Write nothing, because the records are kept forever."""
@@ -68,6 +79,35 @@ class Damage(Workload):
         self._damage = _Damage(site.day, broker_id, path, disk.content(path)[:size])
         site.random.choice([disk.flip, disk.make_unreadable])(path, site.random.randrange(size))
         site.counts["unread files damaged"] += 1
+        if site.day >= self._next_loss_day:
+            self._next_loss_day = site.day + _LOSS_INTERVAL_DAYS
+            self._lose_a_record()
+
+    def _lose_a_record(self) -> None:
+        site, cluster, operator = self.site, self.site.cluster, self.site.connect(OPERATOR)
+        if known := [each.image.known_losses for each in cluster.brokers.values() if each.image.known_losses]:
+            raise Violation(f"the consents {known[0]} have outlived their records")
+        # The archive would have a copy of the record within seconds.
+        cluster.store.is_away = True
+        site.run(self.writer, self._write(_WORN_TOPIC))
+        cluster.loop.run_for(_READ_ERRORS_S)
+        for broker_id, broker in cluster.brokers.items():
+            for log in [each for each in broker.store.logs.values() if each.spec.topic == _WORN_TOPIC]:
+                cluster.run(broker.store.seal(log), node=broker_name(broker_id))
+                segment = log.segment_of(log.flushed_index)
+                cluster.disks[broker_id].make_unreadable(segment.path, segment.end_position - 10_000)
+                log.evict(log.flushed_index)
+                broker.store.damage.add_damaged_segment(segment)
+        cluster.store.is_away = False
+
+        def accept() -> list[str]:
+            return [] if site.run(OPERATOR, operator.accept_loss(_WORN_TOPIC)) else ["no loss is reported"]
+
+        site.wait(accept, "a loss cannot be accepted")
+        losses = site.run(OPERATOR, operator.describe_cluster()).losses or ()
+        site.run(OPERATOR, operator.acknowledge([each.id for each in losses if each.cause == DAMAGED]))
+        site.run_for(_CONVERSION_S)
+        site.counts["losses accepted"] += 1
 
     def _fail_all_reads(self) -> None:
         cluster = self.site.cluster
