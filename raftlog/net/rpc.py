@@ -1055,6 +1055,12 @@ per election timeout).
 """
 
 
+RELUCTANCE_DAMAGE: Final = 1
+"""The broker has a damaged segment, in any of its partitions."""
+RELUCTANCE_RELAPSE: Final = 2
+"""The broker's disk works now, but its reads have hung more than once lately."""
+
+
 class BrokerHeartbeat(Struct, frozen=True):
     """A periodic one-way message which says that the sending broker and its replicas are alive.
 
@@ -1065,7 +1071,7 @@ class BrokerHeartbeat(Struct, frozen=True):
     retired: list[int] = []
     full: bool = False
     """True if the sending broker's disk is full or has trouble reading, so that the broker should not lead
-    any partition.
+    any partition. Only release 1.5 and earlier read this field if ``reluctance`` is set.
     """
     sent_ms: int = 0
     """The time, on the sender's clock, up to which the sender has sent all messages that were due.
@@ -1093,5 +1099,9 @@ class BrokerHeartbeat(Struct, frozen=True):
     """The brokers that the sender cannot reach, or None if the sender is not a metadata voter."""
     journal_synced: int = 0
     """The position up to which the sender's journal (WAL) is synced, or 0 if it is not reported."""
+    reluctance: int = 0
+    """If not 0, the sender's disk works, but the sender should lead only if no better broker can. A higher
+    value means a worse leader.
+    """
 
     api: ClassVar[int] = 32

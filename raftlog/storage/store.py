@@ -279,11 +279,6 @@ class BrokerStore:
         return self.fault is not None or bool(self.watchdog.problem)
 
     @property
-    def declines_leadership(self) -> bool:
-        """True if other brokers should not transfer their leaderships to this one."""
-        return self.should_hand_over or self.damage.has_damaged_segments or self.watchdog.is_unreliable
-
-    @property
     def is_behind(self) -> bool:
         """True if the entries waiting to be flushed to segments have reached their memory limit."""
         return self._flusher.is_behind

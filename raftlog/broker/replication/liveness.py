@@ -69,6 +69,7 @@ class _PeerState:
         "is_transient",
         "oldest_unacknowledged_ms",
         "pause_ms",
+        "reluctance",
         "retired",
         "silent",
         "unacknowledged_for_ms",
@@ -86,6 +87,7 @@ class _PeerState:
         """
         self.retired: frozenset[int] = frozenset()
         self.full = False
+        self.reluctance = 0
         self.answered_ms = 0
         """The time up to which the peer has processed this broker's messages.
 
@@ -426,15 +428,19 @@ class BrokerLiveness:
         retired = [*self._retired_replicas, *store.out_of_service, *self._halted_replica_ids]
         handled_until_ms = self._backlog.handled_until_ms(now_ms)
         away = None if self._reported_unreachable is None else sorted(self._reported_unreachable)
+        reluctance = _reluctance_to_lead(store)
         for broker_id in broker_ids:
             heard = self._heard.get(broker_id)
+            # Release 1.5 does not know ``reluctance``, and hands no leadership to a broker that is "full". A
+            # reluctant broker therefore calls itself full, except to a peer that needs a successor.
+            declines = reluctance > 0 and not (heard is not None and heard.full)
             answered_ms = 0
             if heard is not None:
                 answered_ms = heard.answered_until(handled_until_ms)
                 heard.oldest_unacknowledged_ms = heard.oldest_unacknowledged_ms or handled_until_ms
             heartbeat = BrokerHeartbeat(
                 retired,
-                store.declines_leadership,
+                store.should_hand_over or declines,
                 handled_until_ms,
                 answered_ms,
                 contacts.needed_rate(broker_id),
@@ -448,6 +454,7 @@ class BrokerLiveness:
                 self._is_transient,
                 away,
                 self._old_copies.position_for(broker_id),
+                reluctance,
             )
             self._peers.tell(broker_id, heartbeat)
 
@@ -463,7 +470,7 @@ class BrokerLiveness:
             return
         heard.at_ms = now
         heard.silent = False
-        heard.full = message.full
+        heard.full, heard.reluctance = message.full and not message.reluctance, message.reluctance
         self._old_copies.remember(broker_id, message.journal_synced)
         heard.is_transient = message.is_transient
         heard.record_progress(message, 2 * self._heartbeat_ms)
@@ -544,6 +551,11 @@ class BrokerLiveness:
         heard = self._heard.get(broker_id)
         return heard is not None and not heard.silent and not heard.full
 
+    def reluctance(self, broker_id: int) -> int:
+        """Return the ``reluctance`` in another broker's latest heartbeat."""
+        heard = self._heard.get(broker_id)
+        return 0 if heard is None else heard.reluctance
+
     def _wake_dependents(self, broker_id: int, now_ms: int) -> None:
         """Wake the replicas that rely on the given broker, so that they notice that it has gone silent or
         restarted.
@@ -589,6 +601,15 @@ class BrokerLiveness:
         leader = replica.node.leader
         if leader:
             replica.node.leader_heard(self.heard_ms(replica.hosts.get(leader, -1), leader))
+
+
+def _reluctance_to_lead(store: BrokerStore) -> int:
+    """Return the ``reluctance`` for this broker's heartbeats. It is 0 if the broker cannot lead at all."""
+    if store.should_hand_over:
+        return 0
+    if store.watchdog.is_unreliable:
+        return rpc.RELUCTANCE_RELAPSE
+    return rpc.RELUCTANCE_DAMAGE if store.damage.has_damaged_segments else 0
 
 
 def _members_relied_on(replica: Replica[Any]) -> Iterable[int]:
