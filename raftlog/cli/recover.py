@@ -33,9 +33,9 @@ _CONSEQUENCES = """\
   only the lost brokers had them.
 - Topics are restored from the surviving metadata: recently created topics and recent changes may be missing,
   and recently deleted topics may reappear.
-- If __groups is truncated, groups resume from older committed offsets and read some records again. If
-  __transactions is truncated, or a partition that a transaction wrote to, the transaction may be present in
-  one partition and missing in another.
+- If __groups is truncated, groups resume from older committed offsets and read some records again. Open
+  transactions are aborted. If __transactions is truncated, or a partition that a committed transaction wrote
+  to, that transaction may be present in one partition and missing in another.
 - Consumers that have read beyond the new end log a warning and continue; with auto_offset_reset="none" they
   get LogTruncated. Producers may get OutOfOrderSequence.
 - This starts a [bold]new timeline[/bold], in a new term. The lost brokers are removed from the cluster, and

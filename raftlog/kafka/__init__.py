@@ -60,7 +60,8 @@ more.
   gets PRODUCER_FENCED (INVALID_PRODUCER_EPOCH in old versions) instead of INVALID_PRODUCER_ID_MAPPING. A
   forced recovery replaces producer ids, and Flink could not restore a checkpoint after the latter code.
 - EndTxn: aborting when no transaction is open succeeds. The epoch that a producer has just bumped gets
-  INVALID_TXN_STATE instead of PRODUCER_FENCED. Clients treat both codes as fatal.
+  INVALID_TXN_STATE instead of PRODUCER_FENCED. Clients treat both codes as fatal. After a forced recovery, a
+  repeated commit gets PRODUCER_FENCED, because it may belong to a later transaction that was lost.
 - Produce, TxnOffsetCommit: while the previous transaction is still ending, the response has a code that every
   client retries, instead of CONCURRENT_TRANSACTIONS. A late request of a transaction that its producer has
   ended gets an abortable code instead of INVALID_PRODUCER_EPOCH.

@@ -34,6 +34,7 @@ from raftlog.broker.bootstrap.loss_assessment import (
 from raftlog.broker.bootstrap.metadata_logs import read_image
 from raftlog.broker.bootstrap.new_timeline import LogEnd, gap_entries, timeline_first_entries
 from raftlog.broker.bootstrap.recovery_notes import add_note
+from raftlog.broker.metadata.internal_topics import TRANSACTIONS_TOPIC
 from raftlog.broker.partitions.replica_spec import replica_spec
 from raftlog.broker.replication.timelines import TERMS_PER_TIMELINE
 from raftlog.config import TopicConfig
@@ -229,7 +230,9 @@ class _TimelineWriter:
         return max(ends, default=0) // GAP_OFFSETS + 1
 
     async def run(self) -> None:
-        for group in self._loss.groups:
+        # The coordinators come first. If the recovery is interrupted and run again, it no longer sees the
+        # losses of the partitions that are done, and would leave their transactions open.
+        for group in sorted(self._loss.groups, key=lambda group: group.topic != TRANSACTIONS_TOPIC):
             if group.copies:
                 await self._begin_new_timeline(group, [])
         changes, metadata = MetadataChanges(self._loss), self._loss.metadata

@@ -21,6 +21,10 @@ overwrites any conflicting entries on the other survivors.
 Groups that still have a majority lose nothing. If they have lost members, they start a new timeline anyway,
 so that no lost broker remains a member of any group. If such a broker's disk turns up later, it is not
 admitted.
+
+A transaction coordinator learns of a recovery from the term of its own log, and then aborts its open
+transactions. If any group has lost data, all partitions of ``__transactions`` therefore start a new timeline,
+even those that have lost no member.
 """
 
 from __future__ import annotations
@@ -30,7 +34,7 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import Final
 
-from raftlog.broker.metadata.internal_topics import METADATA_TOPIC
+from raftlog.broker.metadata.internal_topics import METADATA_TOPIC, TRANSACTIONS_TOPIC
 from raftlog.broker.replication.timelines import TERMS_PER_TIMELINE, lacks_timeline_start
 from raftlog.errors import DamagedData, RecoveryRefused
 from raftlog.raft.confchange import leave
@@ -126,8 +130,8 @@ class LossAssessment:
         lost: All other brokers of the cluster.
         image: The metadata state according to the most recent metadata log.
         metadata: The assessment of the metadata group.
-        groups: The assessments of the partitions that have lost members.
-        unaffected: The number of partitions that have not lost members.
+        groups: The assessments of the partitions that start a new timeline.
+        unaffected: The number of other partitions.
         unusable: One message for each replica that is on a surviving broker but whose data cannot be used.
     """
 
@@ -192,7 +196,7 @@ def assess(stores: Mapping[int, OfflineStore], image: MetadataState) -> LossAsse
         if store.identity.metadata_replica in store.replicas
     )
     metadata = _assess_group(spec.topic, spec.topic_id, spec.partition, members, stores, spec.conf)
-    groups, unaffected = [], 0
+    groups, coordinators, unaffected = [], [], 0
     for topic in image.topics.values():
         for index, partition in enumerate(topic.partitions):
             initial_members = ConfState(voters=partition.initial_members)
@@ -201,8 +205,14 @@ def assess(stores: Mapping[int, OfflineStore], image: MetadataState) -> LossAsse
             is_whole = all(broker_id in stores for _, broker_id in partition.members)
             if group.data_loss is not DataLoss.KEPT or group.missing or not is_whole:
                 groups.append(group)
+            elif topic.name == TRANSACTIONS_TOPIC:
+                coordinators.append(group)
             else:
                 unaffected += 1
+    if any(group.data_loss is not DataLoss.KEPT for group in (metadata, *groups)):
+        groups += coordinators
+    else:
+        unaffected += len(coordinators)
     unusable = [
         f"replica {replica_id} of {spec.topic}/{spec.partition} on broker {broker_id}: {what}"
         for broker_id, store in stores.items()

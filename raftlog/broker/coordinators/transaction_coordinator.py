@@ -77,6 +77,8 @@ The protocol is correct for these reasons:
 - *A producer never reopens its own id.* Once an id is removed, nobody can tell whether its producer was
   fenced. An id that has expired is therefore only hidden at first, and its last owner may continue to use it.
   See :data:`EXPIRED_IDS_KEPT`.
+- *Nothing commits under a producer id from before a forced recovery.* The recovery may have lost records of
+  the open transaction, and even the entry that began it. The producer gets a new id when it aborts.
 """
 
 from __future__ import annotations
@@ -281,9 +283,11 @@ class TransactionCoordinator:
         begun = old.phase is Phase.ONGOING
         if (old.is_ending and not begun) or self._may_have_lost_records(old):
             raise _concurrent_transactions_error(old)
-        if is_classic and not begun and self._predates_forced_recovery(old):
-            # The recovery may have lost the coordinator's record of transactions that partitions have already
-            # seen, so their numbers could be used twice.
+        if self._predates_forced_recovery(old):
+            # This looks like the beginning of a transaction, but the recovery may have lost the real one.
+            if not is_classic:
+                raise _aborted_by_recovery_error(old)
+            # A classic producer keeps its id when it aborts, and could use a transaction's number twice.
             raise UnknownTransactionalId(
                 f"cannot begin a transaction: transactional id {transactional_id!r} was opened before "
                 "data was lost in a forced recovery; create a new producer"
@@ -351,11 +355,12 @@ class TransactionCoordinator:
         if commit and self._may_have_lost_records(old):
             raise _concurrent_transactions_error(old)
         if old.phase is Phase.ONGOING:
-            can_begin_next = identity.epoch < EPOCH_MAX and not self._predates_forced_recovery(old)
-            if commit and next_participants is not None and can_begin_next:
+            if commit and next_participants is not None and identity.epoch < EPOCH_MAX:
                 return self._commit_and_begin(old, now_ms, next_participants, topics_version)
             prepare = self._prepare(old, now_ms, commit, Cause.PRODUCER, new_producer_id)
             return Decision(prepare, prepare.transaction.identity)
+        if commit and self._predates_forced_recovery(old):
+            raise _aborted_by_recovery_error(old)
         if commit:
             raise _no_open_transaction_error(old)
         # End the epoch anyway, so that an enlistment that is still in flight cannot begin a transaction.
@@ -373,7 +378,7 @@ class TransactionCoordinator:
         transactions.
 
         If no transaction is open, the request may be a retry, and the coordinator cannot tell. It therefore
-        repeats the response for the last transaction.
+        repeats the response for the last transaction, unless a forced recovery may have lost a later one.
 
         Raises:
             TransactionTimedOut, TransactionAborted: The transaction was aborted, and the producer must
@@ -398,6 +403,12 @@ class TransactionCoordinator:
             )
             return Decision(PutNumberedTransaction(new), identity)
         if ended is not None and ended.identity == identity:
+            if ended.commit and self._predates_forced_recovery(old):
+                # Not UnknownTransactionalId, after which Flink could not restore a checkpoint.
+                raise ProducerFenced(
+                    f"{transactional_id!r}: a forced recovery may have lost this transaction, so its outcome "
+                    "is unknown; create a new producer"
+                )
             if ended.commit != commit:
                 raise _ended_error(old, ended)
         elif commit:
@@ -510,7 +521,7 @@ class TransactionCoordinator:
         Some of its acknowledged records may be gone, so it must be aborted at once, even if its producer is
         alive.
         """
-        return old.phase is Phase.ONGOING and old.coordinator_epoch // TERMS_PER_TIMELINE < self._timeline
+        return old.phase is Phase.ONGOING and self._predates_forced_recovery(old)
 
     @property
     def _timeline(self) -> int:
@@ -783,6 +794,13 @@ def _no_open_transaction_error(transaction: Transaction) -> InvalidTransaction:
     )
 
 
+def _aborted_by_recovery_error(transaction: Transaction) -> TransactionAborted:
+    return TransactionAborted(
+        f"{transaction.transactional_id!r}: its transaction is aborted, because a forced recovery or a "
+        "restore may have lost a part of it; repeat the work in a new transaction"
+    )
+
+
 def _fenced_error(transaction: Transaction, identity: Identity) -> ProducerFenced:
     return ProducerFenced(
         f"{transaction.transactional_id!r}: producer id and epoch {tuple(identity)} are fenced by "
@@ -797,8 +815,11 @@ def _ended_error(transaction: Transaction, ended: Ended) -> RaftlogError:
     if ended.cause is Cause.FENCED:
         return _fenced_error(transaction, ended.identity)
     if ended.cause is Cause.TIMEOUT:
+        # An abort after a forced recovery is stored as a timeout, and always changes the producer id.
+        has_new_id = ended.identity.producer_id != transaction.identity.producer_id
         return TransactionTimedOut(
             f"{name}: its transaction was open for more than {transaction.timeout_ms} ms"
+            + (", or during a forced recovery or a restore" if has_new_id else "")
         )
     if ended.cause is Cause.OPERATOR:
         return TransactionAborted(f"{name}: its transaction was aborted by an operator")

@@ -147,6 +147,19 @@ def test_a_transaction_that_was_open_during_data_loss_cannot_commit() -> None:
     assert at.coordinator.overdue(at.state, at.now_ms) == ["x"]
 
 
+@pytest.mark.parametrize("commit", [False, True])
+def test_the_end_of_a_transaction_that_a_recovery_lost_is_not_taken_for_a_retry(commit: bool) -> None:
+    at = Classic()
+    me = at.init()
+    at.begin(me, P0)
+    at.finish(me)
+    at.finish_all()  # The recovery loses the beginning of the next transaction.
+    at.move(TERMS_PER_TIMELINE + 1)
+    with pytest.raises(ProducerFenced, match="outcome is unknown"):
+        at.finish(me, commit=commit)
+    assert at.init().producer_id != me.producer_id
+
+
 def test_a_producer_may_switch_to_one_epoch_per_transaction() -> None:
     at = Classic()
     me = at.init()

@@ -10,6 +10,7 @@ from raftlog.broker.coordinators.transaction_coordinator import (
     EPOCH_MAX,
     TRANSACTION_TIMEOUT_MS_MAX,
     NeedsProducerId,
+    Participants,
     is_marker_done,
 )
 from raftlog.broker.replication.timelines import TERMS_PER_TIMELINE
@@ -314,11 +315,38 @@ def test_a_transaction_that_was_open_during_data_loss_can_only_be_aborted(at: Co
     assert at.coordinator.overdue(at.state, at.now_ms) == ["x"]
     at.abort(Cause.TIMEOUT)
     at.complete()
-    with pytest.raises(TransactionTimedOut):
+    with pytest.raises(TransactionTimedOut, match="forced recovery"):
         at.end(first, commit=True)
     second = at.init(holder=first)
     at.enlist(second, P0)
     assert at.end(second, commit=True)
+
+
+def test_a_transaction_whose_beginning_was_lost_can_only_be_aborted(at: Coordinated) -> None:
+    first = at.init()  # The recovery loses the enlistment of P0 that follows this.
+    at.move(term=TERMS_PER_TIMELINE)
+    for ask in (lambda: at.enlist(first, P1), lambda: at.end(first, commit=True)):
+        with pytest.raises(TransactionAborted, match="forced recovery"):
+            ask()
+    second = at.end(first, commit=False)
+    assert second.producer_id != first.producer_id
+    at.enlist(second, P0, P1)
+    assert at.end(second, commit=True)
+
+
+def test_completing_the_previous_transaction_does_not_hide_a_forced_recovery(at: Coordinated) -> None:
+    """A commit began the transaction that was open during the recovery, and is completed after it."""
+    first = at.init()
+    at.enlist(first, P0)
+    chained = Participants((P0,), ())
+    second = at.carry_out(
+        at.coordinator.end(at.state, at.now_ms, "x", first, True, next_participants=chained)
+    )
+    at.move(term=TERMS_PER_TIMELINE)
+    at.complete()
+    assert at.coordinator.overdue(at.state, at.now_ms) == ["x"]
+    with pytest.raises(ConcurrentTransactions):
+        at.end(second, commit=True)
 
 
 def test_a_recovering_producer_is_fenced_by_its_successor(at: Coordinated) -> None:
