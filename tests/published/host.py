@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ctypes
 import os
+import re
 import uuid
 from collections.abc import Iterable
 from dataclasses import dataclass
@@ -20,6 +21,8 @@ _NETWORK: Final = 0x40000000
 """CLONE_NEWNET."""
 CLIENTS: Final = "10.77.0.254"
 """The address of all clients."""
+ALL_HOSTS: Final = "10.77.0.1-10.77.0.253"
+"""The addresses of all hosts, including those that are added later, as a range for nftables."""
 
 
 def make_switch() -> None:
@@ -145,8 +148,13 @@ class IsolatedHost(Host):
         rules = ["add table inet cut"]
         for chain, field, addresses in (("input", "saddr", from_), ("output", "daddr", to)):
             rules.append(f"add chain inet cut {chain} {{ type filter hook {chain} priority 0; }}")
-            rules += [f"add rule inet cut {chain} ip {field} {address} drop" for address in addresses]
+            rules += [f"add rule inet cut {chain} ip {field} {address} counter drop" for address in addresses]
         run(*self._enter(), "nft", "; ".join(rules))
+
+    def dropped_packets(self) -> int:
+        """Return how many packets :meth:`drop` has dropped since the last :meth:`heal`."""
+        rules = run(*self._enter(), "nft", "list ruleset")
+        return sum(map(int, re.findall(r"counter packets (\d+)", rules)))
 
     def heal(self) -> None:
         succeeds(*self._enter(), "nft", "delete table inet cut")

@@ -6,12 +6,24 @@ import threading
 from collections.abc import Callable
 from typing import Final
 
+from tests.published.host import ALL_HOSTS, CLIENTS, IsolatedHost
 from tests.published.waiting import let_pass
-from tests.world.timetable import Fault
+from tests.world.timetable import PARTITION, Fault
 from tests.world.world import World
 
 SYNC_MS: Final = (50, 300, 1500)
 STEPS_H: Final = (-48, -6, 6, 30, 24 * 400)
+CUTS: Final = {
+    "to and from brokers": ([ALL_HOSTS], [ALL_HOSTS]),
+    "from brokers": ([ALL_HOSTS], []),
+    "to brokers": ([], [ALL_HOSTS]),
+    "to and from brokers and clients": ([ALL_HOSTS, CLIENTS], [ALL_HOSTS, CLIENTS]),
+}
+"""The kinds of network partition, each with the senders and the receivers whose packets a machine drops."""
+DEPOSED: Final = "leader deposed by a partition"
+"""Counted in ``World.done`` when a broker that had leaderships has given them up because it was cut off."""
+NEEDS_ISOLATION: Final = frozenset({"full disk", PARTITION})
+"""The faults that need machines with their own disks and networks."""
 
 
 def killed_broker(world: World, fault: Fault) -> None:
@@ -42,8 +54,6 @@ def machine_without_power(world: World, fault: Fault) -> None:
 
 
 def full_disk(world: World, fault: Fault) -> None:
-    if not world.isolated:
-        return  # Skip this fault, because it would fill the real disk, which other programs use too.
     with world.borrow(fault.victim) as machine:
         disk = world.machines.hosts[machine].disk
         disk.fill()
@@ -90,6 +100,43 @@ def killed_controller(world: World, fault: Fault) -> None:
         world.control.begin()
 
 
+def network_partition(world: World, fault: Fault) -> None:
+    """Cut a machine off from all others, and require that its broker gives up its leaderships."""
+    with world.borrow(fault.victim) as machine:
+        host, broker = world.machines.hosts[machine], world.control.broker_on[machine]
+        assert isinstance(host, IsolatedHost)
+        kind = list(CUTS)[
+            fault.victim // 10 % len(CUTS)
+        ]  # Divide, so that the kind does not follow the machine.
+        senders, receivers = CUTS[kind]
+        counts: list[int] = []
+
+        def count_leaderships() -> int:
+            counts.append(sum(each.leaders for each in world.describe().brokers if each.id == broker))
+            return counts[-1]
+
+        world.insist("the cluster cannot be described before a partition", count_leaderships)
+        try:
+            # Clients are cut off only after the checks, because the checks must reach the broker.
+            host.drop(from_=senders[:1], to=receivers[:1])
+            world.demand(
+                f"the partition of machine {machine} drops no packets", lambda: host.dropped_packets() > 0
+            )
+            world.demand(
+                f"broker {broker} still leads although it is cut off", lambda: not count_leaderships()
+            )
+            host.drop(from_=senders[1:], to=receivers[1:])
+            let_pass(fault.lasts_s)
+            world.say(
+                f"  machine {machine} dropped {host.dropped_packets():,} packets {kind}, and its broker "
+                f"gave up {counts[0]} leaderships"
+            )
+        finally:
+            host.heal()
+        if counts[0]:
+            world.done[DEPOSED] += 1
+
+
 DO: Final[dict[str, Callable[[World, Fault], None]]] = {
     "killed broker": killed_broker,
     "stopped broker": stopped_broker,
@@ -101,6 +148,7 @@ DO: Final[dict[str, Callable[[World, Fault], None]]] = {
     "killed client": killed_client,
     "paused client": paused_client,
     "killed controller": killed_controller,
+    PARTITION: network_partition,
 }
 
 
@@ -108,7 +156,8 @@ class Track(threading.Thread):
     """A thread that injects a sequence of faults.
 
     Attributes:
-        error: The exception that stopped the thread, if any. It indicates a bug in the test harness.
+        error: The exception that stopped the thread, if any. Unless it is ``Stuck``, it indicates a bug
+            in the test harness.
     """
 
     def __init__(self, world: World, faults: tuple[Fault, ...]) -> None:
@@ -120,6 +169,9 @@ class Track(threading.Thread):
         try:
             for fault in self._faults:
                 let_pass(fault.after_s)
+                if fault.kind in NEEDS_ISOLATION and not self._world.isolated:
+                    self._world.say(" ", fault.kind, "is skipped, because the machines are not isolated")
+                    continue
                 self._world.say(" ", fault.kind)
                 DO[fault.kind](self._world, fault)
                 self._world.done[fault.kind] += 1

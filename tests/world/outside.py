@@ -20,7 +20,9 @@ def can_isolate() -> bool:
     """Return whether machines can have their own networks and disks. If they cannot, print the reason."""
     if lack := missing():
         print(
-            f"{lack}\nWithout that, disks never fill up, and forget nothing in a power cut", file=sys.stderr
+            f"{lack}\nWithout that, the network is never partitioned, and disks never fill up and forget "
+            "nothing in a power cut",
+            file=sys.stderr,
         )
     return not lack
 

@@ -14,7 +14,7 @@ from tests.published.history import Event, load
 from tests.published.waiting import PATIENCE_S, until
 from tests.world import changes, power, total_loss
 from tests.world.cast import LAST
-from tests.world.faults import Track
+from tests.world.faults import DEPOSED, Track
 from tests.world.judging import TABLE, judge
 from tests.world.report import FROM_ARCHIVE, Outcome
 from tests.world.timetable import Epoch, Timetable
@@ -39,6 +39,8 @@ def play(timetable: Timetable, minutes: float, folder: Path, *, isolated: bool) 
         try:
             begin(world, timetable)
             live_through(world, timetable, last_begin)
+            if isolated and not world.done[DEPOSED]:
+                world.broken.append("no network partition has cut off a leader")
             wind_up(world)
             found = examine(world, "", patience_s)
             begin_anew(world)
@@ -104,6 +106,7 @@ def live(world: World, epoch: Epoch) -> None:
 def end(tracks: list[Track]) -> None:
     for track in tracks:
         track.join()
+    for track in tracks:
         if track.error is not None:
             raise track.error
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 import pytest
 
 from tests.world import changes, faults
-from tests.world.timetable import CHANGES, END_S, FAULTS, FIRST, MACHINES_MAX, draw
+from tests.world.timetable import CHANGES, END_S, FAULTS, FIRST, MACHINES_MAX, PARTITION, draw
 from tests.world.world import REPLICAS
 
 SEEDS = range(1, 200)
@@ -60,6 +60,17 @@ def test_timetable_can_be_restricted_to_some_changes() -> None:
     for seed in SEEDS:
         timetable = draw(seed, 15, frozenset({"power cut"}))
         assert {epoch.change for epoch in timetable.epochs} == {"", "power cut"}
+
+
+@pytest.mark.quick_cases(1)
+@pytest.mark.parametrize("minutes", [1, 5])
+def test_even_the_shortest_run_has_a_network_partition_in_every_epoch(minutes: float) -> None:
+    for seed in SEEDS:
+        epochs = draw(seed, minutes).epochs
+        first = epochs[0].tracks[0][0]
+        assert (first.kind, first.after_s) == (PARTITION, 0)
+        assert all(PARTITION in [fault.kind for fault in epoch.tracks[0]] for epoch in epochs)
+        assert minutes < 5 or any(epoch.change != FIRST for epoch in epochs)
 
 
 def test_every_scheduled_event_has_an_implementation() -> None:

@@ -3,13 +3,14 @@ alone.
 
 A world is a sequence of *epochs*. In each epoch, the cluster undergoes one routine change or one major
 failure, while two concurrent sequences of smaller faults (*tracks*) run. Then everything is healed, and the
-clients must make progress. Every kind of change occurs once before any kind is repeated.
+clients must make progress. Every kind of change occurs once before any kind is repeated. Every epoch has a
+network partition.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from random import Random
 from typing import Final
 
@@ -33,6 +34,7 @@ CHANGES: Final = {
 """The approximate duration of each change in seconds, including its checks."""
 FIRST: Final = "upgrade"
 """A run that starts with an older release makes this change first. Other runs never make it."""
+PARTITION: Final = "network partition"
 FAULTS: Final = {
     "killed broker": 6,
     "stopped broker": 4,
@@ -44,6 +46,7 @@ FAULTS: Final = {
     "killed client": 1,
     "paused client": 8,
     "killed controller": 1,
+    PARTITION: 10,
 }
 """The maximum duration of each fault in seconds."""
 TRACKS: Final = 2
@@ -146,8 +149,14 @@ def draw(seed: int, minutes: float, only: frozenset[str] = frozenset(CHANGES)) -
             change = "larger" if change == "smaller" else "smaller"
             count = 2
         there += {"smaller": -count, "larger": count, FIRST: -count}.get(change, 0)
-        tracks = tuple(tuple(_track(random, CHANGES.get(change, 30) * 0.6)) for _ in range(TRACKS))
-        epochs.append(Epoch(change, count, tracks))
+        tracks = [list(_track(random, CHANGES.get(change, 30) * 0.6)) for _ in range(TRACKS)]
+        partition = _fault(random, PARTITION)
+        if epochs:
+            tracks[0][random.randrange(len(tracks[0]))] = partition
+        else:
+            # Begin the run with a partition, while every broker still leads something that it must give up.
+            tracks[0].insert(0, replace(partition, after_s=0.0))
+        epochs.append(Epoch(change, count, tuple(map(tuple, tracks))))
     return Timetable(machines, release, tuple(epochs))
 
 
@@ -164,7 +173,11 @@ def _changes(random: Random, among: frozenset[str], first: str) -> Iterator[str]
 
 def _track(random: Random, length_s: float) -> Iterator[Fault]:
     while length_s > 0:
-        kind = random.choice(sorted(FAULTS))
-        after_s, lasts_s = random.uniform(0, PAUSE_S), random.uniform(0.2, 1) * FAULTS[kind]
-        yield Fault(kind, round(after_s, 1), round(lasts_s, 1), random.randrange(1000))
-        length_s -= after_s + lasts_s
+        fault = _fault(random, random.choice(sorted(FAULTS)))
+        yield fault
+        length_s -= fault.after_s + fault.lasts_s
+
+
+def _fault(random: Random, kind: str) -> Fault:
+    after_s, lasts_s = random.uniform(0, PAUSE_S), random.uniform(0.2, 1) * FAULTS[kind]
+    return Fault(kind, round(after_s, 1), round(lasts_s, 1), random.randrange(1000))
