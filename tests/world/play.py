@@ -70,10 +70,12 @@ def live_through(world: World, timetable: Timetable, last_begin: float) -> None:
     """Run the epochs in order.
 
     Args:
-        last_begin: The monotonic time after which no further epoch starts.
+        last_begin: The monotonic time after which no further epoch starts. The first epoch always runs, and
+            so does the one after an upgrade, so that a slow start cannot leave the current code untested.
     """
+    required = 2 if timetable.release else 1
     for number, epoch in enumerate(timetable.epochs, 1):
-        if time.monotonic() > last_begin:
+        if number > required and time.monotonic() > last_begin:
             world.say(f"no time is left for the last {len(timetable.epochs) - number + 1} epochs")
             return
         world.say(f"{number}. {epoch}")
