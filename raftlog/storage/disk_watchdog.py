@@ -25,8 +25,8 @@ SHORTAGE_S_MAX: Final = 300
 """How long to retry a disk operation that lacks file descriptors or memory, before it fails."""
 HUNG_READ: Final = "a read from its disk hangs"
 RELAPSE_S: Final = 600
-"""A problem that begins within this time of the previous one is a relapse. The broker then declines new
-leaderships until it has had no problem for this time.
+"""A problem that begins within this time of the previous one is a relapse. The broker then leads only as a
+last resort until it has had no problem for this time.
 """
 _RETRY_S: Final = 0.1
 
