@@ -67,6 +67,7 @@ MACHINES: Final[dict[str, tuple[Any, CommandCodec[Any], tuple[str, ...]]]] = {
             "_GapsSnapshot",
             "_DeploymentsSnapshot",
             "_LossesSnapshot",
+            "_KnownLossesSnapshot",
         ),
     ),
     "Partitions": (

@@ -93,9 +93,9 @@ class BlockedRanges:
 
     def describe(self) -> Iterator[BlockedRange]:
         """Yield the blocked ranges, with their ages."""
-        now_ms, brokers = self._host.now_ms(), self._host.image.brokers
-        are_drained = all(brokers[each].draining for each in self._brokers if each in brokers)
         for (start, end), since_ms in self._since_ms.items():
+            now_ms, brokers = self._host.now_ms(), self._host.image.brokers
+            are_drained = all(brokers[each].draining for each in self._brokers if each in brokers)
             yield BlockedRange(start, end, self._brokers, (now_ms - since_ms) // 1000, are_drained)
 
 

@@ -62,7 +62,11 @@ def reports_on_brokers(cluster: d.ClusterDescription) -> Iterator[Health]:
         {"removed_folders": [RemovedFolderDescription(3, "h:/data", 1)]},
         {"losses": [LossDescription("1-5", "skipped", NAME, 5, 0)]},
         {"losses": [LossDescription("3-1", "damaged", "", None, 0, f"{TOPIC.name}[0] skips offset 4")]},
-        {"internal": [replace(TOPIC, partitions=[replace(PARTITION, faults={0: WAITS_FOR_BROKERS})])]},
+        {
+            "internal": [
+                replace(TOPIC, partitions=[replace(PARTITION, faults={0: f"{WAITS_FOR_BROKERS} (broker 1)"})])
+            ]
+        },
         {"losses": [LossDescription("2-1", "sibling_values", NAME, None, 0)]},
     ):
         yield judge(replace(cluster, **fields), [TOPIC])
@@ -72,9 +76,9 @@ def reports_on_topics(cluster: d.ClusterDescription) -> Iterator[Health]:
     pending = [PendingLoss(TOPIC.name, "t", 0, each, 1, 5) for each in ("unreadable", "corrupt", "drained")]
     for fields in (
         {"leader": None, "faults": dict.fromkeys(range(3), AMNESIAC)},
-        {"leader": None, "faults": dict.fromkeys(range(3), WAITS_FOR_BROKERS)},
+        {"leader": None, "faults": dict.fromkeys(range(3), f"{WAITS_FOR_BROKERS} (broker 1)")},
         {"leader": None, "faults": dict.fromkeys(range(3), "damaged")},
-        {"pending_losses": pending, "faults": {0: WAITS_FOR_BROKERS}},
+        {"pending_losses": pending, "faults": {0: f"{WAITS_FOR_BROKERS} (broker 1)"}},
         {"lagging": [1], "listed_volumes": 10**7},
         {"has_overdue_transaction": True, "forgets_task_ids": True},
     ):

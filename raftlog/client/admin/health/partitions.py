@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection, Iterator, Sequence
 
 from raftlog.client.admin.descriptions import ClusterDescription, PartitionDescription, TopicDescription
@@ -127,8 +128,9 @@ def _awaited_brokers(
     elif _name_losses(survey, topic, partition, DRAINED):
         otherwise = f"if their disks are lost for good, {accept}"
     else:
-        drain = survey.command("raftlog drain", "BROKER")
-        otherwise = f"if their disks are lost for good, run {drain} for each, and then {accept}"
+        awaited = re.findall("[0-9]+", fault.partition(WAITS_FOR_BROKERS)[2])
+        drain = survey.command("raftlog drain", *awaited)
+        otherwise = f"if their disks are lost for good, run {drain}, and then {accept}"
     return Problem(
         "repair",
         "failing" if partition.leader is None else "attention",
