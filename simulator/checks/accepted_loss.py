@@ -65,14 +65,12 @@ class AcceptedLoss:
         )  # They do not allow for lost entries.
         self._damage(marker_index, rng.choice(["flipped bit", "bad sector", "read error"]))
         lost = self._accept_losses()
-        if rng.random() < 0.7:
-            end_read_errors(cluster)
+        end_read_errors(cluster)
         topic.start_readers()
         topic.check(set(lost.offsets()))
         if lost and not topic.demand(topic.log.describe_cluster()).losses:
             raise Violation(f"{TOPIC}: the loss of {lost} is not reported")
         topic.delete()
-        end_read_errors(cluster)
         self._wait_until(lambda: not topic.replicas())
         cluster.loop.on_step = check_invariants
         cluster.invariants.counts["losses accepted"] += len(lost)

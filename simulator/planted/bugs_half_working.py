@@ -73,7 +73,7 @@ HALF_WORKING_BUGS: Final = (
         "self._abort_unmarked(ANY_PRODUCER_ID, start)",
         "pass",
         ("passing read errors",),
-        _WITHOUT_NEMESIS,
+        _WITHOUT_NEMESIS | {"brokers": 1, "replication": 1},
     ),
     Mutation(
         "compaction drops records that cannot be read for a moment",

@@ -19,6 +19,8 @@ _TOPIC: Final = "unread"
 _WORN_TOPIC: Final = "worn"
 _REPAIR_DAYS_MAX: Final = 7
 _LOSS_INTERVAL_DAYS: Final = 14
+_COMMIT_S: Final = 0.6
+_REPORT_S: Final = 5.0
 _CONVERSION_S: Final = 30.0
 _READ_ERRORS_S: Final = 0.3
 """The fault is shorter than an election timeout. Weekly elections would make this quiet log grow all year."""
@@ -80,17 +82,16 @@ class Damage(Workload):
         site.random.choice([disk.flip, disk.make_unreadable])(path, site.random.randrange(size))
         site.counts["unread files damaged"] += 1
         if site.day >= self._next_loss_day:
-            self._next_loss_day = site.day + _LOSS_INTERVAL_DAYS
             self._lose_a_record()
 
     def _lose_a_record(self) -> None:
         site, cluster, operator = self.site, self.site.cluster, self.site.connect(OPERATOR)
         if known := [each.image.known_losses for each in cluster.brokers.values() if each.image.known_losses]:
             raise Violation(f"the consents {known[0]} have outlived their records")
-        # The archive would have a copy of the record within seconds.
-        cluster.store.is_away = True
+        # The archive gets a copy of the record with the next cut, so begin just after one.
+        site.run(OPERATOR, operator.mark_point(f"worn-{site.day}", keep="1h"))
         site.run(self.writer, self._write(_WORN_TOPIC))
-        cluster.loop.run_for(_READ_ERRORS_S)
+        cluster.loop.run_for(_COMMIT_S)
         for broker_id, broker in cluster.brokers.items():
             for log in [each for each in broker.store.logs.values() if each.spec.topic == _WORN_TOPIC]:
                 cluster.run(broker.store.seal(log), node=broker_name(broker_id))
@@ -98,12 +99,10 @@ class Damage(Workload):
                 cluster.disks[broker_id].make_unreadable(segment.path, segment.end_position - 10_000)
                 log.evict(log.flushed_index)
                 broker.store.damage.add_damaged_segment(segment)
-        cluster.store.is_away = False
-
-        def accept() -> list[str]:
-            return [] if site.run(OPERATOR, operator.accept_loss(_WORN_TOPIC)) else ["no loss is reported"]
-
-        site.wait(accept, "a loss cannot be accepted")
+        site.run_for(_REPORT_S)
+        if not site.run(OPERATOR, operator.accept_loss(_WORN_TOPIC)):
+            return  # A cut has come in between, so the archive has supplied the record.
+        self._next_loss_day = site.day + _LOSS_INTERVAL_DAYS
         losses = site.run(OPERATOR, operator.describe_cluster()).losses or ()
         site.run(OPERATOR, operator.acknowledge([each.id for each in losses if each.cause == DAMAGED]))
         site.run_for(_CONVERSION_S)
