@@ -110,12 +110,9 @@ def test_the_runbook_for_damaged_data():
     assert attempt(HEAD, "raftlog consume orders").returncode
     wait_for_output("raftlog health", r"orders.*offset")
     assert numbers_in("orders", quoted_from("cluster-failures", "--skip-unreadable")) == [1, 3, *later]
-    on(
-        HEAD,
-        "raftlog topics alter orders --config "
-        + quoted_from("cluster-failures", "unclean_leader_election=true"),
-    )
+    on(HEAD, quoted_from("cluster-failures", "raftlog accept-loss orders") + " --yes")
     assert numbers_in("orders") == [1, 3, *later]
+    on(HEAD, re.search("`(raftlog acknowledge [^`]+)`", " ".join(on(HEAD, "raftlog acknowledge").split()))[1])
     on(HEAD, "raftlog topics delete orders --yes")
     wait_until_healthy()
 
