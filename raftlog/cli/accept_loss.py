@@ -38,6 +38,10 @@ def accept_loss(
         if not shown:
             _say(f"there is no loss to accept; {health} reports any other problem")
             return
+        _say(
+            "A transaction that was open at a loss may count as aborted up to it. In a compacted topic or a "
+            "processor's state, a key may go back to an older value."
+        )
         if not yes:
             ask("Give up these records?")
         accepted = log.accept_loss(topic, only=shown)
@@ -52,19 +56,23 @@ def _say(text: str) -> None:
 
 
 def _describe(loss: PendingLoss) -> str:
-    from raftlog.broker.metadata.internal_topics import COORDINATOR_TOPICS
     from raftlog.client.admin.health.phrases import brokers_phrase
-    from raftlog.client.admin.pending_losses import UNREADABLE
+    from raftlog.client.admin.pending_losses import ARCHIVE, UNREADABLE
+    from raftlog.client.cluster.coordinators import GROUPS_TOPIC, TRANSACTIONS_TOPIC
     from raftlog.record.consents import name_ranges
 
     name, start = f"{loss.topic}[{loss.partition}]", loss.start_offset
     if loss.end_offset is None:
         return f"{name}: a power failure may have lost acknowledged records from offset {start} on"
-    place = name_ranges([(start, loss.end_offset)], is_internal=loss.topic in COORDINATOR_TOPICS)
+    place = name_ranges(
+        [(start, loss.end_offset)], is_internal=loss.topic in (GROUPS_TOPIC, TRANSACTIONS_TOPIC)
+    )
     if loss.brokers:
         return f"{name}, {place}: only {brokers_phrase(loss.brokers)}, drained and down, may have the records"
     if loss.cause == UNREADABLE:
         return f"{name}, {place}: no disk can read the records, but they may be intact"
+    if loss.cause == ARCHIVE:
+        return f"{name}, {place}: the archive has the only copy, which is missing or damaged"
     return f"{name}, {place}: every copy of the records is corrupt"
 
 

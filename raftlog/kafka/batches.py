@@ -80,7 +80,7 @@ class FetchedBatches:
         self._aborted_transactions: set[tuple[int, int]] = set()
         self._markers: list[memoryview] = []
 
-    def add(self, frames: Iterable[Buffer], aborted: Sequence[tuple[int, int, int]] = ()) -> bool:
+    def add(self, frames: Sequence[Buffer], aborted: Sequence[tuple[int, int, int]] = ()) -> bool:
         """Add the batches from the next encoded log entries (frames) until the size limit is reached.
 
         Args:
@@ -115,9 +115,13 @@ class FetchedBatches:
         header = BatchHeader.parse(last)
         end = self.next_offset = header.next_offset
         self._leader_epoch = header.leader_epoch
-        self._aborted_transactions.update(
-            each[:2] for each in aborted if each[1] < end and each not in unmarked
-        )
+        if aborted:
+            # If the read has skipped lost records, the marker of an earlier transaction may have been among
+            # them.
+            start = BatchHeader.parse(next(batches_in(frames))).base_offset
+            self._aborted_transactions.update(
+                each[:2] for each in aborted if each[1] < end and each[2] >= start and each not in unmarked
+            )
         return True
 
     def mark_end(self) -> None:

@@ -613,6 +613,10 @@ class ReplicaRow(Struct, frozen=True):
     """The damaged ranges that this replica keeps until they can be read, or their loss is accepted."""
     accepted: Sequence[tuple[int, int]] = ()
     """The [start, end) offset ranges of the partition whose loss a user has accepted."""
+    archive_faults: Sequence[tuple[int, int]] = ()
+    """The [start, end) offset ranges that reads have found missing or damaged in the archive."""
+    drained_brokers: Sequence[int] = ()
+    """If the replica has a fault, the ids of the cluster's drained brokers, whose copies can be given up."""
 
 
 class FormerDataRow(Struct, frozen=True):

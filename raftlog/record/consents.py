@@ -38,7 +38,7 @@ class KnownLoss(msgspec.Struct, frozen=True, array_like=True):
     """One of these:
 
     - ACCEPTED: the range may be skipped and deleted, for as long as no copy of it can be read.
-    - POWER: replicas that have lost power may vote, up to ``term``.
+    - POWER: replicas that have lost power may vote, up to ``term``. Their longest log ends at ``start``.
     - REPORTED: readers skip the range without a consent, because every copy of it is corrupt.
     - ABORTED: the range belongs to a transaction that counts as aborted because of a loss.
 
@@ -61,8 +61,6 @@ class BlockedRange(msgspec.Struct, frozen=True, array_like=True):
     """The brokers that may have the range, but do not respond. If there are none, the range is unreadable."""
     age_s: int
     """For how many seconds this replica has been waiting for the range."""
-    are_drained: bool = True
-    """False if one of the ``brokers`` is not drained, so that its copy cannot be given up."""
 
 
 def ranges_of(known: Iterable[KnownLoss], *kinds: str) -> Runs:

@@ -462,6 +462,15 @@ class TransactionsState:
         copied.committed_once = self.committed_once.copy()
         return copied
 
+    def distrust_producers(self) -> None:
+        """Treat every producer id as one from before a forced recovery, because entries of the log are lost.
+
+        A lost entry may have enlisted a partition, and its transaction would then commit only in the others.
+        The coordinator therefore aborts the open transactions, and gives each producer a new id.
+        """
+        for transactional_id, each in self.transactions.items():
+            self.transactions[transactional_id] = msgspec.structs.replace(each, history=-1)
+
     def snapshot(self) -> bytes:
         """Encode the whole state for :meth:`restore`."""
         common = self.applied_index, list(self.transactions.values())

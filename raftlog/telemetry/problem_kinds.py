@@ -39,10 +39,12 @@ PROBLEM_KINDS: Final = {
     "reads": ProblemKind("A broker's reads hang, or it is short of file descriptors or memory."),
     "scrub": ProblemKind("A broker has not checked all data on its disk for a week."),
     "repair": ProblemKind(
-        "Some records can only be on brokers that are down, or on disks that cannot read them."
+        "Some records can only be on brokers that are down, or on disks or in an archive that fail."
     ),
     "unreachable": ProblemKind("A broker is running, but the machine of the health check cannot reach it."),
-    "missing": ProblemKind("All replicas of a partition have lost some records."),
+    "missing": ProblemKind(
+        "All replicas of a partition have lost some records, or a user has given them up."
+    ),
     "lost": ProblemKind("A broker does not respond.", ("RaftlogBrokerLost",)),
     "drain": ProblemKind("No broker can take the replicas of a draining broker."),
     "behind": ProblemKind("A partition is under-replicated.", ("RaftlogUnderReplicated",)),

@@ -64,9 +64,10 @@ class AcceptedLoss:
             None,
         )  # They do not allow for lost entries.
         self._damage(marker_index, rng.choice(["flipped bit", "bad sector", "read error"]))
+        # If a snapshot covers the marker, only a reader finds the damage.
+        topic.start_readers()
         lost = self._accept_losses()
         end_read_errors(cluster)
-        topic.start_readers()
         topic.check(set(lost.offsets()))
         if lost and not topic.demand(topic.log.describe_cluster()).losses:
             raise Violation(f"{TOPIC}: the loss of {lost} is not reported")

@@ -49,7 +49,7 @@ _BACKOFF_MAX_MS: Final = 3_600_000
 class _Backoff(NamedTuple):
     """Says when a leader first saw these losses, and when it tries again to read their ranges."""
 
-    known: Sequence[KnownLoss]
+    losses: object
     since_ms: int
     retry_at_ms: int
 
@@ -79,8 +79,12 @@ class LossReports:
             known = host.image.known_losses_of(spec.topic_id, spec.partition)
             try:
                 await self._report(replica, known)
-                if known and self._is_due(replica, known):
+                faults = replica.archive_faults if isinstance(replica, PartitionReplica) else frozenset()
+                if (known or faults) and self._is_due(replica, (known, faults)):
                     await self._remove_lapsed(replica, known)
+                    for each in faults:
+                        if isinstance(replica, PartitionReplica) and await self._is_readable(replica, *each):
+                            replica.archive_faults -= {each}
             # FileNotFoundError means that the replica was deleted in the meantime.
             except (RaftlogError, FileNotFoundError) as error:
                 logger.warning("the losses of %s cannot be reviewed now: %s", replica.name, error)
@@ -93,7 +97,7 @@ class LossReports:
             return
         reported, new = ranges_of(known, ACCEPTED, REPORTED), list[tuple[KnownLoss, str]]()
         skips_all = not isinstance(replica, PartitionReplica) or replica.settings.unclean_leader_election
-        for start, end in sorted(skipped.union(lost if skips_all else ())):
+        for start, end in Runs(skipped.union(lost if skips_all else ())):
             if not covers(reported, max(start, _first_offset(replica)), end):
                 report = skip_report(spec.topic, spec.partition, start, end, is_internal=spec.internal)
                 new.append((KnownLoss(spec.topic_id, spec.partition, REPORTED, start, end), report))
@@ -109,10 +113,10 @@ class LossReports:
         if isinstance(replica, PartitionReplica):
             replica.skipped -= skipped
 
-    def _is_due(self, replica: AssignedReplica[Any], known: Sequence[KnownLoss]) -> bool:
+    def _is_due(self, replica: AssignedReplica[Any], losses: object) -> bool:
         now_ms, last = self._host.now_ms(), self._backoffs.get(replica.replica_id)
-        if last is None or last.known != known:
-            last = _Backoff(known, now_ms, now_ms)
+        if last is None or last.losses != losses:
+            last = _Backoff(losses, now_ms, now_ms)
         if now_ms < last.retry_at_ms:
             return False
         backoff_ms = min((now_ms - last.since_ms) // 4, _BACKOFF_MAX_MS)
@@ -156,7 +160,9 @@ class LossReports:
         try:
             while offset < end and (batches := list(batches_of(await replica.read(offset, _READ_BYTES)))):
                 offset, _ = batch_fields(*batches[-1])
-        except DamagedData:
+        except DamagedData as error:
+            if self._host.archive is not None:  # Otherwise the next attempt would get the same cached bytes.
+                self._host.archive.chunks.forget(str(error.details.get("path")))
             return False
         return True
 

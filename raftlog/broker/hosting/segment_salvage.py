@@ -23,15 +23,24 @@ from raftlog.archive.cuts import CutIndex, newest_cut
 from raftlog.archive.topics import read_range
 from raftlog.broker.partitions.host import PartitionHost
 from raftlog.broker.partitions.other_copies import check_accepted, check_responded
-from raftlog.errors import Busy, DamagedData, ProtocolError, RaftlogError, StorageFailed
-from raftlog.net.rpc_repair import SegmentBytesRequest, SegmentBytesResponse
+from raftlog.errors import (
+    ArchiveRefused,
+    ArchiveUnavailable,
+    Busy,
+    DamagedData,
+    ProtocolError,
+    RaftlogError,
+    StorageFailed,
+)
+from raftlog.net.rpc_repair import WAITS_FOR_ARCHIVE, SegmentBytesRequest, SegmentBytesResponse
+from raftlog.record.consents import name_ranges
 from raftlog.record.frame import iter_frames
 from raftlog.storage.disk import Disk
 from raftlog.storage.repair.intact_frames import READ_BYTES, frames_after, valid_run
 from raftlog.storage.repair.missing_records import DamagedRange
 from raftlog.storage.repair.segment_writer import SegmentWriter
 from raftlog.storage.segments.segment import Segment, segment_path
-from raftlog.storage.unreadable import unreadable_ranges
+from raftlog.storage.unreadable import PAGE_BYTES, mark_unreadable, round_up_to_page, unreadable_ranges
 
 _TIMEOUT_S: Final = 5.0
 _POSITION_MAX: Final = 1 << 62
@@ -80,8 +89,12 @@ class SegmentSalvage:
                 await writer.flush()
                 is_unreadable |= any(source.is_unreadable for source in sources)
                 ranges = await find_ranges() if any(copied) else ranges
-        if ranges and await self._copy_from_archive(segment, ranges):
-            ranges = await find_ranges()
+        try:
+            if ranges and await self._copy_from_archive(segment, ranges):
+                ranges = await find_ranges()
+        except (ArchiveUnavailable, ArchiveRefused, Busy) as error:
+            place = name_ranges((each.lost.span(spec) for each in ranges), is_internal=spec.internal)
+            raise Busy(f"it has damaged records at {place}, and {WAITS_FOR_ARCHIVE}: {error}") from error
         known = () if is_final else host.store.damage.missing.get(spec.replica_id, ())
         new = [each.lost.span(spec) for each in ranges if each.lost not in known]
         check_responded(host, topic, spec, new, silent)
@@ -91,14 +104,19 @@ class SegmentSalvage:
 
     async def _copy(self, source: _PeerFile, damaged: DamagedRange, writer: SegmentWriter) -> bool:
         """Copy a peer's valid entries into the damaged range of the file. Return whether any were copied."""
-        lost, has_copied = damaged.lost, False
+        lost, copied_end = damaged.lost, 0
         async for position, header in frames_after(source, lost.position, lost.first_index, lost.last_index):
             frame = await source.read(position, header.length)
             # The peer's disk may have failed since the entry was found, and its filler must not be written.
             if valid_run(frame, header.index, header.prev_crc, header.length):
+                if position != copied_end:
+                    await _fill_page(source, writer, copied_end, min(round_up_to_page(copied_end), position))
+                    start = max(position - position % PAGE_BYTES, lost.position, round_up_to_page(copied_end))
+                    await _fill_page(source, writer, start, position)
                 await writer.add(position, frame)
-                has_copied = True
-        return has_copied
+                copied_end = position + header.length
+        await _fill_page(source, writer, copied_end, round_up_to_page(copied_end))
+        return copied_end > 0
 
     async def _copy_from_archive(self, segment: Segment, ranges: list[DamagedRange]) -> bool:
         """Fill the damaged ranges with log entries from the archive's newest cut (cluster snapshot). Return
@@ -109,7 +127,7 @@ class SegmentSalvage:
         """
         archive, spec = self._host.archive, segment.spec
         if archive is None and self._host.image.archive:
-            raise Busy("the archive may have the damaged records, but this broker cannot use it")
+            raise Busy("this broker cannot use the archive")
         if archive is None or (cut := await newest_cut(archive.bucket)) is None:
             return False
         pieces = await CutIndex.read(archive.bucket, cut, lost=set())
@@ -166,6 +184,22 @@ class SegmentSalvage:
         return SegmentBytesResponse(is_held or bool(unreadable_ranges(data))), data
 
 
+async def _fill_page(source: _PeerFile, writer: SegmentWriter, start: int, end: int) -> None:
+    """Copy the rest of a page that has valid entries, if it belongs to an entry that the peer cannot read
+    whole.
+
+    An unreadable page can only be written whole, so the valid entries would be lost without these bytes. They
+    cannot be verified yet, but no checksum speaks against them, and this replica may have the entry's other
+    pages.
+    """
+    if start < end and source.is_unreadable:
+        # If the peer can read the bytes on both sides, its entry is corrupt rather than partly unreadable.
+        around = await source.read(max(start - 1, 0), 1), await source.read(end, 1)
+        data = await source.read(start, end - start)
+        if any(map(unreadable_ranges, around)) and not unreadable_ranges(data):
+            await writer.add(start, data)
+
+
 class _PeerFile:
     """Reads a peer's copy of a segment, as if the file ended at position ``end``.
 
@@ -183,14 +217,15 @@ class _PeerFile:
         self._end = end
 
     async def read(self, position: int, size: int) -> bytes:
-        data, size = bytearray(), min(size, self._end - position)
+        data, size, is_unreadable = bytearray(), min(size, self._end - position), False
         while len(data) < size:
             response, chunk = await self._send(self._request(position + len(data), size - len(data)))
-            self.is_unreadable |= response.is_unreadable
+            is_unreadable |= response.is_unreadable
             if not chunk:
                 break
             data += chunk
-        return bytes(data)
+        self.is_unreadable |= is_unreadable
+        return mark_unreadable(bytes(data)) if is_unreadable else bytes(data)
 
     def try_read(self, position: int, size: int) -> None:
         return None

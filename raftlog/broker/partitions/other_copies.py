@@ -94,9 +94,7 @@ class BlockedRanges:
     def describe(self) -> Iterator[BlockedRange]:
         """Yield the blocked ranges, with their ages."""
         for (start, end), since_ms in self._since_ms.items():
-            now_ms, brokers = self._host.now_ms(), self._host.image.brokers
-            are_drained = all(brokers[each].draining for each in self._brokers if each in brokers)
-            yield BlockedRange(start, end, self._brokers, (now_ms - since_ms) // 1000, are_drained)
+            yield BlockedRange(start, end, self._brokers, (self._host.now_ms() - since_ms) // 1000)
 
 
 def _find_since_ms(span: tuple[int, int], earlier: Iterable[tuple[tuple[int, int], int]], now_ms: int) -> int:

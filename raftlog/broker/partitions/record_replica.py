@@ -9,7 +9,7 @@ from raftlog.broker.partitions.assigned_replica import AssignedReplica
 from raftlog.broker.partitions.host import PartitionHost
 from raftlog.broker.replication.replica import Done
 from raftlog.config import TopicConfig
-from raftlog.errors import RaftlogError
+from raftlog.errors import DamagedData, RaftlogError
 from raftlog.record.consents import ACCEPTED, KnownLoss, covers, ranges_of
 from raftlog.record.frame import COMMAND, SEGMENT_END, Buffer
 from raftlog.record.volume import Volume
@@ -33,15 +33,17 @@ class RecordReplica(AssignedReplica[PartitionState]):
     settings: TopicConfig
     skipped: frozenset[tuple[int, int]] = frozenset()
     """The lost ranges that readers have skipped, until ``hosting/loss_reports.py`` has reported them."""
+    archive_faults: frozenset[tuple[int, int]] = frozenset()
+    """The ranges that reads have found missing or damaged in the archive, until they are readable again."""
 
     @property
     def known_losses(self) -> tuple[KnownLoss, ...]:
         """The partition's consents, and its other losses that the metadata has recorded."""
         return self.host.image.known_losses_of(self.log.spec.topic_id, self.log.spec.partition)
 
-    def find_lost_range(self, offset: int) -> tuple[int, int] | None:
-        """Return the (start, end) of the lost records that made a read at ``offset`` raise DamagedData, or
-        None if the records may still be repaired.
+    def find_lost_range(self, offset: int, error: DamagedData) -> tuple[int, int] | None:
+        """Return the (start, end) of the lost records that made a read at ``offset`` raise this error, or
+        None if the records may still be intact, and no user has given them up.
         """
         log = self.log
         for start, end in log.missing_ranges():
@@ -54,8 +56,22 @@ class RecordReplica(AssignedReplica[PartitionState]):
                     if part.start_offset <= offset < part.end_offset
                 )
                 return None if is_in_doubt and not self.is_accepted(start, end) else (start, end)
+        span = self.find_archive_fault(offset, error)
+        if span is None:
+            return None
+        self.archive_faults |= {span}
+        # Only wrong bytes prove a loss. An object that is missing may return, as a dropped mount does.
+        return span if "offsets" in error.details or self.is_accepted(*span) else None
+
+    def find_archive_fault(self, offset: int, error: DamagedData) -> tuple[int, int] | None:
+        """Return the (start, end) of the records at ``offset`` that the archive has failed to supply, or None
+        if the error is about this replica's own disk.
+        """
         volume = self.find_unreadable_volume(offset)
-        return None if volume is None else (volume.base_offset, volume.end_offset)
+        if volume is None:
+            return None
+        start, end = error.details.get("offsets", (volume.base_offset, volume.end_offset))
+        return min(start, offset), end
 
     def is_accepted(self, start: int, end: int) -> bool:
         """Return whether a user has accepted the loss of all offsets from ``start`` to ``end``."""

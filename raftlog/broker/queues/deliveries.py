@@ -298,8 +298,8 @@ class Deliveries:
                 await asyncio.sleep(0)
             try:
                 frames = await finder.read(start)
-            except DamagedData:
-                if not finder.skip_missing(start):
+            except DamagedData as error:
+                if not finder.skip_missing(start, error):
                     raise
             else:
                 if not self._is_closed and finder.first(self._withheld_below, end) == start:

@@ -9,7 +9,7 @@ from contextlib import suppress
 from typing import Final
 
 from raftlog.broker.partitions.record_replica import RecordReplica
-from raftlog.errors import CorruptBatch
+from raftlog.errors import CorruptBatch, DamagedData
 from raftlog.record.batch import BatchHeader
 from raftlog.record.codec import decode_batch, uncompressed
 from raftlog.record.control import is_aborted
@@ -98,12 +98,12 @@ class TaskFinder:
         found = replica.log.try_read(offset, replica.node.applied, _READ_BYTES)
         return await replica.read(offset, _READ_BYTES) if found is None else found
 
-    def skip_missing(self, offset: int) -> bool:
+    def skip_missing(self, offset: int, error: DamagedData) -> bool:
         """Skip a range of permanently lost records, so that the tasks after it can still be delivered.
 
-        Return False if this offset is not in such a range.
+        Return False if this offset, at which a read has raised ``error``, is not in such a range.
         """
-        lost = self._replica.find_lost_range(offset)
+        lost = self._replica.find_lost_range(offset, error)
         if lost is not None:
             self.unread.remove(*lost)
             self._replica.skipped |= {lost}

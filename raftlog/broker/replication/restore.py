@@ -14,6 +14,7 @@ from raftlog.raft.confstack import ConfStack
 from raftlog.raft.types import Entry, Snapshot
 from raftlog.state.command import ApplyMismatch
 from raftlog.state.partition import PartitionState
+from raftlog.state.transactions import TransactionsState
 from raftlog.storage.replica_log import ReplicaLog
 
 _CHUNK_BYTES: Final = 1 << 20
@@ -69,6 +70,8 @@ async def recover(log: ReplicaLog, machine: StateMachine) -> RecoveredLog:
             if log.snapshot_due(entry) and log.is_segment_end(applied):
                 conf = confs.at(applied)
                 log.save_snapshot(Snapshot(applied, entry.term, entry.crc, conf, machine.snapshot()))
+    if is_after_loss and isinstance(machine, TransactionsState):
+        machine.distrust_producers()
     last = log.entry_or_checkpoint_at(applied)
     # Save a snapshot after the lost entries, so that archiving can start from it and never needs them.
     if is_after_loss and last is not None:

@@ -33,11 +33,16 @@ def plan_consents(image: MetadataState, consents: Sequence[KnownLoss], wall_ms: 
     added = []
     for each in consents:
         image.partition(each.topic_id, each.partition)
-        topic, report = image.topic_by_id(each.topic_id), ""
+        topic = image.topic_by_id(each.topic_id)
         assert topic is not None
         if each.kind == ACCEPTED and 0 <= each.start < each.end:
             report = skip_report(topic.name, each.partition, each.start, each.end, is_internal=topic.internal)
-        elif each.kind != POWER:
+        elif each.kind == POWER:
+            report = (
+                f"{topic.name}[{each.partition}] has continued after a power failure, which may have lost "
+                f"acknowledged records from offset {each.start} on"
+            )
+        else:
             raise ConfigError("a consent must name a power failure, or a range that is not empty")
         added.append((each, report))
     return [ChangeKnownLosses(tuple(added), (), wall_ms)] if added else []

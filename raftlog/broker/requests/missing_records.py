@@ -9,7 +9,7 @@ that.
 from __future__ import annotations
 
 from raftlog.broker.partitions.partition_replica import PartitionReplica
-from raftlog.errors import CorruptBatch, DamagedData
+from raftlog.errors import CorruptBatch, DamagedData, RaftlogError
 from raftlog.record.frame import BATCH, Buffer, encode_frame
 from raftlog.record.gap import BATCH_OFFSETS_MAX
 from raftlog.record.subset import batch_without_records
@@ -27,25 +27,33 @@ async def read_skipping_lost(
     Raises:
         CorruptBatch: The records at ``offset`` are permanently lost.
     """
-    try:
-        return await replica.read(offset, bytes_max)
-    except DamagedData as error:
-        lost = replica.find_lost_range(offset)
-        if lost is None:
-            if offset in (unreadable := replica.log.unreadable_offsets):
-                why = "unreadable on every replica's disk, but may be intact"
-                raise _missing_records_error(replica.log, offset, unreadable.end_of(offset), why) from None
-            raise  # the damage can be repaired from another replica
-        start, following = lost
-        if not (replica.settings.unclean_leader_election or replica.is_accepted(start, following)):
-            why = "damaged, and no other replica has them"
-            if replica.find_unreadable_volume(offset):
-                why = f"damaged or missing in the archive: {error.message}"
-            raise _missing_records_error(replica.log, offset, following, why) from None
+    following = offset
+    while following < end:
+        try:
+            return await replica.read(following, bytes_max)
+        except DamagedData as error:
+            lost = replica.find_lost_range(following, error)
+            if lost is None or not (replica.settings.unclean_leader_election or replica.is_accepted(*lost)):
+                raise _explain(replica, following, lost, error) from None
         replica.skipped |= {lost}
-        if following < end:
-            return await read_skipping_lost(replica, following, bytes_max, end)
-        return [_empty_entry(offset, end)]
+        _, following = lost
+    return [_empty_entry(offset, end)]
+
+
+def _explain(
+    replica: PartitionReplica, offset: int, lost: tuple[int, int] | None, error: DamagedData
+) -> RaftlogError:
+    """Return the error for a reader that cannot get past ``offset``."""
+    log = replica.log
+    if lost is None and offset in log.unreadable_offsets:
+        why = "unreadable on every replica's disk, but may be intact"
+        return _missing_records_error(log, offset, log.unreadable_offsets.end_of(offset), why)
+    if archived := replica.find_archive_fault(offset, error):
+        why = f"damaged or missing in the archive: {error.message}"
+        return _missing_records_error(log, offset, archived[1], why)
+    if lost is not None:
+        return _missing_records_error(log, offset, lost[1], "damaged, and no other replica has them")
+    return error  # The damage may still be repaired, so the reader waits.
 
 
 def _empty_entry(start: int, end: int) -> bytes:

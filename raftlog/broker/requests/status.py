@@ -106,11 +106,12 @@ def replica_row(broker: Broker, replica: Replica[Any]) -> ReplicaRow:
     start, committed, markers, clean_bytes, dirty_bytes = log.start_offset, 0, 0, 0, 0
     repair_note = broker.replica_repair.progress_of(replica.replica_id)
     blocked = broker.replica_repair.blocked_ranges(replica.replica_id)
+    archive_faults: list[tuple[int, int]] = []
     if isinstance(replica, PartitionReplica):
         guard = replica.compaction.loss_guard
         # Only a leader converts files, so what a follower's guard has noted is out of date.
         if replica.staged is not None:
-            repair_note = repair_note or guard.note
+            repair_note, archive_faults = repair_note or guard.note, sorted(replica.archive_faults)
             blocked += guard.blocked.describe() if guard.blocked else ()
         if log.volumes.damaged:
             repair_note = repair_note or "a volume file is being repaired"
@@ -139,7 +140,7 @@ def replica_row(broker: Broker, replica: Replica[Any]) -> ReplicaRow:
             if not is_up or is_behind(progress, node.commit):
                 followers.append(_follower_row(replica, progress, host, is_up=is_up))
     leader = replica.leader_broker
-    amnesiac = AMNESIAC if node.amnesiac else ""
+    fault = str(replica.fault or repair_note or (AMNESIAC if node.amnesiac else ""))
     return ReplicaRow(
         topic=log.spec.topic,
         partition=log.spec.partition,
@@ -156,7 +157,7 @@ def replica_row(broker: Broker, replica: Replica[Any]) -> ReplicaRow:
         durable_index=node.durable_index,
         voters=sorted(replica.hosts[member] for member in voter_ids(node.conf) if member in replica.hosts),
         lagging=sorted(each.broker for each in followers),
-        fault=str(replica.fault or repair_note or amnesiac),
+        fault=fault,
         markers=markers,
         clean_bytes=clean_bytes,
         dirty_bytes=dirty_bytes,
@@ -170,7 +171,13 @@ def replica_row(broker: Broker, replica: Replica[Any]) -> ReplicaRow:
         once_ids_max=once_ids_max,
         blocked=blocked,
         accepted=list(accepted_ranges(broker.image, log.spec)),
+        archive_faults=archive_faults,
+        drained_brokers=_drained_brokers(broker) if fault else (),
     )
+
+
+def _drained_brokers(broker: Broker) -> list[int]:
+    return [each.broker_id for each in broker.image.brokers.values() if each.draining]
 
 
 def _has_overdue_transaction(broker: Broker, replica: Replica[Any]) -> bool:
@@ -256,4 +263,5 @@ def _out_of_service_row(broker: Broker, spec: ReplicaSpec, fault: str) -> Replic
         fault=fault,
         blocked=broker.replica_repair.blocked_ranges(spec.replica_id),
         accepted=list(accepted_ranges(broker.image, spec)),
+        drained_brokers=_drained_brokers(broker),
     )

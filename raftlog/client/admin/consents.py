@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 
 from msgspec.structs import replace
 
@@ -13,10 +14,11 @@ from raftlog.client.admin.pending_losses import PendingLoss
 from raftlog.client.admin.topics import Admin
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.consumer.offsets import check_timeout
-from raftlog.errors import ConfigError, IncompatibleVersion, NeedsUpgrade, RaftlogError
+from raftlog.errors import ConfigError, DamagedData, IncompatibleVersion, NeedsUpgrade, RaftlogError
 from raftlog.net.rpc_losses import AcceptLossesRequest
 from raftlog.net.rpc_points import DescribePointsRequest
 from raftlog.record.consents import ACCEPTED, POWER, KnownLoss
+from raftlog.record.runs import Runs
 from raftlog.util.commands import shell_command
 
 
@@ -82,15 +84,16 @@ def _includes(shown: PendingLoss, current: PendingLoss) -> bool:
     if (shown.topic_id, shown.partition, shown.term) != (current.topic_id, current.partition, current.term):
         return False
     if shown.end_offset is None or current.end_offset is None:
-        return shown.cause == current.cause
-    is_within = shown.start_offset <= current.start_offset and current.end_offset <= shown.end_offset
+        is_within = shown.cause == current.cause
+    else:
+        is_within = shown.start_offset <= current.start_offset and current.end_offset <= shown.end_offset
     return is_within and set(current.brokers) <= set(shown.brokers)
 
 
 def _consent_to(loss: PendingLoss) -> KnownLoss:
     topic_id = bytes.fromhex(loss.topic_id)
     if loss.end_offset is None:
-        return KnownLoss(topic_id, loss.partition, POWER, term=loss.term)
+        return KnownLoss(topic_id, loss.partition, POWER, loss.start_offset, term=loss.term)
     return KnownLoss(topic_id, loss.partition, ACCEPTED, loss.start_offset, loss.end_offset, loss.brokers)
 
 
@@ -132,6 +135,7 @@ async def _find_point(bucket: Bucket, points: Sequence[Point], loss: PendingLoss
     taken after the damage, and the oldest is the most likely to have them.
     """
     from raftlog.archive.points import resolve_point
+    from raftlog.archive.records import read_batches
     from raftlog.archive.topics import ArchivedTopics
 
     start, end = loss.start_offset, loss.end_offset or loss.start_offset + 1
@@ -144,9 +148,13 @@ async def _find_point(bucket: Bucket, points: Sequence[Point], loss: PendingLoss
         and each.end_offsets[loss.partition] >= end
     ]
     for number in dict.fromkeys(reaching[-1:] + reaching[:1]):
-        topics = await ArchivedTopics.read(bucket, (await resolve_point(bucket, number, 0))[1])
-        stored = await topics.partition(topics.topic(loss.topic), loss.partition, "read_uncommitted")
-        lost = [each for each in stored.volumes if each.is_lost]
-        if stored.start <= start and not any(e.base_offset < end and start < e.end_offset for e in lost):
-            return number
+        with suppress(DamagedData):
+            topics = await ArchivedTopics.read(bucket, (await resolve_point(bucket, number, 0))[1])
+            stored = await topics.partition(topics.topic(loss.topic), loss.partition, "read_uncommitted")
+            lost = Runs((each.base_offset, each.end_offset) for each in stored.volumes if each.is_lost)
+            if stored.start <= start and not lost.overlaps(start, end):
+                # Read the records, because the point may refer to the very object that is damaged.
+                async for _ in read_batches(bucket, stored, start, end):
+                    pass
+                return number
     return None

@@ -15,6 +15,7 @@ from raftlog.record.runs import Runs
 UNREADABLE: Final = "unreadable"
 CORRUPT: Final = "corrupt"
 DRAINED: Final = "drained"
+ARCHIVE: Final = "archive"
 POWER_FAILURE: Final = "power"
 
 
@@ -30,6 +31,7 @@ class PendingLoss(Description, frozen=True):
     - "unreadable": no disk can read them, but they may be intact.
     - "corrupt": every copy of them is corrupt.
     - "drained": only drained brokers that do not respond may still have them.
+    - "archive": only the archive has them, and its object is missing or damaged.
     - "power": most replicas have lost power, and may lack their newest records.
     """
     start_offset: int
@@ -63,16 +65,21 @@ def find_pending_losses(topic: TopicRow, index: int, rows: Mapping[int, ReplicaR
     leaders = [row for row in rows.values() if row.role == "leader"]
     found = []
     faults = {broker: row.fault for broker, row in rows.items()}
-    if not (leaders or is_automatic) and lost_power(partition.replicas, faults):
+    drained = {each for row in rows.values() for each in row.drained_brokers}
+    # A broker that is down may have the records that the others have lost.
+    down = tuple(each for each in partition.replicas if each not in rows)
+    if not (leaders or is_automatic) and lost_power(partition.replicas, faults) and drained.issuperset(down):
         end, term = max(row.end_offset for row in rows.values()), max(row.term for row in rows.values())
-        found.append(loss(POWER_FAILURE, end, None, term=term))
+        found.append(loss(POWER_FAILURE, end, None, down, term))
     blocked: dict[tuple[int, ...], Runs] = {}
-    for each in (each for row in rows.values() for each in row.blocked if each.are_drained):
+    for each in (each for row in rows.values() for each in row.blocked if drained.issuperset(each.brokers)):
         blocked.setdefault(each.brokers, Runs()).add(each.start, each.end)
     accepted = Runs(each for row in rows.values() for each in row.accepted)
     for brokers, ranges in blocked.items():
         cause = DRAINED if brokers else UNREADABLE
         found += [loss(cause, *each, brokers) for each in ranges if brokers or not covers(accepted, *each)]
+    archived = Runs(each for row in leaders for each in row.archive_faults)
+    found += [loss(ARCHIVE, *each) for each in archived if not covers(accepted, *each)]
     if not is_automatic:
         named = Runs([*accepted, *blocked.get((), ())])
         corrupt = Runs(each for row in leaders or rows.values() for each in row.missing)

@@ -190,7 +190,9 @@ class VolumeReader:
         if valid < size:
             self._report(replica_id, volume)
         if not valid:
-            raise damaged_frames(opened.file.path, opened.index.positions[slot])
+            error = damaged_frames(opened.file.path, opened.index.positions[slot])
+            error.details["offsets"] = _find_corrupt_offsets(volume, opened.index, slot, data)
+            raise error
         return valid
 
     async def _open(self, replica_id: int, volume: Volume) -> OpenVolume:
@@ -231,6 +233,18 @@ class VolumeReader:
         """Close all files."""
         while self._open_volumes:
             self._open_volumes.popitem()[1].file.close()
+
+
+def _find_corrupt_offsets(volume: Volume, index: VolumeIndex, slot: int, data: Buffer) -> list[int]:
+    """Return the start and end offset of the corrupt blocks with which ``data`` begins, at item ``slot``."""
+    following = slot + 1
+    while following < len(index.positions):
+        position, size = index.extent(following, 1)
+        at = position - index.positions[slot]
+        if at + size > len(data) or index.valid_bytes(following, size, memoryview(data)[at : at + size]):
+            return [index.offsets[slot], index.offsets[following]]
+        following += 1
+    return [index.offsets[slot], volume.end_offset]
 
 
 def _frames_from(data: Buffer, end: int, offset: int) -> list[memoryview]:

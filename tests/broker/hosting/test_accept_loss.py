@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import random
 from collections.abc import Iterator
 from contextlib import closing
@@ -12,14 +13,16 @@ from raftlog import aio
 from raftlog.broker.hosting import replica_repair
 from raftlog.broker.requests.reading import try_read
 from raftlog.client.admin.groups import GroupAdmin
+from raftlog.client.admin.health import judge
 from raftlog.client.admin.topics import Admin
 from raftlog.controller.reconcile import Policy
-from raftlog.errors import ConfigError, NeedsUpgrade, UnknownTopic
+from raftlog.errors import ConfigError, NeedsUpgrade, TransactionAborted, UnknownTopic
 from raftlog.kafka.batches import FetchedBatches
 from raftlog.net.rpc import READ_COMMITTED
 from raftlog.record.batch import BatchHeader
 from raftlog.state.metadata import FEATURE_LEVEL_MAX, MetadataState
 from simulator.checks.accepted_loss import AcceptedLoss
+from simulator.environment.disk import CrashMode
 from simulator.environment.loop import ConditionTimeout
 from simulator.environment.page_cache import PAGE_BYTES
 from simulator.environment.sim_cluster import broker_name
@@ -224,6 +227,63 @@ def test_a_segment_that_cannot_be_repaired_does_not_hold_up_others(host: Host) -
     host.wait(lambda: host.cluster.disks[victim].content(segment.path) == intact)
 
 
+@pytest.mark.slow
+@replicated
+@pytest.mark.parametrize(("pages", "lost"), [([4], []), ([4, 5, 6], [(4, 6)])])
+def test_bad_sectors_next_to_each_other_lose_only_what_no_replica_can_read(host: Host, pages, lost) -> None:
+    for page in pages:
+        fail_reads(host, host.leader_id, page=page)
+    fail_reads(host, *host.followers(), page=5)
+    if lost:
+        meet_fault(host)
+    assert ranges(accept(host)) == lost
+    assert read_all(host) == (without(*(each for span in lost for each in range(*span))), [])
+
+
+def archived() -> Site:
+    """Return a cluster whose first records are only in the archive."""
+    site = Site(5, 1)
+    site.create(TOPIC, segment_bytes=64 << 10, local_retention_bytes=1, unclean_leader_election=True)
+    site.write(TOPIC, range(100), 4000)
+    site.cluster.loop.run_for(200.0)
+    return site
+
+
+@pytest.mark.slow
+def test_a_queue_waits_for_an_archived_file_that_is_missing_for_a_moment() -> None:
+    async def work() -> None:
+        log = aio.Log(site.cluster.bootstrap, lambda _: site.cluster.client("worker"))
+        async with log.queue(TOPIC) as queue:
+            async for task in queue:
+                async with task:
+                    done.add(int(task.key))
+
+    site, done = archived(), set()
+    hidden = {
+        name: site.store.objects.pop(name) for name in list(site.store.objects) if name.endswith(".vol")
+    }
+    site.cluster.loop.run_as("worker", work())
+    assert site.read(TOPIC)[1], "the setting should not skip the file either"
+    site.cluster.loop.run_for(7.0)
+    [loss] = site.ask(lambda log: log.accept_loss(dry_run=True))
+    assert (loss.cause, loss.restore_point) == ("archive", None)
+    site.store.objects.update(hidden)
+    site.cluster.loop.run_until(lambda: len(done) == 100, 60.0)
+    site.cluster.loop.run_for(15.0)
+    assert site.ask(lambda log: log.accept_loss(dry_run=True)) == []
+    site.cluster.close()
+
+
+@pytest.mark.slow
+def test_a_flipped_bit_in_the_archive_loses_only_its_block() -> None:
+    site = archived()
+    name = min(each for each in site.store.objects if each.endswith(".vol"))
+    site.flip(name.removeprefix(site.path("")), 10_000)
+    numbers, errors = site.read(TOPIC)
+    assert (errors, 90 < len(numbers) < 100) == ([], True)
+    site.cluster.close()
+
+
 @pytest.mark.parametrize("spared", ["nothing", ".snap", ".idx"])
 def test_a_damaged_segment_is_never_extended_over_later_ones(host: Host, spared: str) -> None:
     first, second, *_ = paths = [each.path for each in host.replica(0).log.segments]
@@ -311,6 +371,63 @@ def test_a_transaction_that_spans_a_loss_is_aborted_up_to_it_and_reported() -> N
         assert batches.aborted() == []
 
 
+def test_kafka_clients_are_not_told_to_wait_for_a_lost_marker() -> None:
+    async def write() -> None:
+        log = aio.Log(host.cluster.bootstrap, lambda _: host.client("writer"))
+        async with log.producer(transactional_id="t", compression="none") as producer:
+            aborted = await producer.transaction().begin()
+            await (await aborted.send(TOPIC, b"aborted"))
+            await aborted.abort()
+            async with producer.transaction() as committed:
+                await committed.send(TOPIC, b"committed")
+
+    with closing(Host(7, 1, internal_partitions=1)) as host:
+        host.cluster.run(write(), node="writer")
+        host.loop.run_for(1.0)
+        # A fetch from the marker's offset skips it, but still learns of the transaction that it has aborted.
+        frames, _ = try_read(host.leader, 2, 1 << 20, READ_COMMITTED)
+        batches = FetchedBatches(1, 1 << 20, at_least_one=True)
+        batches.add(frames, host.leader.machine.aborted_in(1, 4))
+        [(producer_id, first, marker)] = host.leader.machine.aborted_in(1, 4)
+        assert (first, marker, len(batches.found) > 1) == (0, 1, True)
+        assert (producer_id, first) not in batches.aborted()
+
+
+@pytest.mark.slow
+def test_a_loss_in_the_coordinators_log_aborts_its_open_transactions(host: Host) -> None:
+    async def fill(first: int) -> None:
+        for number in range(first, first + 40):
+            async with log.once(f"id-{number}") as block:
+                await block.send("other", b"x")
+
+    async def transfer() -> None:
+        await log.create_topic("other")
+        async with log.producer(transactional_id="bank", transaction_timeout_ms=800_000) as producer:
+            await fill(0)
+            async with producer.transaction() as transaction:
+                await (await transaction.send(TOPIC, b"debit"))
+                await fill(100)
+                has_debited.set()
+                await may_credit.wait()
+                await (await transaction.send("other", b"credit"))
+
+    log = aio.Log(host.cluster.bootstrap, lambda _: host.client("bank"))
+    has_debited, may_credit = asyncio.Event(), asyncio.Event()
+    task = host.loop.run_as("bank", transfer())
+    host.wait(has_debited.is_set)
+    flush(host)
+    logs = host.cluster.brokers[0].store.logs.values()
+    (path,) = (each.segments[0].path for each in logs if each.spec.topic == "__transactions")
+    disk = host.cluster.disks[0]
+    disk.make_unreadable(path, disk.content(path).rindex(b"bank"))
+    restart(host, 0)
+    host.loop.run_for(20.0)
+    assert accept(host, "__transactions")
+    host.loop.call_soon(may_credit.set)
+    host.wait(task.done, 300)
+    assert isinstance(task.exception(), TransactionAborted)
+
+
 # -- advice --------------------------------------------------------------------------------------------------
 
 
@@ -358,13 +475,52 @@ def test_health_names_the_bad_sector_that_blocks_a_drain(host: Host) -> None:
 
 
 @pytest.mark.slow
+def test_a_power_failure_is_not_accepted_while_a_broker_with_the_records_is_down() -> None:
+    with closing(filled(3, topic={"flush": "interval"})) as host:
+        host.cluster.kill_broker(0)
+        for broker_id in (1, 2):
+            host.cluster.cut_power(broker_id, CrashMode.NONE)
+        for broker_id in (1, 2):
+            host.cluster.start_broker(broker_id)
+        host.loop.run_for(60.0)
+        assert "bring back broker 0" in problems(host)["power"]
+        assert accept(host) == []
+        host.cluster.run(Admin(host.client("admin")).drain([0]), node="admin")
+        host.loop.run_for(1.0)
+        assert [(each.cause, each.brokers) for each in accept(host)] == [("power", (0,))]
+        assert read_all(host) == (without(), [])
+        [report] = acknowledge_all(host)
+        assert f"power failure, which may have lost acknowledged records from offset {RECORDS} on" in report
+
+
+@pytest.mark.slow
+def test_health_names_a_bad_sector_while_the_archive_is_unreachable() -> None:
+    site = Site(5, 1)
+    site.create(TOPIC)
+    site.save()
+    site.write(TOPIC, range(10), 4000)
+    site.store.is_away = True
+    store = site.cluster.brokers[0].store
+    site.cluster.run(store.flush(), node=broker_name(0))
+    empty_caches(site.cluster, 0)
+    (segment,) = next(each.segments for each in store.logs.values() if each.spec.topic == TOPIC)
+    site.cluster.disks[0].make_unreadable(segment.path, 5 * PAGE_BYTES)
+    store.damage.add_damaged_segment(segment)
+    site.cluster.loop.run_for(60.0)
+    found = judge(*site.run(Admin(site.cluster.client("client")).survey(10.0))).problems
+    [problem] = [each for each in found if each.kind in ("repair", "behind")]
+    assert "at offsets 4 to 5, and waits for the archive" in problem.what
+    site.cluster.close()
+
+
+@pytest.mark.slow
 def test_the_command_names_a_restore_point_that_has_the_records() -> None:
     site = Site(5, 1)
     site.create(TOPIC, segment_bytes=64 << 10, cleanup_policy="compact", min_cleanable_dirty_ratio=0.0)
     site.write(TOPIC, range(40), 4000)
     site.cluster.loop.run_for(20.0)
-    point = site.ask(lambda log: log.mark_point("good")).cut
-    # While the store is away, the repair cannot use it. It then lacks the file for a moment.
+    site.ask(lambda log: log.mark_point("good"))
+    # The archive lacks the file for a moment, or it would repair the damage.
     disk, names = site.cluster.disks[0], [each for each in site.store.objects if each.endswith(".vol")]
     hidden = {name: site.store.objects.pop(name) for name in names}
     empty_caches(site.cluster, 0)
@@ -374,8 +530,8 @@ def test_the_command_names_a_restore_point_that_has_the_records() -> None:
     site.save()
     [loss] = site.ask(lambda log: log.accept_loss(dry_run=True))
     assert ranges([loss]) == [lost]
-    assert loss.restore_point is not None
-    assert loss.restore_point <= point + 5 < site.newest().number + 5
+    site.ask(lambda log: log.restore_topic(TOPIC, loss.restore_point, new_name="copy"))
+    assert site.read("copy") == (list(range(40)), [])
     site.store.is_away = True
     [loss] = site.ask(lambda log: log.accept_loss(dry_run=True))
     assert (loss.restore_point, bool(loss.archive_error)) == (None, True)

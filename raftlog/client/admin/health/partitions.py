@@ -10,14 +10,14 @@ from raftlog.client.admin.health.archive import unsaved_s
 from raftlog.client.admin.health.phrases import brokers_phrase, counted, format_names, is_or_are, nodes_phrase
 from raftlog.client.admin.health.report import Problem
 from raftlog.client.admin.health.survey import Survey
-from raftlog.client.admin.pending_losses import CORRUPT, DRAINED, UNREADABLE
+from raftlog.client.admin.pending_losses import ARCHIVE, CORRUPT, DRAINED, UNREADABLE
 from raftlog.client.cluster.leaderless import (
     POWER_LOSS_CAUSE,
     RECOVER_ADVICE,
     accept_loss_command,
     lost_power,
 )
-from raftlog.net.rpc_repair import WAITS_FOR_BROKERS, WAITS_FOR_DISK
+from raftlog.net.rpc_repair import WAITS_FOR_ARCHIVE, WAITS_FOR_BROKERS, WAITS_FOR_DISK
 from raftlog.record.consents import name_ranges
 from raftlog.util.commands import shell_command
 from raftlog.util.visible import visible
@@ -51,15 +51,19 @@ def power_losses(survey: Survey) -> Iterator[Problem]:
     asked = sorted(
         {topic.name for topic in stuck.values() if not topic.config.get("unclean_leader_election")}
     )
+    do = "wait half a minute; the topic settings let these partitions continue with the remaining records"
+    if asked:
+        accept = accept_loss_command(None if asked[1:] else asked[0], cluster)
+        do = f"{accept} lets {'it' if len(stuck) == 1 else 'them'} continue with the remaining records"
+    lost = {broker.id for broker in survey.cluster.brokers if broker.state == "lost"}
+    holders = {broker for topic in stuck.values() for each in topic.partitions for broker in each.replicas}
+    if asked and (down := sorted(lost & holders)):
+        drain = survey.command("raftlog drain", *down)
+        do = (
+            f"bring back {brokers_phrase(down)}, which may have those records, or else run {drain}; then {do}"
+        )
     yield Problem(
-        "power",
-        "failing",
-        f"{format_names(stuck)} cannot be written or read: {POWER_LOSS_CAUSE}",
-        f"{accept_loss_command(None if asked[1:] else asked[0], cluster)} lets "
-        f"{'it' if len(stuck) == 1 else 'them'} continue with the remaining records"
-        if asked
-        else "wait half a minute; the topic settings let these partitions continue with the remaining "
-        "records",
+        "power", "failing", f"{format_names(stuck)} cannot be written or read: {POWER_LOSS_CAUSE}", do
     )
 
 
@@ -108,8 +112,8 @@ def leaderless_partitions(survey: Survey) -> Iterator[Problem]:
 
 
 def blocked_repairs(survey: Survey) -> Iterator[Problem]:
-    """Report damaged replicas whose repair is waiting for a broker that is down, or for a disk's read errors
-    to end.
+    """Report damaged replicas whose repair is waiting for a broker that is down, for a disk's read errors to
+    end, or for the archive.
     """
     for topic in survey.all_topics:
         for each in topic.partitions:
@@ -117,6 +121,23 @@ def blocked_repairs(survey: Survey) -> Iterator[Problem]:
                 yield _awaited_brokers(survey, topic, each, fault)
             if _find_fault(each, WAITS_FOR_DISK) or _name_losses(survey, topic, each, UNREADABLE):
                 yield _unreadable_records(survey, topic, each)
+            if fault := _find_fault(each, WAITS_FOR_ARCHIVE):
+                disks = brokers_phrase(sorted(each.faults))
+                yield Problem(
+                    "repair",
+                    "failing" if each.leader is None else "attention",
+                    f"a replica of {visible(topic.name)}[{each.index}] {visible(fault)}",
+                    f"make the archive reachable, and check the disk of {disks}",
+                )
+            if place := _name_losses(survey, topic, each, ARCHIVE):
+                accept = accept_loss_command(topic.name, survey.cluster.name)
+                yield Problem(
+                    "repair",
+                    "attention",
+                    f"the records of {visible(topic.name)}[{each.index}] at {place} are missing or damaged "
+                    "in the archive, which has the only copy",
+                    f"put the object back; if it is gone for good, {accept} gives up these records",
+                )
 
 
 def _awaited_brokers(
@@ -183,7 +204,9 @@ def _name_losses(survey: Survey, topic: TopicDescription, partition: PartitionDe
 
 
 def _is_blocked(partition: PartitionDescription) -> bool:
-    return bool(_find_fault(partition, WAITS_FOR_DISK) or _find_fault(partition, WAITS_FOR_BROKERS))
+    return any(
+        _find_fault(partition, each) for each in (WAITS_FOR_DISK, WAITS_FOR_BROKERS, WAITS_FOR_ARCHIVE)
+    )
 
 
 def _find_fault(partition: PartitionDescription, phrase: str) -> str:

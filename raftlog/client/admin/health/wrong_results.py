@@ -12,6 +12,7 @@ from raftlog.client.admin.descriptions import QUEUE_PROTOCOL, GroupDescription, 
 from raftlog.client.admin.health.report import Problem
 from raftlog.client.admin.health.survey import Survey
 from raftlog.client.admin.losses import LossDescription
+from raftlog.client.cluster.coordinators import GROUPS_TOPIC, TRANSACTIONS_TOPIC
 from raftlog.errors import ConfigError
 from raftlog.record.losses import DAMAGED, recovery_advice
 from raftlog.record.table_findings import TABLES_PREFIX, parse_findings, parse_long_history
@@ -65,7 +66,14 @@ def explain_loss(loss: LossDescription, cluster: str) -> Problem:
     if loss.cause == DAMAGED:
         what, topic = visible(loss.what) or "further partitions have lost records", loss.what.split("[")[0]
         points = shell_command("raftlog archive points", topic=topic or None, cluster=cluster)
-        do = f"if you need the records, send them again, or look for a restore point with {points}"
+        do = (
+            "readers get any of the records that become readable again; if you need the others and the "
+            f"cluster has an archive, look for a restore point with {points}"
+        )
+        if topic in (GROUPS_TOPIC, TRANSACTIONS_TOPIC):
+            do = (
+                "groups may repeat records, open transactions are aborted, and log.once may write an id twice"
+            )
         return Problem("missing", "attention", f"{what} ({since})", do)
     if loss.records is not None:
         what = f"{group} has skipped up to {loss.records:,} records that were deleted unread ({since})"
