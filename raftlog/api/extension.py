@@ -49,6 +49,7 @@ from raftlog.client.consumer.offsets import (
     to_ms,
     to_topic_partition,
 )
+from raftlog.client.consumer.read_ends import ReadEnds
 from raftlog.client.producer.accumulator import RECORD_OVERHEAD
 from raftlog.client.producer.routes import too_large
 from raftlog.client.producer.sync_producer import Producer
@@ -93,7 +94,7 @@ __all__ = [  # noqa: RUF022 - by subject
     # offsets and groups
     "OffsetFinder", "PartitionName", "to_topic_partition", "to_ms", "GroupOffset", "GROUPS_TOPIC",
     "OFFSET_EARLIEST",
-    "OFFSET_LATEST", "UNKNOWN_TERM", "translate_offsets",
+    "OFFSET_LATEST", "ReadEnds", "UNKNOWN_TERM", "translate_offsets",
     # reading frames
     "FetchPartition", "FetchRequest", "FetchResponse", "ArchivedVolumesRequest", "Fetcher",
     "AssignedPartition", "Aborted", "end_of", "is_hidden", "unreadable", "ISOLATIONS", "READ_COMMITTED",

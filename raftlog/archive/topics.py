@@ -12,8 +12,10 @@ from raftlog.archive.cuts import Cut, CutIndex, ObjectRange, newest_cut
 from raftlog.archive.volumes import unbundle_all
 from raftlog.errors import CorruptFrame, DamagedData, DataNotFound, IncompatibleVersion, UnknownTopic
 from raftlog.raft.types import Entry
+from raftlog.record.batch import BatchHeader
 from raftlog.record.consents import ACCEPTED, ranges_of
 from raftlog.record.frame import (
+    BATCH,
     FRAME_BYTES_MAX,
     FRAME_HEADER_BYTES,
     Buffer,
@@ -77,6 +79,8 @@ class ArchivedPartition:
     """Whether any task queue on this partition discards the results of its tasks (``results="none"``)."""
     schedules: tuple[str, ...] = ()
     """The names of the schedules (repeating tasks) that are stored in the partition."""
+    held_back: range = range(0)
+    """The offsets from ``end`` to the newest committed record, if an open transaction holds back any."""
 
     @property
     def size(self) -> int:
@@ -243,7 +247,19 @@ class ArchivedTopics:
                 each.settings and each.settings.results == "none" for each in state.queues.by_group.values()
             ),
             schedules=tuple(state.schedules.by_name),
+            held_back=await self._held_back(topic_id, index, state) if last < state.next_offset else range(0),
         )
+
+    async def _held_back(self, topic_id: bytes, index: int, state: PartitionState) -> range:
+        start = end = state.last_stable_offset
+        for place in self._pieces.entry_places(topic_id, index):
+            async for frames in read_range(self._bucket, place):
+                for frame, at in iter_frames(frames, check=False):
+                    if frame.kind == BATCH:
+                        header = BatchHeader.parse(frames, at + FRAME_HEADER_BYTES)
+                        if header.next_offset > end and state.is_committed(header):
+                            end = header.next_offset
+        return range(start, end)
 
     async def _aborted_in(
         self, state: PartitionState, start: int, end: int

@@ -184,6 +184,8 @@ def _print_group(group: GroupDescription, cluster: str = "default", late: LateRe
             f"Kafka offset {note.position.offset}" if (note := decode_note(each.metadata)) else each.metadata,
         )
     out.print(rows, markup=False)
+    if group.held_back:
+        out.print(f"\nopen transactions hold back {group.held_back:,} further offsets")
 
 
 _STATE_TIMEOUT_S: Final = 10.0

@@ -305,6 +305,8 @@ def describe(
         out.print(f"  {key} = {format_setting(key, value)}", markup=False)
     out.print()
     out.print(partitions_table([described]))
+    if held_back := sum(each.held_back for each in described.partitions):
+        out.print(f"\nopen transactions hold back {held_back:,} offsets")
     if (lagging := replicas_table([described])) is not None:
         out.print()
         out.print(lagging)

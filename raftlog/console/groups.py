@@ -53,6 +53,8 @@ class GroupRow(msgspec.Struct, frozen=True):
     """The state of the group's processor, or None if it has none."""
     dead: int | None
     """The number of the group's dead letters, or None if it is unknown."""
+    held_back: int
+    """The number of offsets that open transactions hold back."""
 
 
 @routes.get("/api/groups")
@@ -95,6 +97,7 @@ def _row(group: GroupDescription, sampler: Sampler, history: int = SPARKLINE_POI
         [] if series is None else series.points(history),
         None if group.processor is None else group.processor.state,
         _dead(group),
+        group.held_back,
     )
 
 
@@ -130,6 +133,7 @@ class OffsetRow(msgspec.Struct, frozen=True):
     metadata: str
     history: list[tuple[float, float]]
     oldest_s: float | None
+    held_back: int
 
 
 @routes.get("/api/group")
@@ -197,6 +201,7 @@ def _offset(group: str, offset: GroupOffsetDescription, sampler: Sampler) -> Off
         offset.metadata,
         [] if series is None else series.points(SPARKLINE_POINTS),
         offset.oldest_s,
+        offset.held_back,
     )
 
 

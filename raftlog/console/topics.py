@@ -130,6 +130,7 @@ class PartitionRow(msgspec.Struct, frozen=True):
     records: int
     size_bytes: int
     rate: float | None
+    held_back: int
 
 
 @routes.get("/api/topics/{topic}")
@@ -179,4 +180,5 @@ def _partition(partition: PartitionDescription, rate: float | None) -> Partition
         partition.records,
         partition.size_bytes,
         rate,
+        partition.held_back,
     )

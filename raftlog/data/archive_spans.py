@@ -109,6 +109,13 @@ async def find_archived(
     resolved = await resolve(_Finder(bucket), partitions, start, end, {})
     spans: list[Span] = []
     for span, partition in zip(resolved, partitions, strict=True):
+        if (held := partition.held_back) and span.end == partition.end and not isinstance(end, int):
+            logger.warning(
+                "this read lacks committed records, because a transaction that was open when the archive was "
+                "written holds back the offsets %d to %d of %s. Pass at= with a restore point or a time to "
+                "get all records that were committed then",
+                *(held[0], held[-1], partition),
+            )
         spans += await split_at_gaps(span, partial(_read_from, bucket, partition))
     by_name = {(each.topic, each.index): each for each in partitions}
     limit = asyncio.Semaphore(_CONCURRENT_PARTITIONS)

@@ -20,6 +20,7 @@ from raftlog.api.extension import (
     OFFSET_EARLIEST,
     OffsetFinder,
     PartitionView,
+    ReadEnds,
     client_of,
 )
 from raftlog.config import is_compacted
@@ -60,6 +61,8 @@ def find_spans(
     group: str | None,
     isolation: str,
     positions: Mapping[Any, int] | None = None,
+    *,
+    is_bounded: bool = False,
 ) -> list[Span]:
     """Return the offset ranges (spans) to read from the topics.
 
@@ -74,6 +77,8 @@ def find_spans(
             them.
         isolation: With "read_committed", a partition ends where its first open transaction begins.
         positions: The group's committed offsets, if the caller already has them.
+        is_bounded: Whether these spans are all that the user will get. They then include the committed
+            records behind an open transaction, or a warning is logged (see ``ReadEnds``).
 
     Raises:
         The same errors as :func:`~raftlog.data.spans.resolve`.
@@ -85,8 +90,9 @@ def find_spans(
     if positions is None:
         positions = {} if group is None else committed_offsets(log, group, names)
     finder = OffsetFinder(cluster, ISOLATIONS[isolation])
+    ends = ReadEnds(cluster, ISOLATIONS[isolation]) if is_bounded else None
     try:
-        return runtime.io.call(_resolve_and_split_at_gaps(finder, views, start, end, positions))
+        return runtime.io.call(_resolve_and_split_at_gaps(finder, views, start, end, positions, ends))
     except OffsetOutOfRange as error:
         firsts = zip(names, runtime.io.call(finder.find_each(views, OFFSET_EARLIEST)), strict=True)
         overtaken = {name: first for name, first in firsts if positions.get(name, first) < first}
@@ -118,6 +124,7 @@ async def _resolve_and_split_at_gaps(
     start: Where,
     end: Where,
     committed: Mapping[Any, int],
+    ends: ReadEnds | None,
 ) -> list[Span]:
     async def split(span: Span, view: PartitionView) -> list[Span]:
         async def read(offset: int) -> Buffer:
@@ -125,7 +132,7 @@ async def _resolve_and_split_at_gaps(
 
         return await split_at_gaps(span, read)
 
-    spans = await resolve(finder, views, start, end, committed)
+    spans = await resolve(finder, views, start, end, committed, ends)
     parts = await asyncio.gather(*map(split, spans, views))
     return [part for each in parts for part in each]
 

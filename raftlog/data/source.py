@@ -268,7 +268,7 @@ def read_topic(
     log = log or connect.connect(cluster)
     runtime = client_of(log)
     runtime.io.call(warn_if_half_copied(runtime.cluster, names))
-    spans = find_spans(log, names, start, end, group, checked)
+    spans = find_spans(log, names, start, end, group, checked, is_bounded=True)
     if group is not None:
         offsets = offsets_of_spans(spans)
         GroupTombstoneCheck(log, group, offsets).before_read(offsets)

@@ -190,8 +190,20 @@ class Finder(Protocol[P_contra]):
     async def find_each_by_time(self, views: Sequence[P_contra], timestamp_ms: int, /) -> list[int]: ...
 
 
+class Ends(Protocol[P]):
+    """Finds the end of a bounded read, as :class:`ReadEnds` does."""
+
+    async def find_stable(self, views: Sequence[P], /) -> list[int]: ...
+    async def wait_for_committed(self, views: Sequence[P], /) -> dict[P, int]: ...
+
+
 async def resolve(
-    finder: Finder[P], views: Sequence[P], start: Where, end: Where, committed: Mapping[Any, int]
+    finder: Finder[P],
+    views: Sequence[P],
+    start: Where,
+    end: Where,
+    committed: Mapping[Any, int],
+    read_ends: Ends[P] | None = None,
 ) -> list[Span]:
     """Resolve one span (offset range) for each of the partitions.
 
@@ -201,6 +213,8 @@ async def resolve(
         start: Where to start in the partitions that are not in ``committed``.
         end: Where to stop.
         committed: The offsets at which to start, by (topic, partition).
+        read_ends: If given, a span that is cut short by an open transaction waits for the committed records
+            behind it, or warns.
 
     Raises:
         OffsetOutOfRange: A partition does not have these offsets, or no longer has them.
@@ -208,15 +222,24 @@ async def resolve(
     """
     _check_partitions(views, start, end)
     firsts, lasts = await asyncio.gather(
-        finder.find_each(views, OFFSET_EARLIEST), finder.find_each(views, OFFSET_LATEST)
+        finder.find_each(views, OFFSET_EARLIEST),
+        finder.find_each(views, OFFSET_LATEST) if read_ends is None else read_ends.find_stable(views),
     )
     names = [(view.topic, view.index) for view in views]
     begins = [committed.get(name, _position_in(start, name, "earliest")) for name in names]
     stops = [_position_in(end, name, "latest") for name in names]
-    starts, ends = await asyncio.gather(
-        _find_offsets(finder, views, begins, firsts, lasts),
-        _find_offsets(finder, views, stops, firsts, lasts),
-    )
+    # As a starting position, "latest" does not move past the transactions that the read waits for.
+    begins = [last if begin == "latest" else begin for begin, last in zip(begins, lasts, strict=True)]
+    ends = await _find_offsets(finder, views, stops, firsts, lasts)
+    open_ended = [
+        view
+        for view, stop, high, last in zip(views, stops, ends, lasts, strict=True)
+        if high == last and (stop == "latest" or isinstance(stop, datetime))
+    ]
+    if read_ends is not None and (later := await read_ends.wait_for_committed(open_ended)):
+        lasts = [later.get(view, last) for view, last in zip(views, lasts, strict=True)]
+        ends = await _find_offsets(finder, views, stops, firsts, lasts)
+    starts = await _find_offsets(finder, views, begins, firsts, lasts)
     spans = []
     for view, name, first, last, low, high in zip(views, names, firsts, lasts, starts, ends, strict=True):
         for offset in (low, high):

@@ -106,12 +106,21 @@ class DatasetStream(Iterator[ray.data.Dataset]):
             self._find_positions()
 
     def _find_positions(self) -> None:
-        spans = find_spans(self._log, self._topics, self._start, "latest", self._group, self._isolation)
+        is_bounded = self._until == "end"
+        spans = find_spans(
+            self._log,
+            self._topics,
+            self._start,
+            "latest",
+            self._group,
+            self._isolation,
+            is_bounded=is_bounded,
+        )
         self._positions: dict[Any, int] = offsets_of_spans(spans).starts
         self._topic_ids = offsets_of_spans(spans).topic_ids
         self._followed = read_group_tables(self._log, self._group, list(self._positions))
         self._tombstones = GroupTombstoneCheck(self._log, self._group, self._positions)
-        self._ends = {each.name: each.end for each in spans} if self._until == "end" else None
+        self._ends = {each.name: each.end for each in spans} if is_bounded else None
         """The offsets at which the stream stops if ``until="end"`` was given, and otherwise None."""
         self._active_readers = self._runtime.cluster.activity.readers
         """While the stream is in this set, it prevents ``raftlog shutdown``, however long a batch takes."""

@@ -262,6 +262,11 @@ class OffsetAnswer(Struct, frozen=True):
     offset: int
     timestamp_ms: int
     """The timestamp of the record that a lookup by time found, or -1 otherwise."""
+    committed_end: int = -1
+    """If ``offset`` is the end of the partition, the offset up to which a consumer must read to get every
+    committed record. It exceeds the last stable offset if an open transaction holds back such records.
+    Brokers up to release 1.5 leave the value at -1.
+    """
 
 
 class ListOffsetsResponse(Struct, frozen=True):
@@ -617,6 +622,10 @@ class ReplicaRow(Struct, frozen=True):
     """The [start, end) offset ranges that reads have found missing or damaged in the archive."""
     drained_brokers: Sequence[int] = ()
     """If the replica has a fault, the ids of the cluster's drained brokers, whose copies can be given up."""
+    held_back: int = 0
+    """The number of offsets from the first open transaction to the newest committed record behind it."""
+    held_back_ms: int = 0
+    """For how long that transaction has held back committed records."""
 
 
 class FormerDataRow(Struct, frozen=True):

@@ -265,6 +265,8 @@ class OpenTransactionsResponse(Struct, frozen=True):
     """The partition's high watermark."""
     open: list[OpenTransactionRow]
     """The open transactions, oldest first. The oldest one determines the last stable offset."""
+    now_ms: int = 0
+    """The leader's time, to compare with ``start_ms``. Brokers up to release 1.5 leave the value at 0."""
 
 
 class OpenTransactionsRequest(Request[OpenTransactionsResponse], frozen=True):

@@ -446,6 +446,16 @@ class PartitionState:
         """
         return max((offset for offset, since_ms in self.volumes_only if since_ms < time_ms), default=0)
 
+    def is_committed(self, header: BatchHeader) -> bool:
+        """Return whether an applied batch at or above the last stable offset holds committed records."""
+        if not header.is_transactional or header.is_control:
+            return not header.is_control
+        offset, opened = header.base_offset, self.open.get(header.producer_id)
+        if opened is not None and opened.first_offset <= offset:
+            return False
+        aborted = self.aborted.overlapping(offset, offset + 1)
+        return all(each.producer_id != header.producer_id for each in aborted)
+
     def open_transactions(self) -> list[tuple[int, OpenTransaction]]:
         """Return (producer id, transaction) for each open transaction.
 

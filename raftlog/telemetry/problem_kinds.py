@@ -57,7 +57,7 @@ PROBLEM_KINDS: Final = {
     "removed_folder": ProblemKind("A removed broker's folder is still on its disk, and is never cleaned up."),
     "restore": ProblemKind("A topic is incomplete, because its restore is running or was interrupted."),
     "volumes": ProblemKind("A partition is approaching the limit on its archived volumes."),
-    "transaction": ProblemKind("A transaction is still open long after its timeout, and blocks consumers."),
+    "transaction": ProblemKind("A transaction is overdue, or has held back committed records for a minute."),
     "once": ProblemKind("The ids of `log.once` have reached 80 % of their limit."),
     # Problems that may cause wrong results.
     "skipped": ProblemKind("Records were deleted before a processor or a queue had processed them."),

@@ -147,7 +147,9 @@ class CoordinatorRequests:
             )
             for producer_id, each in machine.open_transactions()
         ]
-        return txn.OpenTransactionsResponse(machine.last_stable_offset, replica.committed_offset, rows)
+        return txn.OpenTransactionsResponse(
+            machine.last_stable_offset, replica.committed_offset, rows, replica.host.wall_ms()
+        )
 
     def _outcomes(self, request: txn.OutcomesRequest, payload: memoryview, reply: Reply) -> None:
         self._broker.spawn(respond_with(reply, partial(self._broker.outcomes.answer, request)))

@@ -78,7 +78,10 @@ async def _answer_query(
             found = await find_record(host, replica, query.timestamp_ms)
             if found is not None:
                 return rpc.OffsetAnswer(None, found.offset, found.timestamp_ms)
-        return rpc.OffsetAnswer(None, await find_end(host, replica, isolation), -1)
+        if isolation == rpc.READ_COMMITTED and replica.machine.open:
+            await replica.held_back.scan()
+        end = await find_end(host, replica, isolation)
+        return rpc.OffsetAnswer(None, end, -1, replica.held_back.committed_end)
     except RaftlogError as error:
         return rpc.OffsetAnswer(read_error(error), -1, -1)
 

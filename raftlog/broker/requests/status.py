@@ -23,6 +23,7 @@ from raftlog.net.rpc import AMNESIAC, BrokerRow, ReplicaRow
 from raftlog.raft.progress import Progress, ProgressState
 from raftlog.raft.quorum import voter_ids
 from raftlog.raft.types import Role
+from raftlog.record.gap import offsets_between
 from raftlog.state.image import Broker as RegisteredBroker
 from raftlog.storage.config import ReplicaSpec
 from raftlog.util.visible import redact_address
@@ -107,12 +108,16 @@ def replica_row(broker: Broker, replica: Replica[Any]) -> ReplicaRow:
     repair_note = broker.replica_repair.progress_of(replica.replica_id)
     blocked = broker.replica_repair.blocked_ranges(replica.replica_id)
     archive_faults: list[tuple[int, int]] = []
+    held_back, held_back_ms = 0, 0
     if isinstance(replica, PartitionReplica):
         guard = replica.compaction.loss_guard
         # Only a leader converts files, so what a follower's guard has noted is out of date.
         if replica.staged is not None:
             repair_note, archive_faults = repair_note or guard.note, sorted(replica.archive_faults)
             blocked += guard.blocked.describe() if guard.blocked else ()
+        if offsets := replica.held_back.offsets:
+            held_back = offsets_between(offsets.start, offsets.stop)
+            held_back_ms = replica.held_back.duration_ms(replica.leader_time_ms())
         if log.volumes.damaged:
             repair_note = repair_note or "a volume file is being repaired"
         start, committed, markers = replica.first_offset, replica.committed_offset, replica.markers
@@ -173,6 +178,8 @@ def replica_row(broker: Broker, replica: Replica[Any]) -> ReplicaRow:
         accepted=list(accepted_ranges(broker.image, log.spec)),
         archive_faults=archive_faults,
         drained_brokers=_drained_brokers(broker) if fault else (),
+        held_back=held_back,
+        held_back_ms=held_back_ms,
     )
 
 

@@ -72,6 +72,7 @@ from raftlog.net.rpc import (
     DescribeGroupsRequest,
     GroupOffset,
     GroupRow,
+    OffsetAnswer,
     OffsetCommitRequest,
     OffsetFetchRequest,
     PointWanted,
@@ -200,7 +201,12 @@ class GroupMethods(ClusterMethods):
         wanted = partitions_of_group(places, members, sizes)
         views = [await self._partition(name) for name in wanted]
         starts = await self._find(views, OFFSET_EARLIEST)
-        ends = await self._find(views, OFFSET_LATEST)
+        answers: dict[PartitionView, OffsetAnswer] = {}
+        ends = await OffsetFinder(self._cluster).find_each(views, OFFSET_LATEST, answers)
+        held_back = {
+            name: offsets_between(answers[view].offset, answers[view].committed_end)
+            for name, view in zip(wanted, views, strict=True)
+        }
         spans = {
             name: (next_offset(places.get(name), start), end)
             for name, start, end in zip(wanted, starts, ends, strict=True)
@@ -212,7 +218,9 @@ class GroupMethods(ClusterMethods):
         ]
         nothing_left = await asyncio.gather(*(self._has_no_readable_records(*each[1:]) for each in behind))
         read = {name for (name, *_), is_empty in zip(behind, nothing_left, strict=True) if is_empty}
-        return _group_description(row, members, describe_offsets(group, places, members, spans, read))
+        return _group_description(
+            row, members, describe_offsets(group, places, members, spans, read, held_back)
+        )
 
     async def _is_fully_read(self, name: TopicPartition, start: int, end: int) -> bool:
         """Return whether the offsets from ``start`` to ``end`` hold no record that a consumer could read.
@@ -623,12 +631,13 @@ class GroupAdmin(GroupMethods, OfCluster):
         )
         known.clear()
         known |= answers
+        held_back = {name: each.held_back for name, each in partitions.items()}
         described = []
         for row, members, committed, spans in read_by:
             read = {name for name, span in spans.items() if answers.get((name, *span), False)}
             described.append(
                 _group_description(
-                    row, members, describe_offsets(row.group_id, committed, members, spans, read)
+                    row, members, describe_offsets(row.group_id, committed, members, spans, read, held_back)
                 )
             )
         return sorted(described, key=lambda group: group.name)

@@ -9,7 +9,8 @@ remember for a day. An id belongs to one producer at a time, and a forked child 
 from __future__ import annotations
 
 import os
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple, Protocol, TypeAlias
+from weakref import WeakValueDictionary
 
 EPOCH_MAX: Final = 2**15 - 1
 LEASES_MAX: Final = 64
@@ -46,11 +47,26 @@ class Lease:
         self.sequences: dict[PartitionKey, int] = {}
 
 
+class Transactional(Protocol):
+    """A producer's manager of transactions."""
+
+    _identity: Identity
+
+
 class ProducerIdPool:
-    """A thread-safe pool of producer identities that are not currently in use."""
+    """A thread-safe pool of producer identities that are not currently in use. It also knows the identities
+    that the transactions of its process use.
+    """
 
     def __init__(self) -> None:
         self._free: list[Lease] = []
+        self.transactional: Final = WeakValueDictionary[int, Transactional]()
+        """The managers that have written in a transaction, by producer id."""
+
+    def is_own_transaction(self, identity: Identity) -> bool:
+        """Return whether this is the identity of a transaction that is open in this process."""
+        manager = self.transactional.get(identity.producer_id)
+        return manager is not None and manager._identity == identity
 
     def take(self) -> Lease | None:
         """Remove and return the producer id that was most recently put into the pool, or None if the pool is
@@ -69,6 +85,7 @@ class ProducerIdPool:
     def clear(self) -> None:
         """Discard all producer ids in the pool."""
         self._free.clear()
+        self.transactional.clear()
 
 
 _pools: dict[str, ProducerIdPool] = {}

@@ -16,13 +16,15 @@ from __future__ import annotations
 
 import asyncio
 from collections import OrderedDict
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Final, TypeAlias
 
+from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.metadata_cache import PartitionView
 from raftlog.client.consumer.assigned_partition import COMMITTED, AssignedPartition, Decoder
 from raftlog.client.consumer.fetcher import Fetcher
 from raftlog.client.consumer.offsets import (
+    ISOLATIONS,
     RESETS,
     UNKNOWN_TERM,
     PartitionName,
@@ -30,9 +32,10 @@ from raftlog.client.consumer.offsets import (
     to_topic_partition,
     to_topic_partitions,
 )
+from raftlog.client.consumer.read_ends import ReadEnds
 from raftlog.config import ConsumerConfig
 from raftlog.errors import Closed, RaftlogError, UnknownPartition
-from raftlog.net.rpc import OFFSET_EARLIEST, OFFSET_LATEST, PartitionRow
+from raftlog.net.rpc import OFFSET_EARLIEST, OFFSET_LATEST, READ_UNCOMMITTED, PartitionRow
 from raftlog.record.codec import decode_batch
 from raftlog.record.gap import offsets_between
 from raftlog.record.types import TopicPartition
@@ -48,13 +51,18 @@ class Assignment:
     """The partitions of one consumer. Only the thread or task that uses the consumer changes them.
 
     Args:
+        cluster: The consumer's client.
         config: The consumer's settings.
         fetcher: Keeps the partitions' buffers filled.
         raise_or_reset: Called with a partition and its error, once all records before the error have been
             returned. It either raises the error or moves the position.
     """
 
-    def __init__(self, config: ConsumerConfig, fetcher: Fetcher, raise_or_reset: RaiseOrReset) -> None:
+    def __init__(
+        self, cluster: ClusterClient, config: ConsumerConfig, fetcher: Fetcher, raise_or_reset: RaiseOrReset
+    ) -> None:
+        self._cluster = cluster
+        self._isolation = ISOLATIONS[config.isolation]
         self._in_group = config.group is not None
         self._reset = COMMITTED if self._in_group else RESETS[config.auto_offset_reset]
         self._fetcher = fetcher
@@ -82,6 +90,12 @@ class Assignment:
         """The offsets at which the current poll or iterator stops, or None if it never stops."""
         self.without_stop_offset: dict[TopicPartition, None] = {}
         """The partitions that were added after the current stop offsets were looked up."""
+        self.idle_timeout: float | None = None
+        """The ``idle_timeout`` of the latest iterator, which also limits its wait for open transactions."""
+        self.end_lookups = 0
+        """How often stop offsets were added for the current or an earlier reader."""
+        self.internal_topics: Collection[str] = ()
+        """The topics that a bounded read reads up to their high watermarks, however long that takes."""
         self._not_stopped: list[AssignedPartition] = []
         """The partitions that had not reached their stop offsets at the last check."""
 
@@ -306,6 +320,7 @@ class Assignment:
         """Add stop offsets for the current reader."""
         assert self.stop_offsets is not None, "only a reader that stops somewhere gets more stop offsets"
         self.stop_offsets.update(offsets)
+        self.end_lookups += 1
         for name, offset in offsets.items():
             each = self.partitions.get(name)
             if each is not None:
@@ -335,8 +350,27 @@ class Assignment:
             for (name, position), start, end in zip(positions.items(), starts, ends, strict=True)
         }
 
-    async def end_offsets(self, places: Sequence[PartitionNames] = ()) -> StopOffsets:
-        """Return the offset after the last readable record of these partitions (default: all)."""
-        selected = self.select(places)
+    async def stable_offsets(self) -> StopOffsets:
+        """Return the offset up to which each partition is readable now. This does not end a bounded read."""
+        selected = self.select(())
         found = await self._fetcher.offsets.find_each([each.view for each in selected], OFFSET_LATEST)
         return {each.name: offset for each, offset in zip(selected, found, strict=True)}
+
+    async def end_offsets(
+        self, places: Sequence[PartitionNames] = (), timeout: float | None = None
+    ) -> StopOffsets:
+        """Return where a bounded read that begins now ends in these partitions (default: all).
+
+        Args:
+            timeout: The longest wait for an open transaction. The default is :attr:`idle_timeout`.
+        """
+        views = [each.view for each in self.select(places)]
+        whole = [view for view in views if view.topic in self.internal_topics]
+        plain = [view for view in views if view.topic not in self.internal_topics]
+        ends = ReadEnds(self._cluster, self._isolation, lambda: self.closed)
+        found = await ends.find(plain, self.idle_timeout if timeout is None else timeout)
+        found += await ReadEnds(self._cluster, READ_UNCOMMITTED).find(whole) if whole else []
+        return {
+            TopicPartition(view.topic, view.index): end
+            for view, end in zip(plain + whole, found, strict=True)
+        }

@@ -140,7 +140,7 @@ class ConsumerCore:
         self._fetcher = Fetcher(
             cluster, loop, config, self._arrived, call_soon, committed, commit, self.tombstones
         )
-        self.assignment = Assignment(config, self._fetcher, self._raise_or_reset)
+        self.assignment = Assignment(cluster, config, self._fetcher, self._raise_or_reset)
         self.rebalance: RebalanceHandler | None = None
         """Handles rebalances and commits. It is None if the consumer has no group."""
         self._commit_at = 0.0

@@ -30,8 +30,8 @@ class Iteration:
     Args:
         core: The consumer's core.
         use: Tracks which thread or task is using the consumer.
-        until: "end" stops at the end offsets that the partitions have when the iteration begins. None never
-            stops.
+        until: "end" stops after the records that are committed when the iteration begins (see
+            ``read_ends``). None never stops.
         idle_timeout: Stop when no record has arrived for this many seconds.
 
     Raises:
@@ -90,6 +90,7 @@ class Iteration:
         core, assignment_state = self._core, self._assignment
         if core.config.auto_commit:
             yield from core.commit_processed()
+        assignment_state.idle_timeout = self._idle_timeout
         if self._stops_at_end and self._stop_offsets is None:
             yield from core.follow_topic_changes()
             yield warn_if_half_copied(
@@ -105,7 +106,12 @@ class Iteration:
                 core.release_current()
                 return True
             if core.needs_update:
+                lookups = assignment_state.end_lookups
                 yield from core.update_assignment()
+                if assignment_state.end_lookups != lookups:
+                    # The wait for an open transaction may have used up the timeout, and the records behind
+                    # it have yet to be fetched.
+                    deadline = core.deadline(self._idle_timeout)
             if core.decode_current():
                 if core.config.enable_auto_commit:
                     yield from core.in_group.commit_decoded(assignment_state.current)

@@ -26,6 +26,7 @@ from raftlog.net.rpc import (
     FetchRequest,
     GroupOffset,
     ListOffsetsRequest,
+    OffsetAnswer,
     OffsetQuery,
 )
 from raftlog.record.batch import BatchHeader
@@ -82,7 +83,7 @@ class OffsetFinder:
         self,
         views: Sequence[PartitionView],
         timestamp_ms: int,
-        times: dict[PartitionView, int] | None = None,
+        answers: dict[PartitionView, OffsetAnswer] | None = None,
     ) -> list[int]:
         """Return the offset that each partition's leader reports for a time.
 
@@ -91,14 +92,13 @@ class OffsetFinder:
         Args:
             views: The partitions.
             timestamp_ms: Milliseconds since the epoch, or OFFSET_EARLIEST or OFFSET_LATEST.
-            times: If given, receives the timestamp of the record at each offset, or -1 if the leader reports
-                none.
+            answers: If given, receives the leaders' complete responses.
 
         Raises:
             RaftlogError: A partition's lookup failed. This is the error of its last attempt before the
                 timeout.
         """
-        found = await self.find_all(views, timestamp_ms, times=times)
+        found = await self.find_all(views, timestamp_ms, answers=answers)
         offsets = []
         for view in views:
             offset = found[view]
@@ -112,13 +112,13 @@ class OffsetFinder:
         views: Iterable[PartitionView],
         timestamp_ms: int,
         report: Report | None = None,
-        times: dict[PartitionView, int] | None = None,
+        answers: dict[PartitionView, OffsetAnswer] | None = None,
     ) -> Found:
         """Look up offsets like :meth:`find_each`, but return each partition's error instead of raising it.
 
         Args:
             report: If given, also receives each result once, as soon as it arrives. It must not raise.
-            times: See :meth:`find_each`.
+            answers: See :meth:`find_each`.
         """
         found: Found = {}
 
@@ -135,7 +135,7 @@ class OffsetFinder:
                 self._timeout,
                 tasks,
                 collect,
-                {} if times is None else times,
+                {} if answers is None else answers,
             )
             await lookup.ask_leaders(list(dict.fromkeys(views)))
         return found
@@ -149,17 +149,17 @@ class OffsetFinder:
         """
         if timestamp_ms > _TIME_MAX:
             return await self.find_each(views, OFFSET_LATEST)
-        times: dict[PartitionView, int] = {}
+        answers: dict[PartitionView, OffsetAnswer] = {}
         if timestamp_ms < 0:
             # Brokers interpret negative timestamps as sentinels such as OFFSET_EARLIEST, so scan from the
             # beginning instead. Few logs start with even older records, so the first record usually matches.
             offsets = await self.find_each(views, OFFSET_EARLIEST)
-            times = dict.fromkeys(views, timestamp_ms)
+            unsure = list(range(len(views)))
         else:
-            offsets = await self.find_each(views, timestamp_ms, times)
-        # Older brokers return the start of a batch, which may lie before the record, and echo the requested
-        # time. Scan these partitions to find the exact record.
-        unsure = [number for number, view in enumerate(views) if times[view] == timestamp_ms]
+            offsets = await self.find_each(views, timestamp_ms, answers)
+            # Older brokers return the start of a batch, which may lie before the record, and echo the
+            # requested time. Scan these partitions to find the exact record.
+            unsure = [at for at, view in enumerate(views) if answers[view].timestamp_ms == timestamp_ms]
         found = await asyncio.gather(
             *(self._search(views[number], offsets[number], timestamp_ms) for number in unsure)
         )
@@ -224,7 +224,7 @@ class _Lookup:
         cluster, isolation, timestamp_ms, timeout: See :class:`OffsetFinder`.
         tasks: The task group for the requests. The lookup is complete when all of its tasks are.
         report: Receives the results as they arrive.
-        times: See :meth:`OffsetFinder.find_each`.
+        answers: See :meth:`OffsetFinder.find_each`.
     """
 
     def __init__(
@@ -235,7 +235,7 @@ class _Lookup:
         timeout: float,
         tasks: asyncio.TaskGroup,
         report: Report,
-        times: dict[PartitionView, int],
+        answers: dict[PartitionView, OffsetAnswer],
     ) -> None:
         self._cluster = cluster
         self._isolation = isolation
@@ -243,7 +243,7 @@ class _Lookup:
         self._timeout = timeout
         self._tasks = tasks
         self._report = report
-        self._times = times
+        self._answers = answers
         self._loop = asyncio.get_running_loop()
         self._deadline = self._loop.time() + timeout
 
@@ -298,7 +298,7 @@ class _Lookup:
             for view, answer in zip(views, response.answers, strict=True):
                 if answer.error is None:
                     found[view] = answer.offset
-                    self._times[view] = answer.timestamp_ms
+                    self._answers[view] = answer
                 else:
                     errors[view] = self._cluster.error_from(answer.error)
         delay = BACKOFF.delay(attempt, self._cluster.runtime.random)

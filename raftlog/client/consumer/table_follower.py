@@ -54,6 +54,10 @@ would have neither. The number is limited because the end of a busy topic never 
 is shorter than the previous one. After that, the ends move only if the brokers report that compaction has
 passed them.
 """
+_WAIT_SHARE: Final = 0.75
+"""The share of its timeout for which ``catch_up`` may wait for an open transaction. The rest is needed to
+name the transaction in the warning, and to apply the records before it.
+"""
 _MIRROR_POLL_S: Final = 0.5
 _CONFIG: Final = ConsumerConfig(auto_offset_reset="none")
 
@@ -134,7 +138,11 @@ class TableFollower:
             await core.refresh_partition_counts()
             core.read_added()
             core.seek_to_beginning(())
-            ends, refreshes_left = await core.assignment.end_offsets(), _END_REFRESHES_MAX
+            # Only the first load is a bounded read. After a reload, catch_up() finds its own end.
+            ends = await (
+                core.assignment.stable_offsets() if self.is_loaded else core.assignment.end_offsets()
+            )
+            refreshes_left = _END_REFRESHES_MAX
             topic_id = next((each.view.topic_id for each in core.assignment.partitions.values()), None)
             if not self._format.follows_recreated_topic and self._topic_id not in (None, topic_id):
                 raise UnknownTopic(
@@ -155,10 +163,10 @@ class TableFollower:
                     # topic could still be lower than those of the mirror.
                     copied, self._awaited = await find_copied(self._cluster, self._topic)
                     is_copied = not self._awaited
-                    least = copied if is_copied else await core.assignment.end_offsets()
+                    least = copied if is_copied else await core.assignment.stable_offsets()
                     ends |= {name: max(end, ends.get(name, 0)) for name, end in least.items()}
                 if self._core is None and refreshes_left and has_reached(core, ends):
-                    ends, refreshes_left = await core.assignment.end_offsets(), refreshes_left - 1
+                    ends, refreshes_left = await core.assignment.stable_offsets(), refreshes_left - 1
                 if self._core is None and has_reached(core, ends):
                     ends |= await compacted_beyond(self._cluster, core.stops_in_compacted_topics(ends))
                 if self._core is None and has_reached(core, ends) and builder.is_consistent and is_copied:
@@ -236,7 +244,9 @@ class TableFollower:
                         await core.refresh_partition_counts()
                         core.read_added()
                 if ends is None:
-                    ends = await self._ask(lambda core: core.assignment.end_offsets())
+                    left_s = deadline.left()
+                    wait_s = None if left_s is None else left_s * _WAIT_SHARE
+                    ends = await self._ask(lambda core: core.assignment.end_offsets(timeout=wait_s))
         except RequestTimeout:  # a leader did not respond: keep that more specific error
             raise
         except TimeoutError:

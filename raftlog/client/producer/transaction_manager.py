@@ -307,6 +307,7 @@ class TransactionManager:
         if view not in self._enlisted_partitions:
             return None
         self._written[view] = None
+        self._cluster.identities.transactional[self._identity.producer_id] = self
         return self._identity, 0
 
     def obtain(self, view: PartitionView, is_wanted: Callable[[], bool], obtained: Obtained) -> None:

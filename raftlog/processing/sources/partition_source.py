@@ -22,12 +22,10 @@ from raftlog.client.consumer.offsets import UNKNOWN_TERM
 from raftlog.client.producer.aio_producer import Producer
 from raftlog.client.work.work import Work
 from raftlog.errors import RaftlogError
-from raftlog.net.rpc import OFFSET_LATEST
 from raftlog.processing.calls import Calls
 from raftlog.processing.crash_counts import CrashCounts, WorkerDied
 from raftlog.processing.failure_policy import PROBES_MAX
 from raftlog.processing.group_reader import GroupReader
-from raftlog.processing.internal_topics import offsets_at
 from raftlog.processing.item import Item
 from raftlog.processing.source import POLL_S, WITNESS_BYTES_MAX, WITNESS_RECORDS_MAX, RejectedOutput
 from raftlog.processing.state.layout import is_watermark
@@ -110,12 +108,11 @@ class PartitionSource:
             self._crash_counts = CrashCounts(self._consumer, work)
         if work.until_end:
             core = self._consumer._core
-            core.poll_stop_offsets = await core.assignment.end_offsets()
             # The previous stage has finished, but its last transaction may not be visible to consumers yet.
             # Read its output topic up to the high watermark instead of the last stable offset, so that the
             # records of that transaction are not missed.
-            for name in self._regrouped:
-                core.poll_stop_offsets |= await offsets_at(self._cluster, name, OFFSET_LATEST)
+            core.assignment.internal_topics = self._regrouped
+            core.poll_stop_offsets = await core.assignment.end_offsets()
 
     async def _close(self, _kind: object, error: BaseException | None, _trace: object) -> None:
         if error is None:

@@ -17,6 +17,8 @@ from typing import Any, Final
 from raftlog.client.admin.queues import QueueAdmin
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.metadata_cache import TopicView
+from raftlog.client.consumer.offsets import LOOKUP_TIMEOUT_S
+from raftlog.client.consumer.read_ends import ReadEnds
 from raftlog.client.producer.aio_producer import Producer
 from raftlog.client.work.dead_letters import dead_letter
 from raftlog.client.work.work import Work
@@ -96,8 +98,8 @@ class TaskSource:
         self._receiver = TaskReceiver(await queue.worker(), room, config.batch_records, PREFETCH_S)
         self._calls.running.check_s = STUCK_CHECK_INTERVAL_S
         if work.until_end:
-            described = await QueueAdmin(self._cluster).describe_queue(work.source[0], work.group)
-            self._ends = {each.partition: each.end for each in described.partitions}
+            topic = await self._cluster.current_topic(work.source[0], timeout=LOOKUP_TIMEOUT_S)
+            self._ends = dict(enumerate(await ReadEnds(self._cluster).find(list(topic.partitions))))
 
     async def take(self, *, is_stopping: bool) -> None:
         """Submit the tasks that have arrived, and ask for more if there is room."""

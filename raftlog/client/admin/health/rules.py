@@ -49,7 +49,7 @@ RULES: Final[tuple[Rule, ...]] = (
     archive.archive_faults,
     topics.incomplete_topics,
     archive.long_volume_lists,
-    topics.overdue_transactions,
+    topics.blocking_transactions,
     topics.many_once_ids,
     wrong_results.stored_losses,
     wrong_results.unstored_skipped_records,

@@ -7,8 +7,12 @@ from typing import Final
 
 from raftlog.client.admin.health.report import Problem
 from raftlog.client.admin.health.survey import Survey
+from raftlog.config import ProducerConfig
+from raftlog.util.units import format_rounded_duration
 from raftlog.util.visible import visible
 
+HELD_BACK_MAX_S: Final[float] = ProducerConfig.model_fields["transaction_timeout_ms"].default / 1000
+"""A transaction is reported once it has held back committed records for longer than this."""
 _ONCE_IDS_WARNING_SHARE: Final = 0.8
 
 
@@ -24,16 +28,17 @@ def incomplete_topics(survey: Survey) -> Iterator[Problem]:
             )
 
 
-def overdue_transactions(survey: Survey) -> Iterator[Problem]:
-    """Report topics in which a transaction is still open long after its timeout.
+def blocking_transactions(survey: Survey) -> Iterator[Problem]:
+    """Report topics in which a transaction is still open long after its timeout, or has held back committed
+    records for longer than the default timeout.
 
     If a batch arrives after its partition has forgotten the producer, the batch opens a *hanging*
-    transaction, which no coordinator will end. The lag rules do not notice this, because records behind an
+    transaction, which no coordinator will end. The lag rules notice neither case, because records behind an
     open transaction do not count as lag.
     """
     for topic in survey.topics:
+        listing = survey.command("raftlog transactions list", topic=topic.name)
         if any(each.has_overdue_transaction for each in topic.partitions):
-            listing = survey.command("raftlog transactions list", topic=topic.name)
             yield Problem(
                 "transaction",
                 "attention",
@@ -41,6 +46,16 @@ def overdue_transactions(survey: Survey) -> Iterator[Problem]:
                 "consumers cannot read past it",
                 f"find it with {listing}, and pass its --topic, --partition, --producer-id and --epoch to "
                 f"{survey.command('raftlog transactions abort')}",
+            )
+        elif held := [each for each in topic.partitions if each.held_back_s > HELD_BACK_MAX_S]:
+            yield Problem(
+                "transaction",
+                "attention",
+                f"an open transaction in topic {visible(topic.name)} has held back committed records for "
+                f"{format_rounded_duration(max(each.held_back_s for each in held))}, so consumers cannot "
+                f"read {sum(each.held_back for each in held):,} offsets",
+                f"find it with {listing}; let its producer commit more often or, if that has died, pass the "
+                f"transactional id to {survey.command('raftlog transactions abort')}",
             )
 
 

@@ -6,7 +6,7 @@ import { command, dialog, state, tell } from "../controls.js";
 import { h, update } from "../dom.js";
 import { amount, count, counted, duration, rate, time } from "../format.js";
 import { List, table } from "../table.js";
-import { deadCount, processorState, SLOW } from "./groups.js";
+import { deadCount, processorState, SLOW, withHeldBack } from "./groups.js";
 
 export function open(view) {
   const { name } = view.query;
@@ -29,6 +29,7 @@ export function open(view) {
         { class: "facts", "aria-label": "Key figures" },
         fact(amount(seen.lag), "records behind"),
         fact(...trendFact(seen)),
+        seen.held_back > 0 && fact(amount(seen.held_back), "offsets held back by an open transaction"),
         group.processor ? fact(processorState(group.processor.state), since(group.processor)) : fact(state(seen.state), `epoch ${count(group.epoch)}`),
         !isQueue && fact(count(seen.members), seen.members === 1 ? "member" : "members"),
         (group.processor || seen.dead > 0) && fact(deadCount(seen), seen.dead === 1 ? "dead letter" : "dead letters"),
@@ -56,10 +57,10 @@ export function open(view) {
 /** Renders a key figure with its caption, optionally as a link. */
 export const fact = (value, what, href) => h(href ? "a" : "div", { class: "fact", href }, h("strong", {}, value), h("span", {}, what));
 
-function trendFact({ lag, trend, doubt }) {
+function trendFact({ lag, trend, doubt, held_back }) {
   if (doubt === "lag unknown") return [doubt, "the mirror is not reading Kafka"];
   if (doubt) return [doubt, "lag is counted from the first record"];
-  if (!lag) return ["up to date", "trend"];
+  if (!lag) return [held_back ? "held back" : "up to date", "trend"];
   if (trend === null || Math.abs(trend) < SLOW) return ["not catching up", "trend"];
   return trend > 0 ? [`+${rate(trend)}/s`, "falling further behind"] : [duration(lag / -trend), "until caught up"];
 }
@@ -155,7 +156,7 @@ export function ranges(numbers) {
 const PARTITIONS = [
   { name: "topic", label: "Topic", sorts: true, cell: (each) => h("a", { href: `/topics/${each.topic}` }, each.topic) },
   { name: "partition", label: "Partition", sorts: true, cell: (each) => each.partition },
-  { name: "lag", label: "Lag", right: true, sorts: true, cell: (each) => amount(each.lag) },
+  { name: "lag", label: "Lag", right: true, sorts: true, cell: (each) => withHeldBack(amount(each.lag), each) },
   { label: "Oldest unread", right: true, wide: true, cell: (each) => (each.oldest_s === null ? "–" : duration(each.oldest_s)) },
   { label: "Last hour", wide: true, cell: (each) => spark(each.history, `Lag of partition ${each.partition} over the last hour`) },
   { name: "committed", label: "Committed", right: true, wide: true, sorts: true, cell: (each) => (each.committed === null ? h("span", { class: "muted" }, "not committed") : count(each.committed)) },

@@ -30,10 +30,14 @@ export const SLOW = 0.05;
 /** A growing lag is highlighted only if it exceeds this number of records. */
 const FEW = 1000;
 
+/** Renders a figure, followed by the number of offsets that an open transaction holds back, if there are any. */
+export const withHeldBack = (figure, { held_back }) =>
+  held_back ? h("span", {}, figure, h("span", { class: "warn", title: "Consumers cannot read these offsets until an open transaction ends" }, ` (${amount(held_back)} held back)`)) : figure;
+
 /** Describes the trend of a group's lag in words. */
-function trend({ lag, trend, doubt }) {
+function trend({ lag, trend, doubt, held_back }) {
   if (doubt) return doubt;
-  if (!lag) return "up to date";
+  if (!lag) return held_back ? "held back" : "up to date";
   if (trend === null || Math.abs(trend) < SLOW) return "not catching up";
   return trend > 0 ? `falling behind by ${rate(trend)}/s` : `up to date in ${duration(lag / -trend)}`;
 }
@@ -51,7 +55,7 @@ const COLUMNS = [
   { label: "Processor", cell: (group) => (group.processor ? processorState(group.processor) : "–") },
   { name: "dead", label: "Dead", right: true, wide: true, sorts: true, cell: deadCount },
   { name: "members", label: "Members", right: true, wide: true, sorts: true, cell: (group) => count(group.members) },
-  { name: "lag", label: "Lag", right: true, sorts: true, cell: (group) => amount(group.lag) },
+  { name: "lag", label: "Lag", right: true, sorts: true, cell: (group) => withHeldBack(amount(group.lag), group) },
   { name: "trend", label: "Trend", sorts: true, cell: (group) => h("span", { class: group.trend > SLOW && group.lag > FEW ? "warn" : "muted" }, trend(group)) },
   { label: "Last hour", wide: true, cell: (group) => spark(group.history, `Lag of ${group.name} over the last hour`) },
   { label: "Topics", wide: true, cell: (group) => group.topics.slice(0, 3).map((topic, at) => [at ? ", " : "", h("a", { href: `/topics/${topic}` }, topic)]).concat(group.topics.length > 3 ? [` and ${group.topics.length - 3} more`] : []) },

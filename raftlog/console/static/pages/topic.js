@@ -10,6 +10,7 @@ import { List } from "../table.js";
 import { alterTopic, deleteTopic } from "../topic_forms.js";
 import { behindBy, isWell } from "./broker.js";
 import { fact } from "./group.js";
+import { withHeldBack } from "./groups.js";
 import { deadBadge, doubted, readerLink, retention } from "./topics.js";
 
 export function open(view) {
@@ -92,7 +93,7 @@ const partitions = (topic) => [
     cell: (each) => (each.leader === null ? h("span", { class: "bad" }, "none") : h("a", { href: `/brokers/${each.leader}` }, `broker\u00a0${each.leader}`)),
   },
   { label: "Replicas on", cell: replicas },
-  { name: "records", label: "Records", right: true, sorts: true, cell: (each) => amount(each.records) },
+  { name: "records", label: "Records", right: true, sorts: true, cell: (each) => withHeldBack(amount(each.records), each) },
   { label: "Offsets", right: true, wide: true, cell: (each) => `${count(each.start_offset)} – ${count(each.end_offset)}` },
   { name: "size_bytes", label: "Size", right: true, wide: true, sorts: true, cell: (each) => bytes(each.size_bytes) },
   { name: "rate", label: "Records/s", right: true, wide: true, sorts: true, cell: (each) => (each.rate === null ? "–" : rate(each.rate)) },

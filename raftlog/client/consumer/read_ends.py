@@ -1,0 +1,172 @@
+"""Decides where a bounded read ends, such as one with ``until="end"``, ``read_topic`` or a table's catch-up.
+
+A bounded read includes every record that was committed before it began, or warns that some are held back.
+
+Consumers cannot read past a partition's first open transaction. With the last stable offset, the leader
+therefore reports where the committed records end. If they end later, the read waits until the last stable
+offset has got there. It only ever waits for a transaction below that fixed offset, and thus never for one
+that began after the read.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from itertools import count
+from math import inf
+from typing import Final, NamedTuple
+
+from raftlog.client.cluster.cluster_client import ClusterClient
+from raftlog.client.cluster.coordinators import TRANSACTIONS_TOPIC
+from raftlog.client.cluster.metadata_cache import PartitionView
+from raftlog.client.cluster.producer_id_pool import Identity
+from raftlog.client.consumer.offsets import LOOKUP_TIMEOUT_S, OffsetFinder
+from raftlog.errors import RaftlogError
+from raftlog.net.rpc import OFFSET_LATEST, READ_COMMITTED, READ_UNCOMMITTED, OffsetAnswer
+from raftlog.net.rpc_transactions import DescribeTransactionsRequest, OpenTransactionsRequest
+from raftlog.util.commands import shell_command
+
+log = logging.getLogger("raftlog.client")
+
+WAIT_AGE_S: Final = 10.0
+"""A read waits for an open transaction only until it has this age. A longer wait could deadlock a task that
+has an open transaction and calls a child which reads.
+"""
+_POLL_STEP_S: Final = 0.01
+_POLL_S_MAX: Final = 0.2
+_NAMING_TIMEOUT_S: Final = 2.0
+_PARTITIONS_NAMED_MAX: Final = 10
+
+
+class _HeldBack(NamedTuple):
+    """The offsets of a partition that a read does not get."""
+
+    view: PartitionView
+    offsets: range
+
+
+class ReadEnds:
+    """Finds the end offsets of one bounded read.
+
+    Args:
+        cluster: The client on whose event loop the lookups run.
+        isolation: With READ_UNCOMMITTED, the read ends at the high watermark, and never waits or warns.
+        is_abandoned: Returns True once the reader is closed, which ends the wait.
+    """
+
+    def __init__(
+        self,
+        cluster: ClusterClient,
+        isolation: int = READ_COMMITTED,
+        is_abandoned: Callable[[], bool] = lambda: False,
+    ) -> None:
+        self._cluster = cluster
+        self._isolation = isolation
+        self._is_abandoned = is_abandoned
+        self._answers: dict[PartitionView, OffsetAnswer] = {}
+        self._held_back: dict[Identity, list[_HeldBack]] = {}
+        """What each transaction still held back when the read stopped waiting for it."""
+
+    async def find(self, views: Sequence[PartitionView], timeout: float | None = None) -> list[int]:
+        """Return the offset at which the read ends in each partition. See :meth:`wait_for_committed`."""
+        ends = await self.find_stable(views)
+        later = await self.wait_for_committed(views, timeout)
+        return [later.get(view, end) for view, end in zip(views, ends, strict=True)]
+
+    async def find_stable(self, views: Sequence[PartitionView]) -> list[int]:
+        """Return the offset up to which each partition is readable now."""
+        finder = OffsetFinder(self._cluster, self._isolation)
+        return await finder.find_each(views, OFFSET_LATEST, self._answers)
+
+    async def wait_for_committed(
+        self, views: Sequence[PartitionView], timeout: float | None = None
+    ) -> dict[PartitionView, int]:
+        """Wait until the records that were committed at :meth:`find_stable` are readable, or else warn.
+
+        Args:
+            timeout: The longest wait in seconds. Naming a transaction may take a quarter of that in addition.
+
+        Returns:
+            The new end offsets of the partitions in which records were held back.
+        """
+        if self._isolation != READ_COMMITTED:
+            return {}
+        wanted = {view: self._answers[view].committed_end for view in views}
+        # Brokers up to release 1.5 do not report where the committed records end, so assume the worst.
+        if unknown := [view for view, end in wanted.items() if end < 0]:
+            finder = OffsetFinder(self._cluster, READ_UNCOMMITTED)
+            wanted |= zip(unknown, await finder.find_each(unknown, OFFSET_LATEST), strict=True)
+        blocked = [view for view, end in wanted.items() if end > self._answers[view].offset]
+        timeout = inf if timeout is None else timeout
+        deadline = asyncio.get_running_loop().time() + min(timeout, WAIT_AGE_S)
+        ends = await asyncio.gather(*(self._wait_in(view, wanted[view], deadline) for view in blocked))
+        if self._held_back:
+            names = await self._transactional_ids(min(timeout / 4, _NAMING_TIMEOUT_S))
+            for identity, held in self._held_back.items():
+                self._warn(identity, names.get(identity), held)
+        return dict(zip(blocked, ends, strict=True))
+
+    async def _wait_in(self, view: PartitionView, wanted: int, deadline: float) -> int:
+        """Wait for a partition's last stable offset to reach ``wanted``, and return its last value."""
+        cluster, request = self._cluster, OpenTransactionsRequest(view.topic_id, view.index)
+        attempts = count(1)
+        while True:
+            state, _ = await cluster.call_leader(view, request, timeout=LOOKUP_TIMEOUT_S)
+            # The log may have become shorter than `wanted`, if the topic allows unclean elections.
+            if state.last_stable >= min(wanted, state.committed) or self._is_abandoned():
+                return state.last_stable
+            first = state.open[0]
+            identity = Identity(first.producer_id, first.epoch)
+            age_s = ((state.now_ms or cluster.runtime.wall_ms()) - first.start_ms) / 1000
+            left_s = min(WAIT_AGE_S - age_s, deadline - asyncio.get_running_loop().time())
+            if left_s <= 0 or cluster.identities.is_own_transaction(identity):
+                held = _HeldBack(view, range(state.last_stable, wanted))
+                self._held_back.setdefault(identity, []).append(held)
+                return state.last_stable
+            await asyncio.sleep(min(next(attempts) * _POLL_STEP_S, _POLL_S_MAX, left_s))
+
+    async def _transactional_ids(self, timeout: float) -> dict[Identity, str]:
+        """Return the transactional ids that the user may see and that the coordinators report in time."""
+        names: dict[Identity, str] = {}
+
+        async def ask(view: PartitionView) -> None:
+            request = DescribeTransactionsRequest(view.topic_id, view.index)
+            response, _ = await self._cluster.call_leader(view, request, timeout=LOOKUP_TIMEOUT_S)
+            for row in response.transactions:
+                names[Identity(row.producer_id, row.epoch)] = row.transactional_id
+
+        # Without an id, the warning names the transaction by its producer.
+        with suppress(RaftlogError, TimeoutError):
+            async with asyncio.timeout(timeout):
+                topic = await self._cluster.topic(TRANSACTIONS_TOPIC, timeout=LOOKUP_TIMEOUT_S)
+                await asyncio.gather(*map(ask, topic.partitions), return_exceptions=True)
+        return names
+
+    def _warn(self, identity: Identity, name: str | None, held: list[_HeldBack]) -> None:
+        cluster = self._cluster
+        held.sort(key=lambda each: (each.view.topic, each.view.index))
+        places = ", ".join(
+            f"{offsets[0]} to {offsets[-1]} of {view}" for view, offsets in held[:_PARTITIONS_NAMED_MAX]
+        )
+        if len(held) > _PARTITIONS_NAMED_MAX:
+            places += f" and more in {len(held) - _PARTITIONS_NAMED_MAX} other partitions"
+        if cluster.identities.is_own_transaction(identity):
+            remedy = "This process has opened the transaction, so end it before you read"
+        elif name is not None:
+            abort = shell_command("raftlog transactions abort", name, cluster=cluster.name)
+            remedy = f"Read again once it has ended. If its producer has died, end it with {abort}"
+        else:
+            find = shell_command("raftlog transactions list", topic=held[0].view.topic, cluster=cluster.name)
+            remedy = (
+                f"Read again once it has ended. If its producer has died, find it with {find} and abort it"
+            )
+        is_certain = any(self._answers[each.view].committed_end >= 0 for each in held)
+        log.warning(
+            "this read %s committed records, because the open transaction %s holds back the offsets %s. %s",
+            "lacks" if is_certain else "may lack",
+            f"of producer {identity.producer_id}" if name is None else repr(name),
+            places,
+            remedy,
+        )
