@@ -18,6 +18,7 @@ from simulator.faults.archive import ARCHIVE_FAULTS, draw_archive
 from simulator.faults.clocks import draw_clocks
 from simulator.kafka.profile import KafkaProfile, draw_kafka
 from simulator.life.profile import LifeProfile, draw_life
+from simulator.workloads.bounded_reads import ReadsProfile, draw_reads
 from simulator.workloads.compacted_topic import CompactedProfile, draw_compacted
 from simulator.workloads.once_tasks import OnceProfile, draw_once
 from simulator.workloads.pipeline_profile import CLIENT_FAULTS, PipelineProfile, draw_pipeline
@@ -158,6 +159,8 @@ class Profile:
     """Groups and transactions, if the run has any."""
     once: OnceProfile | None = None
     """Tasks that use ``log.once``, if the run has any."""
+    reads: ReadsProfile | None = None
+    """Bounded reads behind open transactions, if the run has any."""
     kafka: KafkaProfile | None = None
     """Kafka clients, if the run has any."""
     compacted: CompactedProfile | None = None
@@ -262,7 +265,9 @@ def draw(seed: int) -> Profile:
         if pipeline.offsets_retention_ms is not None:
             forgets = {"offsets_retention_ms": pipeline.offsets_retention_ms}
             profile = replace(profile, config=profile.config.model_copy(update=forgets))
-        profile = replace(profile, pipeline=pipeline, once=draw_once(seed), weights=weights)
+        profile = replace(
+            profile, pipeline=pipeline, once=draw_once(seed), reads=draw_reads(seed), weights=weights
+        )
     work = random.Random(f"work {seed}")
     if brokers > 1 and work.random() < 0.1:
         seconds = work.uniform(0.0005, WORK_SECONDS_MAX) * profile.config.election_timeout_ms / 1000

@@ -7,6 +7,7 @@ from dataclasses import replace
 from typing import Any, Final
 
 from simulator.planted.mutation import Mutation
+from simulator.workloads.bounded_reads import ReadsProfile
 from simulator.workloads.once_tasks import OnceProfile
 from simulator.workloads.pipeline_profile import PipelineProfile
 
@@ -51,6 +52,8 @@ _ZOMBIES: Final = _FAR_APART | {
 timeout."""
 _RETRIES: Final = _FAR_APART | {"pipeline": None, "once": OnceProfile(tasks=30, stall=0.0)}
 """Settings in which several attempts at the same id of ``log.once`` often run at the same time."""
+_READS: Final = _FAR_APART | {"pipeline": None, "reads": ReadsProfile(timeout_ms=15_000)}
+"""Settings in which bounded reads wait for some transactions, and warn about others."""
 _CHECK_THEN_FENCE: Final = """
         def fence(has_committed, error):
             if error is not None or has_committed:
@@ -95,6 +98,27 @@ COORDINATION: Final = (
         "found is not None and (found.producer_id, found.epoch) == identity",
         "found is not None",
         _RETRIES | {"once": OnceProfile(tasks=30, timeout_ms=10_000, stall=0.3)},
+    ),
+    _planted(
+        "a bounded read ends at the first open transaction",
+        "raftlog.client.consumer.read_ends",
+        "if self._isolation != READ_COMMITTED:",
+        "if True:",
+        _READS,
+    ),
+    _planted(
+        "a bounded read stops waiting without a warning",
+        "raftlog.client.consumer.read_ends",
+        "if self._held_back:",
+        "if False:",
+        _READS,
+    ),
+    _planted(
+        "a commit behind an open transaction goes unnoticed",
+        "raftlog.broker.partitions.held_back",
+        "producer.outcome is Outcome.COMMITTED",
+        "False",
+        _READS,
     ),
     _planted(
         "a late marker ends the transaction of a later epoch",

@@ -38,6 +38,8 @@ from simulator.faults.nemesis import Nemesis
 from simulator.faults.total_loss import TotalLoss
 from simulator.life.profile import LifeProfile
 from simulator.swarm import HALF_WORKING, PASSING_READ_ERRORS, Profile
+from simulator.workloads.bounded_reads import TOPIC as BOUNDED
+from simulator.workloads.bounded_reads import BoundedReads
 from simulator.workloads.compacted_topic import TOPIC as COMPACTED
 from simulator.workloads.compacted_topic import CompactedTopic
 from simulator.workloads.next_cluster import go_on_elsewhere
@@ -111,6 +113,11 @@ class Workload:
         if profile.once is not None:
             rng = random.Random(f"once tasks of {profile.seed}")
             self.once = OnceTasks(self.cluster, profile.once, profile.replication, rng)
+        self.reads: BoundedReads | None = None
+        """Bounded reads behind open transactions, if the profile has any."""
+        if profile.reads is not None:
+            rng = random.Random(f"bounded reads of {profile.seed}")
+            self.reads = BoundedReads(self.cluster, profile.reads, profile.replication, rng)
         self.kafka = self._kafka_clients()
         """Kafka clients, if the profile has any."""
         self.compacted: CompactedTopic | None = None
@@ -189,6 +196,8 @@ class Workload:
             self.pipeline.start()
         if self.once is not None:
             self.once.start()
+        if self.reads is not None:
+            self.reads.start()
         if self.kafka is not None:
             self.kafka.start()
             if self.pipeline is not None:
@@ -265,6 +274,8 @@ class Workload:
         """End the simulation."""
         if self.pipeline is not None:
             self.pipeline.close()
+        if self.reads is not None:
+            self.reads.close()
         self.cluster.close()
 
     def _finish(self) -> None:
@@ -278,6 +289,8 @@ class Workload:
             self._wait_until(self.kafka.are_writers_done)
         if self.once is not None:
             self.once.finish(self._wait_until)
+        if self.reads is not None:
+            self.reads.finish(self._wait_until)
         if self.processors is not None:
             self.processors.finish(self._wait_until)
         if self.pipeline is not None:
@@ -637,7 +650,7 @@ class Workload:
 def _has_own_checks(topic: str) -> bool:
     """Return whether a topic is checked by its own clients instead of the checker, because its values are not
     unique."""
-    return topic in (COMPACTED, LETTERS, ONCE) or topic.startswith((QUEUE, PROCESSED))
+    return topic in (COMPACTED, LETTERS, ONCE) or topic.startswith((QUEUE, PROCESSED, BOUNDED))
 
 
 def _place(partition: int) -> Place:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from simulator.year.workloads.aggregates import Aggregates
+from simulator.year.workloads.bounded_reads import BoundedReads
 from simulator.year.workloads.consumers import Consumers
 from simulator.year.workloads.damage import Damage
 from simulator.year.workloads.deployments import Deployments
@@ -28,6 +29,7 @@ _ALL: Final = (
     Consumers,
     Transactions,
     Once,
+    BoundedReads,
     Processors,
     Failures,
     Windows,

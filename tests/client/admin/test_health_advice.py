@@ -81,6 +81,7 @@ def reports_on_topics(cluster: d.ClusterDescription) -> Iterator[Health]:
         {"pending_losses": pending, "faults": {0: f"{WAITS_FOR_BROKERS} (broker 1)"}},
         {"lagging": [1], "listed_volumes": 10**7},
         {"has_overdue_transaction": True, "forgets_task_ids": True},
+        {"held_back": 5, "held_back_s": 61.0},
     ):
         yield judge(cluster, [replace(TOPIC, partitions=[replace(PARTITION, **fields)])])
     resume = shell_command("raftlog topics restore", TOPIC.name, from_=7, cluster=cluster.name)

@@ -1,9 +1,11 @@
-"""Tests that the health check reports a hanging transaction, and no transaction that will still end."""
+"""Tests that the health check reports a hanging transaction, and one that holds back committed records."""
 
 from __future__ import annotations
 
 import pytest
 
+from raftlog.api.extension import cluster_of
+from raftlog.client.admin.groups import GroupAdmin
 from raftlog.client.admin.health import judge
 from raftlog.client.admin.readiness import why_not_ready
 from tests.client.idle_world import HOUR, IdleWorld
@@ -65,3 +67,37 @@ def test_neither_the_longest_timeout_nor_a_stopped_cluster_makes_a_transaction_o
     world.cluster.start_broker(0)
     assert len(world.run(world.log.open_transactions("out"))) == 1
     assert problems(world) == []
+
+
+def test_a_transaction_is_reported_once_it_has_held_back_committed_records_for_a_minute(world):
+    world.run(open_transaction(world.log_of("app"), "out", transaction_timeout_ms=15 * 60_000), "app")
+    world.run(world.log.reset_offsets("readers", "out", "latest"))
+    world.loop.leap(300)
+    world.wait(1)
+    assert problems(world) == [], "nothing committed lies behind the transaction"
+    assert world.run(world.log.describe_group("readers")).held_back == 0
+
+    world.send("out", b"1", b"2", b"3")
+    world.loop.leap(55)
+    world.wait(1)
+    assert problems(world) == []
+    group = world.run(world.log.describe_group("readers"))
+    assert (group.lag, group.held_back) == (0, 4)
+    topic = world.run(world.log.describe_topic("out"))
+    assert topic.partitions[0].held_back == 4
+    assert world.run(listed_groups(world, topic))[0].held_back == 4
+
+    world.loop.leap(10)
+    (problem,) = problems(world)
+    assert problem.kind == "transaction"
+    assert "consumers cannot read 4 offsets" in problem.what
+    assert "raftlog transactions list --topic out" in problem.do
+    (found,) = world.run(world.log.open_transactions("out"))
+    world.run(world.log.abort_transaction(found.transactional_id))
+    assert world.values("out") == [b"first", b"1", b"2", b"3"]
+    assert problems(world) == []
+
+
+async def listed_groups(world, topic):
+    """Describe the groups as the console and the health check do."""
+    return await GroupAdmin(cluster_of(world.log)).describe_all([topic])

@@ -1,0 +1,68 @@
+"""Daily jobs that read a topic up to its end, while a transaction is open before the day's records."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import ExitStack
+from typing import Final
+
+from raftlog import aio
+from raftlog.record.types import RecordMetadata
+from raftlog.util.names import ONCE_PREFIX
+from simulator.checks.bounded_reads import BoundedReader, recorded_warnings
+from simulator.checks.observed_state import Violation
+from simulator.year.workloads.workload import Workload
+
+_TOPIC: Final = "bounded"
+_READER: Final = "bounded reader"
+_TASK: Final = "task in the way of a read"
+_KINDS: Final = ("consumer", "table", "dataset")
+"""The reads that keep nothing between visits, as a job in a new process does."""
+_ENDINGS: Final = ("commit", "abort", "commit", "abort", "abandon")
+_OPEN_S: Final = 0.3
+
+
+class BoundedReads(Workload):
+    """The read gets the day's records, unless the transaction was abandoned. It must then warn."""
+
+    name = "bounded"
+
+    def set_up(self, stack: ExitStack) -> None:
+        self.site.create_topic(_TOPIC)
+        self._warnings = stack.enter_context(recorded_warnings())
+        self._has_input = False
+
+    async def feed(self) -> None:
+        self._has_input = True
+
+    def visit(self) -> None:
+        site = self.site
+        if not self._has_input or site.is_disturbed:
+            return
+        self._has_input = False
+        ending, kind = site.random.choice(_ENDINGS), site.random.choice(_KINDS)
+        txn = site.run(_TASK, self._open())
+        committed = site.run(self.writer, self._write())
+        if ending == "abandon":
+            site.kill(_TASK)
+        else:
+            site.loop.run_as(_TASK, self._end(txn, ending))
+        warnings = self._warnings.by_node[_READER]
+        reader = BoundedReader(site.connect(_READER), _TOPIC, committed, warnings, site.counts)
+        if bool(site.run(_READER, reader.check(kind))) != (ending == "abandon"):
+            raise Violation(f"bounded read: after a transaction's {ending}, a {kind} has warned: {warnings}")
+        site.kill(_READER)
+        if ending == "abandon":  # as the warning advises
+            site.run(self.writer, self.log.abort_transaction(f"{ONCE_PREFIX}in the way on day {site.day}"))
+
+    async def _open(self) -> aio.OnceTransaction:
+        txn = await self.site.connect(_TASK).once(f"in the way on day {self.site.day}").begin()
+        await (await txn.send(_TOPIC, b"", key=b"in the way"))
+        return txn
+
+    async def _write(self) -> dict[bytes, RecordMetadata]:
+        return {key: await (await self.producer.send(_TOPIC, b"", key=key)) for key in self.new_values(2)}
+
+    async def _end(self, txn: aio.OnceTransaction, ending: str) -> None:
+        await asyncio.sleep(_OPEN_S)
+        await (txn.commit() if ending == "commit" else txn.abort())

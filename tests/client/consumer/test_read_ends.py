@@ -1,0 +1,318 @@
+"""Tests that a bounded read includes what was committed before it began, or warns that some is held back."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from datetime import UTC, datetime
+
+import pytest
+from msgspec.structs import replace
+
+from raftlog.api.extension import cluster_of
+from raftlog.broker.requests import coordinator_requests, offsets
+from raftlog.client.cluster.cluster_client import ClusterClient
+from raftlog.client.consumer.offsets import OffsetFinder
+from raftlog.client.consumer.read_ends import WAIT_AGE_S, ReadEnds
+from raftlog.data.spans import resolve
+from raftlog.net.rpc import ListOffsetsRequest
+from raftlog.net.rpc_transactions import DescribeTransactionsRequest, OpenTransactionsRequest
+from simulator.checks.bounded_reads import KINDS, BoundedReader, recorded_warnings
+from tests.client.idle_world import IdleWorld
+
+AT_ONCE_S = 0.5
+
+
+class World(IdleWorld):
+    """Has the topic "t", and keeps track of what was committed to it."""
+
+    def __init__(self, warnings, **options):
+        super().__init__(**options)
+        self.warnings = warnings.by_node["reader"]
+        self.places = {}
+        self.topics("t")
+        self.write(b"before")
+
+    def write(self, key):
+        async def write():
+            async with self.log.producer() as producer:
+                self.places[key] = await (await producer.send("t", key, key=key))
+
+        self.run(write())
+
+    def open(self, name="open", node="app", **settings):
+        """Return an open transaction that has written its name."""
+
+        async def write():
+            txn = await self.log_of(node).once(name, **settings).begin()
+            await (await txn.send("t", name.encode(), key=name.encode()))
+            return txn
+
+        return self.run(write(), node)
+
+    def later(self, seconds, work, node="app"):
+        async def delayed():
+            await asyncio.sleep(seconds)
+            await work()
+
+        self.loop.run_as(node, delayed())
+
+    def timed(self, work):
+        began = self.loop.time()
+        return self.run(work, "reader"), self.loop.time() - began
+
+    def read(self, idle_timeout=None, **settings):
+        """Return the keys of a bounded read, and its duration."""
+
+        async def read():
+            async with self.log_of("reader").consumer("t", **settings) as consumer:
+                return [each.key async for each in consumer.records("end", idle_timeout)]
+
+        return self.timed(read())
+
+    def check(self, kind):
+        """Return the committed keys that a read has missed, and its duration."""
+        return self.timed(
+            BoundedReader(self.log_of("reader"), "t", self.places, self.warnings, Counter()).check(kind)
+        )
+
+
+@pytest.fixture
+def world():
+    with recorded_warnings() as warnings, World(warnings) as made:
+        yield made
+
+
+@pytest.fixture
+def requests(monkeypatch):
+    """The types of the requests that clients send."""
+    sent, original = [], ClusterClient.call
+
+    def call(self, connection, request, *arguments, **options):
+        sent.append(type(request))
+        return original(self, connection, request, *arguments, **options)
+
+    monkeypatch.setattr(ClusterClient, "call", call)
+    return sent
+
+
+def each_kind():
+    return pytest.mark.parametrize(
+        "kind", [kind if kind == "consumer" else pytest.param(kind, marks=pytest.mark.slow) for kind in KINDS]
+    )
+
+
+@each_kind()
+def test_a_read_waits_for_a_young_transaction(world, kind):
+    txn = world.open()
+    world.write(b"behind")
+    world.later(4, txn.abort)
+    if kind == "catch_up":  # Its table is loaded when the first transaction ends.
+        world.later(1, lambda: hold_back_again(world))
+    assert world.check(kind)[0] == []
+    assert world.warnings == []
+
+
+async def hold_back_again(world):
+    log = world.log_of("app")
+    async with log.once("second") as txn, log.producer() as producer:
+        await (await txn.send("t", b"", key=b"second"))
+        world.places[b"behind both"] = await (await producer.send("t", b"", key=b"behind both"))
+        await asyncio.sleep(6)
+
+
+@each_kind()
+def test_a_read_warns_about_an_abandoned_transaction(world, kind):
+    world.open()
+    world.write(b"behind")
+    world.loop.kill("app")
+    world.wait(7)
+    missing, seconds = world.check(kind)
+    assert missing == [b"behind"]
+    assert 2.5 < seconds < WAIT_AGE_S - 2
+    assert world.warnings == [
+        "this read lacks committed records, because the open transaction 'raftlog.once/open' holds back the "
+        "offsets 1 to 2 of t[0]. Read again once it has ended. If its producer has died, end it with "
+        f"`raftlog transactions abort raftlog.once/open --cluster {world.cluster.plan.cluster_name}`"
+    ]
+    world.run(world.log.abort_transaction("raftlog.once/open"))
+    assert world.read()[0] == [b"before", b"behind"]
+
+
+@each_kind()
+def test_a_read_neither_waits_nor_warns_if_nothing_committed_lies_behind(world, kind):
+    earlier = world.open("earlier")
+    world.open()
+    world.run(earlier.commit(), "app")  # Only its marker lies behind.
+    world.run(world.open("aborted").abort(), "app")
+    world.open("also open")
+    missing, seconds = world.check(kind)
+    assert (missing, world.warnings) == ([], [])
+    assert seconds < WAIT_AGE_S / 2
+
+
+def test_a_transaction_that_commits_during_the_wait_is_read_whole(world):
+    txn = world.open()
+    world.run(world.open("behind").commit(), "app")
+
+    async def finish():
+        await txn.send("t", b"", key=b"rest")
+        await txn.commit()
+
+    world.later(2, finish)
+    keys, seconds = world.read()
+    assert keys == [b"before", b"open", b"behind", b"rest"]
+    assert seconds == pytest.approx(2, abs=AT_ONCE_S)
+
+
+def test_a_read_does_not_wait_for_a_transaction_that_began_after_it(world):
+    txn = world.open()
+    world.write(b"behind")
+    world.later(1, lambda: hold_back_again(world))
+    world.later(2, txn.abort)
+    keys, seconds = world.read()
+    assert (keys, world.warnings) == ([b"before", b"behind"], [])
+    assert seconds == pytest.approx(2, abs=AT_ONCE_S)
+
+
+def test_a_read_does_not_wait_for_its_own_process(world):
+    txn = world.open(node="reader")
+    world.write(b"behind")
+    keys, seconds = world.read()
+    assert keys == [b"before"]
+    assert seconds < AT_ONCE_S
+    assert "This process has opened the transaction, so end it before you read" in world.warnings.pop()
+    world.run(txn.commit(), "reader")
+    assert (world.read()[0], world.warnings) == ([b"before", b"open", b"behind"], [])
+
+
+@pytest.mark.parametrize("group", [None, "g"])
+def test_idle_timeout_ends_the_wait_with_a_warning(world, group):
+    world.open()
+    world.write(b"behind")
+    keys, seconds = world.read(idle_timeout=2, group=group)
+    assert keys == [b"before"]
+    assert 2 <= seconds < 3
+    assert len(world.warnings) == 1
+
+
+def test_catch_up_warns_within_its_timeout(world):
+    async def load():
+        return await world.log_of("reader").table("t").__aenter__()
+
+    table, _ = world.timed(load())
+    world.open()
+    world.write(b"behind")
+    assert 1 < world.timed(table.catch_up(timeout=2))[1] < 2
+    assert (list(table), len(world.warnings)) == ([b"before"], 1)
+
+
+def test_closing_the_consumer_ends_the_wait(world):
+    world.open()
+    world.write(b"behind")
+
+    async def read():
+        consumer = world.log_of("reader").consumer("t")
+        world.later(1, consumer.close, "reader")
+        return [each async for each in consumer.records(until="end")]
+
+    assert world.timed(read())[1] < 1 + AT_ONCE_S
+    assert world.warnings == []
+
+
+def test_other_reads_and_positions_do_not_wait(world):
+    world.open()
+    world.write(b"behind")
+
+    async def position_at_end():
+        async with world.log_of("reader").consumer("t", auto_offset_reset="latest") as consumer:
+            return await consumer.position(("t", 0))
+
+    for found, seconds in (world.read(isolation="read_uncommitted"), world.timed(position_at_end())):
+        assert found in ([b"before", b"open", b"behind"], 1)
+        assert seconds < AT_ONCE_S
+    assert world.warnings == []
+
+
+def test_a_dataset_waits_only_if_the_transaction_cuts_it_short(world):
+    def now():
+        world.wait(0.1)
+        return datetime.fromtimestamp(world.loop.wall_ms() / 1000, UTC)
+
+    async def span(start, end):
+        cluster = cluster_of(world.log_of("reader"))
+        views = (await cluster.topic("t", timeout=5)).partitions
+        (found,) = await resolve(OffsetFinder(cluster), views, start, end, {}, ReadEnds(cluster))
+        return found.start, found.end
+
+    early = now()
+    world.write(b"also before")
+    txn = world.open()
+    middle = now()
+    world.write(b"behind")
+    assert world.timed(span("earliest", early)) == ((0, 1), pytest.approx(0, abs=AT_ONCE_S))
+    assert world.timed(span("earliest", 2)) == ((0, 2), pytest.approx(0, abs=AT_ONCE_S))
+    reads = [world.start(span(*bounds), "reader") for bounds in [(middle, now()), ("latest", "latest")]]
+    world.wait(1)
+    world.run(txn.abort(), "app")
+    world.wait(1)
+    assert [each.result()[0] for each in reads] == [3, 2]
+    assert all(each.result()[1] >= 4 for each in reads)
+    assert world.warnings == []
+
+
+def test_an_ordinary_read_needs_one_lookup(world, requests):
+    world.open()
+    requests.clear()
+    world.read()
+    assert requests.count(ListOffsetsRequest) == 2, "one for the start, and one for the end"
+    assert not {OpenTransactionsRequest, DescribeTransactionsRequest} & set(requests)
+
+
+def test_a_hanging_transaction_is_named_by_its_producer(world, monkeypatch):
+    async def no_transactions(replica, request):
+        return replace(await replica.describe(request), transactions=[])
+
+    world.open()
+    world.write(b"behind")
+    monkeypatch.setattr(coordinator_requests, "_describe_transactions", no_transactions)
+    world.cluster.stop_broker(0)
+    world.cluster.start_broker(0)
+    world.read(idle_timeout=5)
+    (found,) = world.run(world.log.open_transactions("t"))
+    assert f"the open transaction of producer {found.producer_id} " in world.warnings[0]
+    assert "`raftlog transactions list --topic t" in world.warnings[0]
+
+
+@pytest.mark.parametrize("is_held_back", [False, True])
+def test_a_restarted_broker_finds_out_what_lies_behind_a_transaction(world, is_held_back):
+    world.open(transaction_timeout_ms=600_000)
+    world.run(world.open("aborted").abort(), "app")
+    if is_held_back:
+        world.run(world.open("behind").commit(), "app")
+    world.open("also open")
+    world.wait(WAIT_AGE_S)
+    world.cluster.stop_broker(0)
+    world.cluster.start_broker(0)
+    (replica,) = [each for each in world.cluster.brokers[0].replicas if each.log.spec.topic == "t"]
+    assert replica.machine.open, "the broker should start from a snapshot that has the open transactions"
+    world.wait(1)
+    assert world.run(world.log.describe_topic("t")).partitions[0].held_back == (4 if is_held_back else 0)
+    assert world.read()[0] == [b"before"]
+    assert ["offsets 1 to 4 of" in each for each in world.warnings] == [True] * is_held_back
+
+
+def test_with_an_older_broker_anything_behind_a_transaction_may_be_committed(world, monkeypatch):
+    answer_query = offsets._answer_query
+
+    async def as_release_1_5(*arguments):
+        return replace(await answer_query(*arguments), committed_end=-1)
+
+    monkeypatch.setattr(offsets, "_answer_query", as_release_1_5)
+    assert world.read() == ([b"before"], pytest.approx(0, abs=AT_ONCE_S))
+    txn = world.open()
+    world.write(b"behind")
+    assert world.read(idle_timeout=1)[0] == [b"before"]
+    assert world.warnings.pop().startswith("this read may lack committed records")
+    world.later(1, txn.abort)
+    assert (world.read()[0], world.warnings) == ([b"before", b"behind"], [])
