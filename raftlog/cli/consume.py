@@ -336,12 +336,16 @@ def _offset_of_last_records(
     Transaction markers and aborted records also use up offsets. In partitions that contain them, the offset
     is found by reading the records.
     """
+    # Imported here, because importing the client would slow down the start of every command.
+    from raftlog.api.extension import ignore_held_back
+
     first, end = partition.start_offset, partition.committed
     back = count
     while count and partition.records != end - first:
         begin = max(end - back, first)
         with log.consumer(assign=[place]) as reader:
             _only_look(reader)
+            ignore_held_back(reader)  # The read that prints the records warns once.
             reader.seek(place, begin)
             chunks = _skip_unreadable_batches(reader, partial(_read_to_end, reader), lambda _: None)
             offsets = deque((record.offset for record in chain.from_iterable(chunks)), maxlen=count)

@@ -83,7 +83,8 @@ def read_topic(
             offset. See :func:`offsets_of`.
         columns: the columns to read, by default all. The columns of ``schema`` are always included.
         isolation: "read_committed" skips the records of aborted transactions, and stops before the first open
-            transaction.
+            transaction. If that holds back committed records, the call first waits until it has ended or is
+            ten seconds old, and otherwise logs a warning.
         log: the cluster. Defaults to the one that :func:`connect` finds.
         archive: the URL of a cluster's archive, such as ``s3://bucket/folder``. The records are then read
             from its newest restore point, without brokers. See docs/use/ray-data.md.
@@ -305,8 +306,8 @@ def stream(
         max_bytes: the approximate maximum size of a batch after decoding into columns, estimated from
             samples.
         max_seconds: how long a batch that is not full waits for more records.
-        until: pass "end" to stop after the records that exist now. By default the stream continues until
-            :meth:`~DatasetStream.stop` is called.
+        until: pass "end" to stop after the records that are committed now, as :func:`read_topic` does. By
+            default the stream continues until :meth:`~DatasetStream.stop` is called.
         on_error: as in :func:`read_topic`, or "dead-letters". With "dead-letters", records that do not match
             the schema are left out of the batch and go to the topic's dead-letter topic (``orders.dead``),
             with ``dead.*`` headers that give the reason. A record may be dead-lettered twice if the program

@@ -109,7 +109,7 @@ COORDINATION: Final = (
     _planted(
         "a bounded read stops waiting without a warning",
         "raftlog.client.consumer.read_ends",
-        "if self._held_back:",
+        "if self._held_back and self._warns:",
         "if False:",
         _READS,
     ),

@@ -92,6 +92,7 @@ class Assignment:
         """The partitions that were added after the current stop offsets were looked up."""
         self.idle_timeout: float | None = None
         """The ``idle_timeout`` of the latest iterator, which also limits its wait for open transactions."""
+        self.warns_if_held_back = True
         self.end_lookups = 0
         """How often stop offsets were added for the current or an earlier reader."""
         self.internal_topics: Collection[str] = ()
@@ -367,7 +368,7 @@ class Assignment:
         views = [each.view for each in self.select(places)]
         whole = [view for view in views if view.topic in self.internal_topics]
         plain = [view for view in views if view.topic not in self.internal_topics]
-        ends = ReadEnds(self._cluster, self._isolation, lambda: self.closed)
+        ends = ReadEnds(self._cluster, self._isolation, lambda: self.closed, warns=self.warns_if_held_back)
         found = await ends.find(plain, self.idle_timeout if timeout is None else timeout)
         found += await ReadEnds(self._cluster, READ_UNCOMMITTED).find(whole) if whole else []
         return {

@@ -54,6 +54,7 @@ class ReadEnds:
         cluster: The client on whose event loop the lookups run.
         isolation: With READ_UNCOMMITTED, the read ends at the high watermark, and never waits or warns.
         is_abandoned: Returns True once the reader is closed, which ends the wait.
+        warns: False for a read that only prepares another one, which will warn.
     """
 
     def __init__(
@@ -61,7 +62,10 @@ class ReadEnds:
         cluster: ClusterClient,
         isolation: int = READ_COMMITTED,
         is_abandoned: Callable[[], bool] = lambda: False,
+        *,
+        warns: bool = True,
     ) -> None:
+        self._warns = warns
         self._cluster = cluster
         self._isolation = isolation
         self._is_abandoned = is_abandoned
@@ -102,7 +106,7 @@ class ReadEnds:
         timeout = inf if timeout is None else timeout
         deadline = asyncio.get_running_loop().time() + min(timeout, WAIT_AGE_S)
         ends = await asyncio.gather(*(self._wait_in(view, wanted[view], deadline) for view in blocked))
-        if self._held_back:
+        if self._held_back and self._warns:
             names = await self._transactional_ids(min(timeout / 4, _NAMING_TIMEOUT_S))
             for identity, held in self._held_back.items():
                 self._warn(identity, names.get(identity), held)

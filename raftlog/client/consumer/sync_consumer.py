@@ -265,14 +265,17 @@ class Consumer(Handle, Generic[ValueT]):
         the iteration.
 
         Args:
-            until: Pass "end" to stop at the end offsets that the partitions have when the first record is
-                requested. For a partition that is assigned later, its end offset at that time is used. A
-                group member first waits for its share of the partitions, which other members may have to give
-                up. If there are more members than partitions, that share may be empty, and the iteration ends
-                immediately. If compaction passes that end during the read, a consumer without a group
+            until: Pass "end" to stop after the records that are committed when the first record is
+                requested. For a partition that is assigned later, that later time counts. If an open
+                transaction holds back such records, the iteration waits until it has ended or is ten seconds
+                old, unless it belongs to this process. Otherwise it stops there, and logs a warning. A group
+                member first waits for its share of the partitions, which other members may have to give up.
+                If there are more members than partitions, that share may be empty, and the iteration ends
+                immediately. If compaction passes the end during the read, a consumer without a group
                 continues as far as compaction has got, and a group gets the newer records in its next run.
                 With None the iteration continues forever.
-            idle_timeout: Stop when no record has arrived for this many seconds.
+            idle_timeout: Stop when no record has arrived for this many seconds. This also limits the wait for
+                an open transaction.
 
         Raises:
             ConfigError: ``until`` is neither "end" nor None.

@@ -100,12 +100,13 @@ class Table(TableView):
     def catch_up(
         self, record: RecordMetadata | BatchRange | None = None, timeout: float | None = 30.0
     ) -> None:
-        """Wait until the table contains all currently readable records, or one particular acknowledged
-        record::
+        """Wait until the table contains all committed records, or one particular acknowledged record::
 
             prices.catch_up(producer.send("prices", b"12", key=b"tea").result())
 
-        A transactional record becomes readable when its transaction commits.
+        A transactional record becomes readable when its transaction commits. Without ``record``, the call
+        waits for an open transaction that holds back committed records, until it is ten seconds old or three
+        quarters of the timeout have passed. It then logs a warning, and returns without those records.
 
         Args:
             record: The ``result()`` of a delivery to wait for. With None, wait for all existing records.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import ExitStack
+from functools import partial
 from typing import Final
 
 from raftlog import aio
@@ -20,6 +21,8 @@ _KINDS: Final = ("consumer", "table", "dataset")
 """The reads that keep nothing between visits, as a job in a new process does."""
 _ENDINGS: Final = ("commit", "abort", "commit", "abort", "abandon")
 _OPEN_S: Final = 0.3
+_VALUE_BYTES: Final = 6000
+"""Large enough that the brokers' journals reach their full size early, even without other workloads."""
 
 
 class BoundedReads(Workload):
@@ -61,7 +64,8 @@ class BoundedReads(Workload):
         return txn
 
     async def _write(self) -> dict[bytes, RecordMetadata]:
-        return {key: await (await self.producer.send(_TOPIC, b"", key=key)) for key in self.new_values(2)}
+        send = partial(self.producer.send, _TOPIC, self.site.random.randbytes(_VALUE_BYTES))
+        return {key: await (await send(key=key)) for key in self.new_values(2)}
 
     async def _end(self, txn: aio.OnceTransaction, ending: str) -> None:
         await asyncio.sleep(_OPEN_S)
