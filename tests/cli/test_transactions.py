@@ -110,3 +110,22 @@ def test_decided_commit_is_not_reported_as_aborted(run: Run, monkeypatch: pytest
     monkeypatch.setattr(Log, "describe_transaction", Mock(side_effect=states))
     monkeypatch.setattr(Log, "abort_transaction", Mock())
     assert "had no open transaction (prepare_commit)" in run("transactions", "abort", "x", input="y\n").stderr
+
+
+@pytest.mark.slow
+def test_commands_show_what_a_transaction_holds_back(
+    run: Run, cluster: LocalCluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    log = cluster.log
+    log.create_topic("held")
+    with log.once("before") as txn:
+        txn.send("held", b"before")
+    log.reset_offsets("waiting", "held", "latest", create=True)
+    with log.once("in the way") as txn, log.producer() as producer:
+        txn.send("held", b"open").result(PATIENCE_S)
+        producer.send_batch("held", [b"behind"] * 9).result(PATIENCE_S)
+        assert ok(run("consume", "held", "--from", "-2")) == "before\n"
+        assert caplog.text.count("holds back the offsets 2 to 11 of held[0]") == 1
+        assert "hold back 10 further offsets" in ok(run("groups", "describe", "waiting"))
+        assert "hold back 10 offsets" in ok(run("topics", "describe", "held"))
+    assert "hold back" not in ok(run("groups", "describe", "waiting"))

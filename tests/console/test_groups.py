@@ -87,3 +87,20 @@ def test_invalid_reset_is_rejected(log: Log, writer: Browser) -> None:
 
 def test_an_unknown_group_is_not_found(log: Log, browser: Browser) -> None:
     assert browser.ask("/api/group?name=nobody")[0] == 404
+
+
+@pytest.mark.slow
+def test_groups_and_topics_show_what_a_transaction_holds_back(log: Log, browser: Browser) -> None:
+    log.create_topic("held")
+    log.commit_offsets("waiting", {("held", 0): 0})
+    with log.once("in the way") as txn, log.producer() as producer:
+        txn.send("held", b"open").result()
+        producer.send("held", b"behind").result()
+        until(
+            "the group is held back", lambda: browser.get("group?name=waiting")["summary"]["held_back"] == 2
+        )
+        assert browser.get("group?name=waiting")["offsets"]["rows"][0]["held_back"] == 2
+        until(
+            "the topic is held back", lambda: browser.get("topics/held")["partitions"]["rows"][0]["held_back"]
+        )
+    log.delete_group("waiting")

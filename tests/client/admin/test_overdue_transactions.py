@@ -7,7 +7,9 @@ import pytest
 from raftlog.api.extension import cluster_of
 from raftlog.client.admin.groups import GroupAdmin
 from raftlog.client.admin.health import judge
+from raftlog.client.admin.health.topics import HELD_BACK_MAX_S
 from raftlog.client.admin.readiness import why_not_ready
+from raftlog.config import ProducerConfig
 from tests.client.idle_world import HOUR, IdleWorld
 
 
@@ -71,6 +73,7 @@ def test_neither_the_longest_timeout_nor_a_stopped_cluster_makes_a_transaction_o
 
 def test_a_transaction_is_reported_once_it_has_held_back_committed_records_for_a_minute(world):
     world.run(open_transaction(world.log_of("app"), "out", transaction_timeout_ms=15 * 60_000), "app")
+    assert ProducerConfig().transaction_timeout_ms == HELD_BACK_MAX_S * 1000
     world.run(world.log.reset_offsets("readers", "out", "latest"))
     world.loop.leap(300)
     world.wait(1)

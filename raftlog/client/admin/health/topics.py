@@ -7,12 +7,13 @@ from typing import Final
 
 from raftlog.client.admin.health.report import Problem
 from raftlog.client.admin.health.survey import Survey
-from raftlog.config import ProducerConfig
 from raftlog.util.units import format_rounded_duration
 from raftlog.util.visible import visible
 
-HELD_BACK_MAX_S: Final[float] = ProducerConfig.model_fields["transaction_timeout_ms"].default / 1000
-"""A transaction is reported once it has held back committed records for longer than this."""
+HELD_BACK_MAX_S: Final = 60
+"""A transaction is reported once it has held back committed records for longer than this. It equals the
+default ``transaction_timeout_ms``, which is not imported because that would slow down every command.
+"""
 _ONCE_IDS_WARNING_SHARE: Final = 0.8
 
 
