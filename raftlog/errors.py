@@ -570,7 +570,9 @@ class DuplicateSequence(RaftlogError):
 
 
 class ProducerFenced(RaftlogError):
-    """A newer producer with the same transactional id has taken over."""
+    """A newer producer with the same transactional id has taken over. In ``log.once``, that attempt may never
+    commit, so run the block again or let the task fail.
+    """
 
     fatal = True
     hint = "leave the work to the newer producer, or give each producer its own transactional_id"
@@ -678,7 +680,9 @@ class TooManyOnceIds(RaftlogError):
 
     hint = (
         "try again when older ids have expired, send more records in each block, or restart the brokers with "
-        "a higher once_ids_max or a shorter once_id_expiry_ms"
+        "a higher once_ids_max. A shorter once_id_expiry_ms also raises the rate of blocks, but a retry that "
+        "comes later than that writes its records again. The default limit rises when the cluster is "
+        "upgraded to feature level 12"
     )
 
 

@@ -1,16 +1,26 @@
 """The committed ids of ``log.once`` in one ``__transactions`` partition.
 
-A cluster holds a million of these ids, each of up to 1,000 characters, and they never change. An id is
-therefore not stored as a ``Transaction``, but as a digest of its name, with the time of its commit and the
-producer that made it. Each id takes 34 bytes in a snapshot, and none burdens Python's garbage collector.
+A cluster holds millions of these ids, each of up to 1,000 characters, and they never change. An id is
+therefore not stored as a ``Transaction``, but as a digest of its name, in one of two forms:
+
+- A *recent* id is an entry of a dict, with the time of its commit and the producer that made it. The producer
+  is needed to respond to a repeated request to commit. Such an id takes about 160 bytes of memory.
+- A *packed* id is 16 bytes in one of 4,096 byte strings, called buckets. The start of the digest selects the
+  bucket, and the bytes hold the time of the commit and the end of the digest. Snapshots contain the buckets
+  as they are, so saving and restoring them takes no step for each id.
+
+Neither form burdens Python's garbage collector.
 """
 
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterator
+from bisect import bisect_left
+from collections import defaultdict
+from collections.abc import Iterator, Mapping
+from functools import partial
 from hashlib import blake2b
-from itertools import takewhile
+from itertools import islice, takewhile
 from typing import Final, NamedTuple
 
 from raftlog.state.command import UnknownSnapshot
@@ -19,45 +29,99 @@ _DIGEST_BYTES: Final = 16
 """Among ten million ids, two have the same digest with a probability below 10^-24."""
 _COMMIT: Final = struct.Struct(">qqh")
 
+_BUCKET_BITS: Final = 12
+"""With the default settings, a full bucket has 5 kB, which is quick to search and to copy."""
+_TIME_BYTES: Final = 6
+_KEPT_DIGEST_BYTES: Final = 10
+"""Together with its bucket's number, a packed id keeps 92 bits of its digest. A new id matches one of thirty
+million packed ids with a probability below 10^-20.
+"""
+_PACKED_BYTES: Final = _TIME_BYTES + _KEPT_DIGEST_BYTES
+
 
 class OnceCommit(NamedTuple):
     """Says when an id was committed, and by which attempt."""
 
     time_ms: int
     """The log time at which the transaction was complete. The id expires relative to this time."""
-    producer_id: int
-    epoch: int
+    producer_id: int = -1
+    """The producer id of the attempt. Like ``epoch``, it is -1 once the id has been packed."""
+    epoch: int = -1
 
 
 class CommittedOnceIds:
     """A table of committed ids, ordered by the time of their commit."""
 
-    __slots__ = ("_commits",)
+    __slots__ = ("_buckets", "_commits", "_packed_count")
 
     def __init__(self) -> None:
         self._commits: dict[bytes, bytes] = {}
+        """The recent ids by digest, oldest first."""
+        self._buckets: dict[int, bytes] = {}
+        """The buckets that are not empty, by number. Each is ordered by time, because log time never goes
+        back. Buckets are immutable, so that copies of the table can share them.
+        """
+        self._packed_count = 0
 
     def __len__(self) -> int:
-        return len(self._commits)
+        return len(self._commits) + self._packed_count
 
     def __eq__(self, other: object) -> bool:
-        return isinstance(other, CommittedOnceIds) and self._commits == other._commits
+        if not isinstance(other, CommittedOnceIds):
+            return False
+        return self._commits == other._commits and self._buckets == other._buckets
 
     def find(self, transactional_id: str) -> OnceCommit | None:
         """Return the commit of a transactional id, or None if the table does not have the id."""
-        packed = self._commits.get(_digest(transactional_id)) if self._commits else None
-        return None if packed is None else OnceCommit(*_COMMIT.unpack(packed))
+        if not self:
+            return None
+        digest = _digest(transactional_id)
+        if (recent := self._commits.get(digest)) is not None:
+            return OnceCommit(*_COMMIT.unpack(recent))
+        number, kept = _bucket_and_end(digest)
+        bucket, at = self._buckets.get(number, b""), 0
+        while (at := bucket.find(kept, at + 1)) >= 0:
+            if at % _PACKED_BYTES == _TIME_BYTES:  # Any other match spans parts of two fields.
+                return OnceCommit(_time_at(bucket, at - _TIME_BYTES))
+        return None
 
     def commits(self) -> Iterator[OnceCommit]:
-        """Yield the commits of all ids, oldest first."""
+        """Yield the commits of the recent ids, oldest first."""
         return map(OnceCommit._make, map(_COMMIT.unpack, self._commits.values()))
+
+    def oldest_ms(self) -> int | None:
+        """Return the log time of the oldest commit, or None if the table is empty."""
+        if self._buckets:
+            # Each bucket begins with its oldest time in big-endian order, so the least bucket has the oldest.
+            return _time_at(min(self._buckets.values()), 0)
+        return next((each.time_ms for each in self.commits()), None)
 
     def add(self, transactional_id: str, commit: OnceCommit) -> None:
         """Add an id that the table does not have yet."""
         self._commits[_digest(transactional_id)] = _COMMIT.pack(*commit)
 
+    def pack(self, count: int) -> None:
+        """Pack this many of the recent ids, beginning with the oldest."""
+        added = defaultdict(list)
+        for digest in list(islice(self._commits, count)):
+            time_ms, _, _ = _COMMIT.unpack(self._commits.pop(digest))
+            number, kept = _bucket_and_end(digest)
+            added[number].append(time_ms.to_bytes(_TIME_BYTES) + kept)
+            self._packed_count += 1
+        for number, ids in added.items():
+            self._buckets[number] = b"".join([self._buckets.get(number, b""), *ids])
+
     def expire(self, before_ms: int) -> None:
         """Remove the ids that were committed before this log time."""
+        for number in [number for number, each in self._buckets.items() if _time_at(each, 0) < before_ms]:
+            bucket = self._buckets[number]
+            count = bisect_left(
+                range(0, len(bucket), _PACKED_BYTES), before_ms, key=partial(_time_at, bucket)
+            )
+            self._packed_count -= count
+            self._buckets[number] = bucket[count * _PACKED_BYTES :]
+            if not self._buckets[number]:
+                del self._buckets[number]
         commits = self._commits
         for digest in list(takewhile(lambda each: _COMMIT.unpack(commits[each])[0] < before_ms, commits)):
             del commits[digest]
@@ -66,18 +130,19 @@ class CommittedOnceIds:
         """Return an independent copy."""
         copied = CommittedOnceIds()
         copied._commits = self._commits.copy()
+        copied._buckets, copied._packed_count = self._buckets.copy(), self._packed_count
         return copied
 
-    def encode(self) -> tuple[bytes, bytes]:
-        """Return all digests and all commits, each concatenated in the table's order."""
-        return b"".join(self._commits), b"".join(self._commits.values())
+    def encode(self) -> tuple[bytes, bytes, Mapping[int, bytes]]:
+        """Return the concatenated digests and commits of the recent ids, and the buckets."""
+        return b"".join(self._commits), b"".join(self._commits.values()), self._buckets
 
     @classmethod
-    def decode(cls, digests: bytes, commits: bytes) -> CommittedOnceIds:
+    def decode(cls, digests: bytes, commits: bytes, buckets: Mapping[int, bytes]) -> CommittedOnceIds:
         """Restore the table that :meth:`encode` returned.
 
         Raises:
-            UnknownSnapshot: The two arguments do not describe the same number of ids.
+            UnknownSnapshot: The data has a partial id.
         """
         count = len(digests) // _DIGEST_BYTES
         if (len(digests), len(commits)) != (count * _DIGEST_BYTES, count * _COMMIT.size):
@@ -85,13 +150,29 @@ class CommittedOnceIds:
                 f"the snapshot has {len(digests)} bytes of digests and {len(commits)} bytes of commits, "
                 f"expected {_DIGEST_BYTES} and {_COMMIT.size} for each id of log.once"
             )
+        for bucket in buckets.values():
+            if not bucket or len(bucket) % _PACKED_BYTES:
+                raise UnknownSnapshot(
+                    f"the snapshot has a bucket of {len(bucket)} bytes, expected {_PACKED_BYTES} for each "
+                    "packed id of log.once"
+                )
         table = cls()
+        table._buckets, table._packed_count = dict(buckets), sum(map(len, buckets.values())) // _PACKED_BYTES
         table._commits = dict(zip(_split(digests, _DIGEST_BYTES), _split(commits, _COMMIT.size), strict=True))
         return table
 
 
 def _digest(transactional_id: str) -> bytes:
     return blake2b(transactional_id.encode(), digest_size=_DIGEST_BYTES).digest()
+
+
+def _bucket_and_end(digest: bytes) -> tuple[int, bytes]:
+    """Return the number of a digest's bucket, and the part of the digest that the bucket stores."""
+    return int.from_bytes(digest[:2]) >> (16 - _BUCKET_BITS), digest[-_KEPT_DIGEST_BYTES:]
+
+
+def _time_at(bucket: bytes, start: int) -> int:
+    return int.from_bytes(bucket[start : start + _TIME_BYTES])
 
 
 def _split(data: bytes, size: int) -> list[bytes]:

@@ -26,7 +26,7 @@ gets the same response as the first, and can never end the next transaction by m
 the epoch. The number only distinguishes their markers, because the producer's requests do not carry it.
 
 An id of ``log.once`` is a transactional id only while an attempt holds it. When the attempt has committed,
-the id moves to a compact table (``once_ids``), where it stays unchanged until it expires. See
+the id moves to a compact table (``once_ids``), where it stays until it expires. See
 ``raftlog.broker.coordinators.once_coordinator``.
 """
 
@@ -52,6 +52,7 @@ from raftlog.state.once_ids import CommittedOnceIds, OnceCommit
 
 _SNAPSHOT_VERSION: Final = 2
 _ONCE_SNAPSHOT_VERSION: Final = 3
+_PACKED_SNAPSHOT_VERSION: Final = 4
 
 
 class Identity(NamedTuple):
@@ -237,7 +238,15 @@ class ExpireOnceIds(CommandStruct, frozen=True):
     before_ms: int
 
 
-Command: TypeAlias = PutTransaction | RemoveTransaction | CloseOnceId | ExpireOnceIds
+class PackOnceIds(CommandStruct, frozen=True):
+    """Pack this many committed ids of ``log.once``, oldest first, and forget their attempts."""
+
+    type = 6
+    needs_level = 12
+    count: int
+
+
+Command: TypeAlias = PutTransaction | RemoveTransaction | CloseOnceId | ExpireOnceIds | PackOnceIds
 
 _codec: Final[CommandCodec[Command]] = CommandCodec(
     "transactions",
@@ -247,6 +256,7 @@ _codec: Final[CommandCodec[Command]] = CommandCodec(
     OpenOnceId,
     CloseOnceId,
     ExpireOnceIds,
+    PackOnceIds,
 )
 
 
@@ -269,6 +279,10 @@ class _OnceSnapshot(_Snapshot, frozen=True):
     attempts: list[str]
     once_digests: bytes
     once_commits: bytes
+
+
+class _PackedSnapshot(_OnceSnapshot, frozen=True):
+    once_buckets: dict[int, bytes]
 
 
 def _is_valid_successor(old: Transaction, new: Transaction) -> bool:
@@ -357,7 +371,7 @@ class TransactionsState:
 
     def check_command(self, command: Command) -> RaftlogError | None:
         """Return an error if no correct leader would propose this command, or else None."""
-        if isinstance(command, ExpireOnceIds):
+        if isinstance(command, ExpireOnceIds | PackOnceIds):
             return None
         if isinstance(command, CloseOnceId):
             name = command.transactional_id
@@ -411,6 +425,9 @@ class TransactionsState:
             ) from refusal
         if isinstance(command, ExpireOnceIds):
             self.committed_once.expire(command.before_ms)
+            return None
+        if isinstance(command, PackOnceIds):
+            self.committed_once.pack(command.count)
             return None
         if isinstance(command, CloseOnceId):
             return self._close(command.transactional_id, entry.leader_time_ms)
@@ -476,9 +493,11 @@ class TransactionsState:
         common = self.applied_index, list(self.transactions.values())
         if not self.once_id_count:  # Older releases can read this version.
             return msgspec.msgpack.encode(_Snapshot(_SNAPSHOT_VERSION, *common))
-        digests, commits = self.committed_once.encode()
-        state = _OnceSnapshot(_ONCE_SNAPSHOT_VERSION, *common, list(self.attempts), digests, commits)
-        return msgspec.msgpack.encode(state)
+        digests, commits, buckets = self.committed_once.encode()
+        once = *common, list(self.attempts), digests, commits
+        if not buckets:  # Release 1.5 can read this version. Ids are packed only from feature level 12.
+            return msgspec.msgpack.encode(_OnceSnapshot(_ONCE_SNAPSHOT_VERSION, *once))
+        return msgspec.msgpack.encode(_PackedSnapshot(_PACKED_SNAPSHOT_VERSION, *once, dict(buckets)))
 
     @classmethod
     def restore(cls, data: Buffer) -> TransactionsState:
@@ -487,12 +506,14 @@ class TransactionsState:
         Raises:
             UnknownSnapshot: The data has an unknown version, or is not a snapshot of this state machine.
         """
-        state = decode_snapshot(data, _Snapshot, _SNAPSHOT_VERSION, {_ONCE_SNAPSHOT_VERSION: _OnceSnapshot})
+        newer = {_ONCE_SNAPSHOT_VERSION: _OnceSnapshot, _PACKED_SNAPSHOT_VERSION: _PackedSnapshot}
+        state = decode_snapshot(data, _Snapshot, _SNAPSHOT_VERSION, newer)
         restored = cls()
         restored.applied_index = state.applied_index
         if isinstance(state, _OnceSnapshot):
             restored.attempts = dict.fromkeys(state.attempts)
-            restored.committed_once = CommittedOnceIds.decode(state.once_digests, state.once_commits)
+            buckets = state.once_buckets if isinstance(state, _PackedSnapshot) else {}
+            restored.committed_once = CommittedOnceIds.decode(state.once_digests, state.once_commits, buckets)
         # ``transactions`` must be ordered by last use, because the search for expired ids relies on that
         # order. Sort the entries here, because the snapshots of earlier releases store them in order of
         # creation.

@@ -19,6 +19,7 @@ from raftlog.raft.types import Role
 from raftlog.record.frame import FrameKind
 from raftlog.state import groups, partition, transactions
 from raftlog.storage.segments.segment import Segment
+from raftlog.util.names import ONCE_PREFIX
 from simulator.checks.observed_state import Group, LoggedEntry, View, Violation
 
 if TYPE_CHECKING:
@@ -116,10 +117,14 @@ class Expiry:
             self._counts["removed for their age: transactional ids"] += 1
             name = command.transactional_id
             span_ms = config.transactional_id_expiry_ms
+            if name.startswith(ONCE_PREFIX):
+                span_ms = min(span_ms, config.once_id_expiry_ms)
             _check_age(group, row, used.pop(name, None), f"transactional id {name!r}", span_ms)
         elif isinstance(command, transactions.ExpireOnceIds):
             self._counts["removed for their age: ids of log.once"] += 1
             _check_before(group, row, command.before_ms, "ids of log.once", config.once_id_expiry_ms)
+        elif isinstance(command, transactions.PackOnceIds):
+            self._counts["packed: ids of log.once"] += command.count
         elif isinstance(command, transactions.CloseOnceId):
             used.pop(command.transactional_id, None)
         else:

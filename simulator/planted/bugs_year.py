@@ -26,9 +26,16 @@ YEAR: Final = (
     Mutation(
         "year: the ids of log.once never expire",
         "raftlog.broker.coordinators.once_coordinator",
-        "if oldest is not None and oldest.time_ms < before_ms else []",
+        "if oldest_ms is not None and oldest_ms < before_ms else []",
         "if False else []",
         profile=_year("once", months=13),
+    ),
+    Mutation(
+        "year: log.once does not find an id that it has packed",
+        "raftlog.state.once_ids",
+        "if at % _PACKED_BYTES == _TIME_BYTES:",
+        "if False:",
+        profile=_year("once"),
     ),
     Mutation(
         "year: an outage counts as idleness",

@@ -16,7 +16,7 @@ The records of at most one attempt are committed, for these reasons:
   request that has to wait is decided again from the start.
 - *A repeat is reported only after the commit is durable*, like every response that logs no command.
 - *A commit is final.* Only CloseOnceId can follow PREPARE_COMMIT, and only ExpireOnceIds removes the id after
-  that. ``TransactionsState.check_command`` rejects everything else.
+  that. PackOnceIds keeps the id, and ``TransactionsState.check_command`` rejects everything else.
 - *An id without a commit can be dropped at any time.* No producer id and epoch are ever given out twice, so
   an earlier attempt cannot be mistaken for the one that opens the id next.
 
@@ -30,6 +30,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from contextlib import suppress
+from itertools import islice
+from typing import Final
 
 from raftlog.broker.coordinators.transaction_coordinator import (
     TRANSACTION_TIMEOUT_MS_MAX,
@@ -47,6 +49,7 @@ from raftlog.state.transactions import (
     ExpireOnceIds,
     Identity,
     OpenOnceId,
+    PackOnceIds,
     Phase,
     PutTransaction,
     RemoveTransaction,
@@ -55,6 +58,13 @@ from raftlog.state.transactions import (
     TransactionsState,
 )
 from raftlog.util.names import ONCE_PREFIX
+
+PACK_AFTER_MS: Final = 5 * 60_000
+"""How long a committed id keeps the identity of its attempt. An attempt that repeats its commit any later
+gets ProducerFenced, and learns the outcome by running the block again.
+"""
+PACKED_PER_SCAN_MAX: Final = 10_000
+"""Limits the pause when many ids are due at once, as after an upgrade, to a few tens of milliseconds."""
 
 
 class OnceCoordinator(TransactionCoordinator):
@@ -120,8 +130,27 @@ class OnceCoordinator(TransactionCoordinator):
         """Return the command that forgets the ids that were committed before this log time, if there are
         any.
         """
-        oldest = next(state.committed_once.commits(), None)
-        return [ExpireOnceIds(before_ms)] if oldest is not None and oldest.time_ms < before_ms else []
+        oldest_ms = state.committed_once.oldest_ms()
+        return [ExpireOnceIds(before_ms)] if oldest_ms is not None and oldest_ms < before_ms else []
+
+    def abandoned_attempts(self, state: TransactionsState, now_ms: int, before_ms: int) -> list[Command]:
+        """Return the commands that delete the attempts that have been unused since ``before_ms``.
+
+        An attempt is also kept for its transaction timeout, so that a very short expiry does not fence blocks
+        that have yet to send their first record.
+        """
+        attempts = map(state.transaction, state.attempts)
+        return [
+            RemoveTransaction(each.transactional_id)
+            for each in attempts
+            if has_expired(each, min(before_ms, now_ms - each.timeout_ms))
+        ]
+
+    def ids_to_pack(self, state: TransactionsState, now_ms: int) -> list[Command]:
+        """Return the command that packs the ids whose attempts no longer matter, if there are any."""
+        oldest = islice(state.committed_once.commits(), PACKED_PER_SCAN_MAX)
+        count = sum(each.time_ms < now_ms - PACK_AFTER_MS for each in oldest)
+        return [PackOnceIds(count)] if count else []
 
     # -- the base class's decisions, as far as they differ for an id of log.once -----------------------------
 
@@ -240,17 +269,6 @@ class OnceCoordinator(TransactionCoordinator):
             raise _final_error(transactional_id)
         return super().abort(state, now_ms, transactional_id, cause, new_producer_id)
 
-    def expired(self, state: TransactionsState, before_ms: int, keep: int = 0) -> list[Command]:
-        """Return the commands that delete unused ids. ``keep`` does not spare abandoned attempts, which would
-        otherwise count towards the limit forever.
-        """
-        abandoned = [
-            RemoveTransaction(name)
-            for name in state.attempts
-            if has_expired(state.transaction(name), before_ms)
-        ]
-        return list(dict.fromkeys([*abandoned, *super().expired(state, before_ms, keep)]))
-
 
 def _is_closed(state: TransactionsState, transactional_id: str) -> bool:
     """Return True for an id of ``log.once`` that no attempt holds."""
@@ -276,6 +294,12 @@ def _final_error(transactional_id: str) -> InvalidTransaction:
 
 
 def _lost_id_error(state: TransactionsState, transactional_id: str) -> ProducerFenced:
-    if state.has_committed_once(transactional_id):
-        return ProducerFenced(f"another attempt has committed {transactional_id!r}")
-    return ProducerFenced(f"another attempt has taken over {transactional_id!r}, or the id has expired")
+    found = state.committed_once.find(transactional_id)
+    if found is None:
+        return ProducerFenced(
+            f"another attempt has taken over {transactional_id!r}, or this one has expired because it sent "
+            "nothing for once_id_expiry_ms"
+        )
+    if found.producer_id < 0:
+        return ProducerFenced(f"{transactional_id!r} was committed too long ago to tell by which attempt")
+    return ProducerFenced(f"another attempt has committed {transactional_id!r}")

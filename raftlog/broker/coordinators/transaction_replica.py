@@ -20,7 +20,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Callable, Iterable, Sequence, Set
+from collections.abc import Callable, Iterable, Iterator, Sequence, Set
 from functools import partial
 from typing import Any, Final, TypeAlias
 
@@ -72,9 +72,11 @@ from raftlog.state.metadata import MetadataState
 from raftlog.state.once_ids import OnceCommit
 from raftlog.state.transactions import (
     Cause,
+    Command,
     Ended,
     Identity,
     OpenOnceId,
+    PackOnceIds,
     Phase,
     PutNumberedTransaction,
     Target,
@@ -269,9 +271,12 @@ class TransactionReplica(CoordinatorReplica[TransactionsState]):
     def once_ids_max(self) -> int:
         """This partition's share of the cluster's limit on ids of ``log.once``."""
         config, topic = self.host.config, self.host.metadata.image.topic_by_id(self.log.spec.topic_id)
-        return math.ceil(
-            config.once_ids_max / (len(topic.partitions) if topic else config.internal_partitions)
-        )
+        ids_max = config.once_ids_max if self._packs_once_ids else config.unpacked_once_ids_max
+        return math.ceil(ids_max / (len(topic.partitions) if topic else config.internal_partitions))
+
+    @property
+    def _packs_once_ids(self) -> bool:
+        return self.host.feature_level >= PackOnceIds.needs_level
 
     def enlist(self, request: EnlistRequest, done: Done) -> None:
         """Add partitions and groups to a transaction, then call ``done(Empty, None)``."""
@@ -731,17 +736,26 @@ class TransactionReplica(CoordinatorReplica[TransactionsState]):
                 logger.info("%s: transaction of %r timed out and is aborted", self.name, name)
                 overdue = staged.transaction(name)
                 self._decide(name, partial(_time_out, overdue), ignore_result)
-            once_before_ms = self.leader_time_ago(self.host.config.once_id_expiry_ms)
-            for command in (
-                *coordinator.expired(staged, self._expired_before_ms(), EXPIRED_IDS_KEPT),
-                *coordinator.expired_once_ids(staged, once_before_ms),
-            ):
+            for command in self._cleanup_commands(coordinator, staged, now_ms):
                 self.log_command(staged, command, ignore_result)
         except RaftlogError as error:
             logger.debug("%s: the scan for timed-out transactions is postponed: %s", self.name, error)
         if self._coordinator is not None and self.staged is not None:
             due = map(self._coordinator.due_ms, self.staged.ongoing.values())
             self._schedule_timeout_scan(min(due, default=self._next_scan_ms))
+
+    def _cleanup_commands(
+        self, coordinator: OnceCoordinator, staged: TransactionsState, now_ms: int
+    ) -> Iterator[Command]:
+        """Yield the commands that expire and pack ids. Each must be logged before the next is requested,
+        because later ones are decided from the state that earlier ones leave.
+        """
+        once_before_ms = self.leader_time_ago(self.host.config.once_id_expiry_ms)
+        yield from coordinator.expired(staged, self._expired_before_ms(), EXPIRED_IDS_KEPT)
+        yield from coordinator.abandoned_attempts(staged, now_ms, once_before_ms)
+        yield from coordinator.expired_once_ids(staged, once_before_ms)
+        if self._packs_once_ids:
+            yield from coordinator.ids_to_pack(staged, now_ms)
 
     # -- operators -------------------------------------------------------------------------------------------
 

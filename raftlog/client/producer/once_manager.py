@@ -44,8 +44,8 @@ _RETRY_ADVICE: Final = (
     "the block again with the same id"
 )
 _HINTS: Final[Mapping[type[RaftlogError], str]] = {
-    ProducerFenced: f"leave the work to the other attempt, or retry: {_RETRY_ADVICE}; unrelated blocks need "
-    "different ids",
+    ProducerFenced: f"{_RETRY_ADVICE}, or let the task fail. Do not return as if the records were written, "
+    "because the other attempt may never commit. Unrelated blocks need different ids",
     CommitInDoubt: "run the block again with the same id, which writes the records only if they are missing",
     TransactionAborted: _RETRY_ADVICE,
     TransactionTimedOut: "do slow work before the first send, or pass a higher transaction_timeout_ms",

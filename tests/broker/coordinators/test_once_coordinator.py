@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raftlog.broker.coordinators.once_coordinator import OnceCoordinator
+from raftlog.broker.coordinators.once_coordinator import PACK_AFTER_MS, PACKED_PER_SCAN_MAX, OnceCoordinator
 from raftlog.broker.coordinators.transaction_coordinator import (
     EPOCH_MAX,
     Participants,
@@ -18,11 +18,13 @@ from raftlog.broker.coordinators.transaction_coordinator import (
 from raftlog.broker.replication.timelines import TERMS_PER_TIMELINE
 from raftlog.errors import ConcurrentTransactions, ConfigError, ProducerFenced, RaftlogError
 from raftlog.state.command import UnknownSnapshot
+from raftlog.state.once_ids import OnceCommit
 from raftlog.state.transactions import (
     Cause,
     CloseOnceId,
     Identity,
     OpenOnceId,
+    PackOnceIds,
     Phase,
     PutTransaction,
     RemoveTransaction,
@@ -95,6 +97,7 @@ STEPS = st.sampled_from(
         "timeout",
         "move",
         "idle",
+        "pack",
     ]
 )
 
@@ -127,6 +130,8 @@ def perform(once, step, name, identity):
         case "idle":
             for command in coordinator.expired(state, once.now_ms):
                 once.put(command)
+        case "pack":
+            once.put(PackOnceIds(1))
     return None, False
 
 
@@ -234,10 +239,12 @@ def test_an_attempt_from_before_a_forced_recovery_cannot_commit_a_part_of_its_re
     assert once.commit(X).producer_id != identity.producer_id
 
 
-def test_ids_expire_in_the_order_of_their_commits_also_after_a_snapshot():
+@pytest.mark.parametrize("packed", [0, 3, 7, 20])
+def test_ids_expire_in_the_order_of_their_commits_also_after_a_snapshot(packed):
     once, names = Once(), [f"raftlog.once/{number}" for number in range(20)]
     for once.now_ms, name in enumerate(names, 100_000):
         once.commit(name)
+    once.put(PackOnceIds(packed))
     once.move(2)
     assert once.coordinator.expired_once_ids(once.state, 100_000) == []
     copy = once.state.copy()
@@ -255,3 +262,23 @@ def test_the_archive_finds_the_outcome_of_a_committed_id():
 def test_a_snapshot_with_a_partial_id_is_rejected():
     with pytest.raises(UnknownSnapshot, match="bytes of digests"):
         TransactionsState.restore(msgspec.msgpack.encode([3, 1, [], [], bytes(16), bytes(17)]))
+    with pytest.raises(UnknownSnapshot, match="bucket of 17 bytes"):
+        TransactionsState.restore(msgspec.msgpack.encode([4, 1, [], [], b"", b"", {5: bytes(17)}]))
+
+
+def test_a_commit_can_be_repeated_until_its_id_is_packed_and_the_id_stays_final():
+    once = Once()
+    identity = once.commit(X)
+    assert once.coordinator.ids_to_pack(once.state, once.now_ms + PACK_AFTER_MS) == []
+    assert once.ask("end", X, identity, True) == identity
+    once.put(*once.coordinator.ids_to_pack(once.state, once.now_ms + PACK_AFTER_MS + 1))
+    with pytest.raises(ProducerFenced, match="too long ago to tell by which attempt"):
+        once.ask("end", X, identity, True)
+    assert once.open(X) is None
+
+
+def test_one_command_packs_a_limited_number_of_ids():
+    once = Once()
+    for number in range(PACKED_PER_SCAN_MAX + 1):
+        once.state.committed_once.add(str(number), OnceCommit(0, 1, 1))
+    assert once.coordinator.ids_to_pack(once.state, PACK_AFTER_MS + 1) == [PackOnceIds(PACKED_PER_SCAN_MAX)]

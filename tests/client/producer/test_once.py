@@ -8,12 +8,14 @@ import gc
 import sys
 import uuid
 
+import msgspec
 import pytest
 
 from raftlog import serde
 from raftlog.broker.archiving.access.archive_waiters import ArchiveWaiters
 from raftlog.broker.coordinators.transaction_replica import TransactionReplica
 from raftlog.client.admin.health import judge
+from raftlog.config import BrokerConfig
 from raftlog.errors import (
     CommitInDoubt,
     ConfigError,
@@ -128,7 +130,7 @@ def test_a_new_attempt_fences_an_open_one(world, sent, second):
         leave(world, txn, "second")
         world.wait(1)
     world.run(first.send("other", b"late"), "first")
-    with pytest.raises(ProducerFenced, match="leave the work to the other attempt"):
+    with pytest.raises(ProducerFenced, match="Do not return as if"):
         leave(world, first)
     if second == "is open":
         leave(world, txn, "second")
@@ -182,7 +184,7 @@ def test_a_fenced_attempt_gets_advice_for_blocks(world):
     async def send(topic):
         await (await txn.send(topic, b"late"))
 
-    with pytest.raises(ProducerFenced, match="leave the work to the other attempt"):
+    with pytest.raises(ProducerFenced, match="Do not return as if"):
         world.run(send("other"), "first")
     with pytest.raises(ProducerFenced):
         leave(world, txn)
@@ -351,10 +353,106 @@ def test_an_abandoned_attempt_expires(world):
     enter(world, "x")
     world.loop.kill("first")
     assert remembered(world) == 1
-    world.pass_days(8)
+    world.pass_days(23 / 24, step=23 * HOUR)
+    assert remembered(world) == 1
+    world.pass_days(2 / 24, step=2 * HOUR)
     with pytest.raises(UnknownTransactionalId):
         world.run(world.log.describe_transaction("raftlog.once/x"))
     assert remembered(world) == 0
+
+
+@with_world(config={"once_id_expiry_ms": 1000})
+def test_a_short_expiry_spares_an_attempt_for_its_timeout_and_is_then_named_as_the_cause(world):
+    quick, slow = enter(world, "quick"), enter(world, "slow")
+    world.wait(40)
+    world.run(quick.send("out", b"quick"), "first")
+    leave(world, quick)
+    world.wait(40)
+    world.run(slow.send("out", b"slow"), "first")
+    with pytest.raises(ProducerFenced, match="once_id_expiry_ms"):
+        leave(world, slow)
+    assert world.values("out") == [b"quick"]
+
+
+@pytest.mark.parametrize("is_cancelled_first", [False, True])
+@pytest.mark.parametrize("advice", ["run the block again", "let the task fail"])
+def test_the_advice_for_a_fenced_attempt_is_safe_with_a_backup_task(world, advice, is_cancelled_first):
+    async def task(seconds):
+        while True:
+            try:
+                async with world.log.once("x") as txn:
+                    await asyncio.sleep(seconds)
+                    await txn.send("out", b"result")
+            except ProducerFenced as error:
+                if advice == "let the task fail" or advice not in error.hint:
+                    raise
+                await asyncio.sleep(1.5 * seconds)
+            else:
+                return
+
+    async def drive():
+        """Take the first result, and cancel the other attempt. After a failure, start a new attempt."""
+        attempts = [asyncio.create_task(task(2))]
+        await asyncio.sleep(1)
+        attempts.append(asyncio.create_task(task(20)))
+        await asyncio.sleep(0.5)
+        if is_cancelled_first:
+            attempts[1].cancel()
+        await asyncio.wait(attempts[:1])
+        attempts[1].cancel()
+        await asyncio.wait(attempts)
+        if (error := attempts[0].exception()) is not None:
+            assert advice == "let the task fail"
+            assert advice in error.hint
+            await task(2)
+
+    world.run(drive())
+    assert world.values("out") == [b"result"]
+
+
+def snapshot_version(world):
+    return msgspec.msgpack.decode(coordinator(world).machine.snapshot())[0]
+
+
+def test_ids_are_packed_and_the_limit_rises_only_after_the_upgrade(monkeypatch):
+    monkeypatch.setattr(MetadataState, "level_max", 11)
+    with IdleWorld() as world:
+        world.topics("out")
+        block(world, "x", b"a")
+        world.wait(1)
+        world.pass_days(1 / 24, step=HOUR)
+        block(world, "recent", b"b")
+        world.cluster.stop_broker(0)
+        monkeypatch.undo()
+        world.cluster.start_broker(0)
+        world.wait(20)
+        assert (snapshot_version(world), coordinator(world).once_ids_max) == (3, 1_250_000)
+        world.run(world.log.upgrade())
+        world.wait(20)
+        assert (snapshot_version(world), coordinator(world).once_ids_max) == (4, 10_000_000)
+        world.cluster.cut_power(0)
+        world.cluster.start_broker(0)
+        assert block(world, "x", b"again")
+        assert world.run(world.log.describe_transaction("raftlog.once/x")).state == "complete_commit"
+        world.pass_days(2)
+        assert (remembered(world), snapshot_version(world)) == (0, 2)
+
+
+@pytest.mark.parametrize(("given", "before_upgrade"), [(5, 5), (10_000_000,) * 2, (32_000_000, 10_000_000)])
+def test_a_limit_that_is_set_also_applies_before_the_upgrade_as_far_as_it_used_to(given, before_upgrade):
+    assert BrokerConfig(once_ids_max=given).unpacked_once_ids_max == before_upgrade
+
+
+def test_a_restarted_coordinator_does_not_keep_the_bytes_of_its_snapshot(world):
+    block(world, "x", b"a")
+    world.wait(1)
+    world.call(coordinator(world).save_state, "broker-0")
+    world.wait(5)
+    world.cluster.stop_broker(0)
+    world.cluster.start_broker(0)
+    assert block(world, "x", b"again")
+    assert coordinator(world).log.snapshots
+    assert coordinator(world).log.snapshot is None
 
 
 @pytest.mark.slow
@@ -405,7 +503,7 @@ def test_health_warns_at_80_percent_and_a_full_cluster_rejects_only_new_ids(worl
 @pytest.mark.parametrize("change", [{"once_ids_max": 2}, {"once_id_expiry_ms": 5000}])
 def test_the_advice_for_a_full_cluster_works(world, change):
     block(world, "x", b"x")
-    with pytest.raises(TooManyOnceIds, match=next(iter(change))):
+    with pytest.raises(TooManyOnceIds, match=rf"(?=.*writes its records again).*{next(iter(change))}"):
         block(world, "y", b"y")
     world.cluster.stop_broker(0)
     world.cluster.config = world.cluster.config.model_copy(update=change)
