@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import threading
+from functools import cache
 from typing import Any, NamedTuple
 
 import ray
@@ -21,13 +23,14 @@ class TaskRetry(NamedTuple):
     task_id: str
     name: str
     number: int
-    """1 for the task's second run."""
+    """1 for the task's second run, or 0 if all that is known is that the task's actor was restarted."""
 
 
 def current_retry() -> TaskRetry | None:
     """Return the retry that this thread is running, or None if it runs none or if Ray does not tell.
 
-    Ray does not tell in async actors, or in threads that the task has started.
+    Ray tells only the thread in which it has started the task. In any other thread of an actor, such as the
+    one that calls a class in ``map_batches``, a restart of the actor counts as a retry.
     """
     worker = ray_private("worker", "global_worker")
     try:
@@ -35,6 +38,16 @@ def current_retry() -> TaskRetry | None:
         number = worker.core_worker.get_current_task_attempt_number() if worker.mode == ray.WORKER_MODE else 0
         if number > 0:
             return TaskRetry(worker.current_task_id.hex(), worker.current_task_name, number)
+        if worker.mode == ray.WORKER_MODE and threading.current_thread() is not threading.main_thread():
+            return _actor_restart()
     except (AttributeError, TypeError):  # Ray has changed its private API, which only costs a warning.
         pass
     return None
+
+
+@cache
+def _actor_restart() -> TaskRetry | None:
+    """Return the restart of this process's actor, if any. This asks Ray's GCS, so the result is cached."""
+    context = ray.get_runtime_context()
+    actor_id = context.get_actor_id()
+    return TaskRetry(actor_id, actor_id, 0) if actor_id and context.was_current_actor_reconstructed else None

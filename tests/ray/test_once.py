@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pytest
 import ray
+import ray.data
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 from ray_nodes import RayNodes, attached_to, values_of
 from waiting import PATIENCE_S, leader_of, until, until_level
@@ -180,6 +181,24 @@ def test_a_retried_task_is_warned_once_of_a_plain_producer_and_of_a_group(log, t
     assert all(word in skipped for word in ("skips", "assign="))
     assert ray.get(task.remote(tmp_path / "died"), timeout=PATIENCE_S) == ([], [])
     assert warnings_of(open_unsafe_handles) == []
+
+
+@pytest.mark.slow
+def test_a_restarted_class_in_map_batches_is_warned_once_of_a_plain_producer(log, tmp_path):
+    class Model:
+        def __call__(self, batch):
+            said = warnings_of(lambda: log.producer().close())
+            if not (tmp_path / "died").exists():
+                (tmp_path / "died").write_text("".join(said))
+                die()
+            return {"said": ["".join(said)]}
+
+    rows = ray.data.range(2, override_num_blocks=1).map_batches(
+        Model, batch_size=1, concurrency=1, num_cpus=0
+    )
+    first, second = (row["said"] for row in rows.take_all())
+    assert all(word in first for word in ("restarted actor", "written again", "log.once"))
+    assert second == (tmp_path / "died").read_text() == ""
 
 
 @pytest.mark.slow

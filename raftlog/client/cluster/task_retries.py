@@ -49,6 +49,8 @@ def _warn_if_retry(consequence: str) -> None:
     retry = current_retry()
     if retry is not None and (retry, consequence) not in _warned:
         _warned.append((retry, consequence))
-        log.warning(
-            "Ray is retrying task %s (retry %d). The task opens %s", retry.name, retry.number, consequence
-        )
+        if retry.number:
+            cause = f"Ray is retrying task {retry.name} (retry {retry.number}). The task"
+        else:
+            cause = f"Ray has restarted actor {retry.name}, and may be retrying its calls. The actor"
+        log.warning("%s opens %s", cause, consequence)
