@@ -180,6 +180,18 @@ def translate_offsets(log: Log, former: Mapping[Any, tuple[str, int]]) -> dict[A
     }
 
 
+def deleted_topics_of(log: Log, group: str) -> list[str]:
+    """Return the hexadecimal ids of the deleted topics in which a group still has offsets. Brokers show them
+    only to users who may restore topics.
+    """
+    from raftlog.restoring.target import Target
+
+    client = client_of(log)
+    present = {each.topic_id for each in client.io.call(client.cluster.list_topics(timeout=LOOKUP_TIMEOUT_S))}
+    commits = client.io.call(Target(client.cluster).offsets(group))
+    return sorted({topic_id.hex() for topic_id, _ in commits if topic_id not in present})
+
+
 def ignore_missed_tombstones(consumer: Consumer[Any] | aio.Consumer[Any]) -> None:
     """Turn off a consumer's warning that compaction has removed unread tombstones. Use this for consumers
     that only inspect records.

@@ -352,6 +352,8 @@ class TopicRow(Struct, frozen=True):
     config: dict[str, Any]
     internal: bool = False
     is_restoring: bool = False
+    restored_from: bytes = b""
+    """If the topic is a restored copy, the id of the original."""
 
 
 class MetadataResponse(Struct, frozen=True):

@@ -453,7 +453,9 @@ class RequestDispatcher:
         rows = [self._topic_rows.row(topic) for topic in topics]
         if image.restores:
             rows = [
-                msgspec.structs.replace(row, is_restoring=True) if image.is_restoring(row.topic_id) else row
+                msgspec.structs.replace(row, is_restoring=not each.is_complete, restored_from=each.source_id)
+                if (each := image.restores.get(row.topic_id))
+                else row
                 for row in rows
             ]
         return rpc.MetadataResponse(

@@ -8,10 +8,11 @@ and numbers its records from 0.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Mapping
+from collections import defaultdict
+from collections.abc import Callable, Collection, Mapping
 from typing import TYPE_CHECKING
 
-from raftlog.api.extension import translate_offsets
+from raftlog.api.extension import LOOKUP_TIMEOUT_S, client_of, deleted_topics_of, translate_offsets
 from raftlog.data.group_tables import GroupProgress, digest_of
 from raftlog.data.planning import find_spans, format_reset_calls
 from raftlog.data.tables.positions import Place, Positions, Step
@@ -22,6 +23,7 @@ from raftlog.util.commands import shell_command
 
 if TYPE_CHECKING:
     from raftlog.api.extension import Log
+    from raftlog.net.rpc import TopicRow
 
 logger = logging.getLogger("raftlog.data")
 
@@ -106,20 +108,57 @@ class RestoreCheck:
         return {name: first for name, first in firsts.items() if name not in in_use}
 
     def translate_former(
-        self, stored: Mapping[TopicPartition, int], read: Callable[[Step], Positions]
+        self, names: Collection[TopicPartition], read: Callable[[Step], Positions]
     ) -> dict[TopicPartition, int]:
         """Translate the table's offsets for topics that were restored since the table was last written.
 
         Restoring a topic renumbers its records, so the offsets stored in the table no longer apply.
 
         Args:
-            stored: The table's offsets in the present topics, which need no translation.
+            names: The partitions of the present topics for which the table has no offset.
             read: Returns the table's offsets.
 
         Raises:
             StaleOffsets: An offset cannot be translated.
         """
-        former_ids = {name: self._progress[name].former_ids for name in self._known if name not in stored}
+        found = self._translate_with_group(names, read)
+        if others := [name for name in names if name not in found]:
+            client, topics = client_of(self._log), sorted({name.topic for name in others})
+            for topic in client.io.call(client.cluster.list_topics(topics, timeout=LOOKUP_TIMEOUT_S)):
+                if topic.restored_from:
+                    own = [name for name in others if name.topic == topic.name]
+                    found |= self._translate_without_group(topic, own, read)
+        return found
+
+    def _translate_without_group(
+        self, topic: TopicRow, names: Collection[TopicPartition], read: Callable[[Step], Positions]
+    ) -> dict[TopicPartition, int]:
+        """Translate the table's offsets for a restored topic, although the group does not list the table.
+
+        Either the table is new and has no offsets, or a reset of the group has erased the list.
+        """
+        original = topic.restored_from.hex()
+        # A Delta table returns offsets only for the ids that it is asked about. After several restores, those
+        # may be ids that only the group still knows.
+        ids = dict.fromkeys([original, *deleted_topics_of(self._log, self._group)], topic.name)
+        positions = read(Step(self._group, ids, {}, {Place(each, at): 0 for each in ids for _, at in names}))
+        by_id = defaultdict[str, dict[TopicPartition, tuple[str, int]]](dict)
+        for (topic_id, index), offset in positions.offsets.items():
+            if (name := TopicPartition(positions.topics[topic_id], index)) in names:
+                by_id[topic_id][name] = topic_id, offset
+        found: dict[TopicPartition, int] = {}
+        # Delta also keeps the offsets of older ids. The most recent ones translate to the highest offsets.
+        for former in [by_id[original]] if original in by_id else by_id.values():
+            found |= {
+                name: max(at, found.get(name, 0)) for name, at in self._translate_in_archive(former).items()
+            }
+        return found
+
+    def _translate_with_group(
+        self, names: Collection[TopicPartition], read: Callable[[Step], Positions]
+    ) -> dict[TopicPartition, int]:
+        """Translate the table's offsets in those partitions for which the group lists the table."""
+        former_ids = {name: self._progress[name].former_ids for name in names if name in self._known}
         topics = {each: name.topic for name, ids in former_ids.items() for each in ids}
         if not topics:
             return {}
@@ -155,9 +194,11 @@ class RestoreCheck:
         except RaftlogError as error:
             if error.retriable:
                 raise
+            # A reset of this group is no way out, because it cannot be told from one before the restore.
             raise StaleOffsets(
                 f"cannot tell where {self._table} continues in the restored topic {min(former).topic!r}, "
                 f"because its offsets are from before the restore: {error.message}",
-                hint="choose another snapshot of the table, drop the table to load it again, or choose a "
-                f"position with {shell_command('raftlog groups reset', cluster=self._log.name)}",
+                hint="choose another snapshot of the table, drop the table to load it again, or write with a "
+                "new group, whose position you choose with "
+                f"{shell_command('raftlog groups reset', cluster=self._log.name)}",
             ) from error

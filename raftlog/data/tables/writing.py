@@ -208,7 +208,8 @@ class _Write:
         restores = RestoreCheck(log, str(target), group, self._group_progress)
         chosen = restores.replace_abandoned(self._table_offsets)
         self._abandoned_offsets = {self._place(name): self._table_offsets[name] for name in chosen}
-        self._translated_offsets = restores.translate_former(self._table_offsets, target.positions)
+        lacking = offsets.keys() - self._table_offsets.keys()
+        self._translated_offsets = restores.translate_former(lacking, target.positions)
         self._table_offsets |= chosen | self._translated_offsets
         self._required_starts = self._origins() | self._table_offsets or self._starts_from_siblings()
         """For each partition, the offset of the next record that the table needs. Partitions for which it is
@@ -361,7 +362,7 @@ class _Write:
         if name in self._group_progress and self._table in self._group_progress[name].tables:
             return recovery_advice(name.topic, self._log.name)
         # A restore of the topic finds a table's offsets through its group, whose reset has erased that link.
-        # The table would continue at the group's offsets, and still lack the records.
+        # The table could then continue only if its writer may translate offsets in the archive.
         end = {each: first for each, first in firsts.items() if each.topic == name.topic}
         start = {each: min(self._required_starts.get(each, first), first) for each, first in end.items()}
         since, until = ({tuple(each): at for each, at in offsets.items()} for offsets in (start, end))
@@ -495,11 +496,12 @@ class _Write:
             followed = followed.with_history(self._table, self._target.result.long_history, int(time.time()))
             followed = replace(followed, has_upserts=followed.has_upserts or self._target.upserts)
             extent = TableRange(origin, positions[name], self._tombstones.watch.needed_from(*self._key(name)))
-            if name in self._translated_offsets and followed.tables[self._table].position == extent.position:
+            known = followed.tables.get(self._table)
+            if name in self._translated_offsets and known is not None and known.position == extent.position:
                 # A restore of the topic has renumbered its records, but the table still stores an offset from
                 # before the restore. Keep ``before_restore``, which the next run needs to translate that
                 # offset.
-                extent = extent._replace(before_restore=followed.tables[self._table].before_restore)
+                extent = extent._replace(before_restore=known.before_restore)
             rows[name] = followed.with_table(offset, self._table, extent).to_commit()
         _try_commit_offsets(self._log, self._group, rows, self._dataset_offsets.topic_ids)
 

@@ -76,6 +76,7 @@ class Feed:
 
     def __init__(self, log: raftlog.Log, folder: Path, kind: str) -> None:
         self.log, self.name, self.lake = log, folder.name, Lake(kind, folder)
+        self.group = self.name
         log.create_topic(self.name)
         self._stream: Any = None
 
@@ -88,8 +89,8 @@ class Feed:
         """Write the topic to the table, up to its end. If given, ``through`` transforms each batch first."""
         reading = {"schema": "json", "record_columns": []} | (reading or {})
         options = ({} if self.lake.kind == "parquet" else {"create": True}) | options
-        for batch in raftlog.stream(self.name, group=self.name, until="end", log=self.log, **reading):
-            commit = (self.name, raftlog.offsets_of(batch))
+        for batch in raftlog.stream(self.name, group=self.group, until="end", log=self.log, **reading):
+            commit = (self.group, raftlog.offsets_of(batch))
             self.lake.write(through(batch) if through else batch, commit=commit, log=self.log, **options)
 
     def step(self, *values: Any, reading: Any = None, through: Any = None, **options: Any) -> Any:
@@ -97,8 +98,8 @@ class Feed:
         self.send(*(each if isinstance(each, str | None) else json.dumps(each) for each in values))
         if self._stream is None:
             reading = {"schema": "json", "record_columns": [], "max_seconds": 0.001} | (reading or {})
-            self._stream = raftlog.stream(self.name, group=self.name, log=self.log, **reading)
+            self._stream = raftlog.stream(self.name, group=self.group, log=self.log, **reading)
         batch = next(self._stream)
         options = ({} if self.lake.kind == "parquet" else {"create": True}) | options
-        commit = (self.name, raftlog.offsets_of(batch))
+        commit = (self.group, raftlog.offsets_of(batch))
         return self.lake.write(through(batch) if through else batch, commit=commit, log=self.log, **options)

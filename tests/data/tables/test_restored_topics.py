@@ -104,8 +104,66 @@ def test_a_table_that_is_rolled_back_to_before_a_restore_gets_no_row_twice(feed)
     feed.lake.roll_back(early)
     with pytest.raises(StaleOffsets, match=r"has expired(.|\n)*groups reset"):
         feed.run()
-    feed.log.reset_offsets(feed.name, feed.name, {(feed.name, 0): 1})
+    feed.group = "successor"
+    feed.log.reset_offsets(feed.group, feed.name, {(feed.name, 0): 1})
     assert load(feed) == list(range(6))
+
+
+@kinds("iceberg", "delta", "parquet")
+@pytest.mark.parametrize(
+    "steps",
+    [
+        "latest restore",
+        "earliest restore",
+        "restore latest",
+        "restore earliest",
+        "restore latest restore",
+        "earliest restore restore",
+        "restore load earliest restore restore",
+        "restore forget",
+    ],
+)
+def test_a_table_continues_after_its_last_record_although_its_group_was_reset(feed, steps):
+    load(feed, range(5))
+    send(feed, range(5, 8))
+    for step in steps.split():
+        if step == "restore":
+            renumber(feed)
+        elif step == "load":
+            load(feed)
+        elif step == "forget":
+            feed.log.delete_group(feed.name)
+        else:
+            feed.log.reset_offsets(feed.name, feed.name, step)
+    assert load(feed, [8]) == list(range(9))
+    assert load(feed, [9]) == list(range(10))
+
+
+@kinds("iceberg", "delta", "parquet")
+def test_a_reset_table_whose_offsets_cannot_be_translated_stops_with_advice_that_works(feed):
+    load(feed, range(5))
+    send(feed, range(5, 8))
+    feed.log.reset_offsets(feed.name, feed.name, "earliest")
+    renumber(feed)
+    feed.log.expire_points("now")
+    for _ in range(2):
+        with pytest.raises(StaleOffsets, match=r"has expired(.|\n)*new group"):
+            feed.run()
+    feed.group = "successor"
+    feed.log.reset_offsets(feed.group, feed.name, {(feed.name, 0): 4})
+    assert load(feed) == list(range(8))
+
+
+@kinds("iceberg", "delta", "parquet")
+def test_a_new_table_or_a_recreated_topic_needs_no_restore_point(feed):
+    send(feed, range(3))
+    renumber(feed)
+    feed.log.expire_points("now")
+    assert load(feed) == [1, 2]
+    feed.log.delete_topic(feed.name)
+    feed.log.create_topic(feed.name)
+    feed.log.reset_offsets(feed.name, feed.name, "earliest")
+    assert load(feed, [3]) == [1, 2, 3]
 
 
 @kinds("iceberg", "delta", "parquet")
