@@ -17,7 +17,8 @@ up the committed offsets of consumer groups.
 When a schema is used, ``value_types.py`` determines the type of the values, ``typed.py`` converts them to
 columns, and ``naming.py`` names the columns. ``lineage.py`` and ``read_note.py`` let a writer find out how
 its rows were read. ``ray_internals.py`` guards the uses of Ray Data's private API, and ``run_settings.py``
-overrides the settings with which Ray would drop or reorder rows.
+overrides the settings with which Ray would drop or reorder rows. ``block_watch.py`` detects retries that
+would lose or repeat rows.
 
 Records can also be read directly from the archive (``archive_spans.py``, ``archived.py``). There, a *volume*
 is an immutable file with older records of one partition, a *tail* is an archived log file with newer

@@ -12,17 +12,32 @@ when Ray adds a setting.
   rows.
 - ``checkpoint_config`` marks rows as done when their write task ends, and leaves them out of the next run.
   raftlog commits only after all tasks, so a run that fails has written none of these rows.
+
+No setting stops Ray from combining the blocks of a task's attempts wrongly. ``block_watch.py`` detects that,
+and an exactly-once write then runs its Dataset again.
 """
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator
-from typing import Any, Final
+import logging
+from collections.abc import Callable, Iterator
+from typing import Any, Final, TypeVar
 
 import ray
 
-from raftlog.errors import RaftlogError
+from raftlog.data.block_watch import WATCH_KEY, BlockWatch, attempts_disagree
+from raftlog.errors import RaftlogError, TransactionAborted
+
+T = TypeVar("T")
+
+logger = logging.getLogger("raftlog.data")
+
+RUNS_MAX: Final = 3
+"""How often a write runs its Dataset, if retries keep dividing their rows differently."""
+_DISAGREEMENT: Final = (
+    "Ray has retried a task whose output had other sizes the second time, which loses or repeats rows"
+)
 
 WRITE_SETTINGS: Final = {
     "max_errored_blocks": 0,
@@ -41,6 +56,45 @@ def protect_read(context: Any, *, has_group: bool) -> None:
     context.execution_options.preserve_order = True
     if has_group:
         context.max_errored_blocks = 0
+        context.set_config(WATCH_KEY, BlockWatch())
+
+
+def run_exactly_once(context: Any, run: Callable[[], T], *, in_order: bool = False) -> T:
+    """Call ``run``, which runs a Dataset and commits nothing, until a run has passed on each row once. Return
+    that run's result. The other arguments are those of :func:`all_or_nothing`.
+
+    Raises:
+        TransactionAborted: No run was exact, or rows were already lost or repeated in ``materialize()``.
+    """
+    earlier = context.get_config(WATCH_KEY)
+    for number in range(1, RUNS_MAX + 1):
+        watch = BlockWatch()
+        context.set_config(WATCH_KEY, watch)
+        try:
+            with all_or_nothing(context, in_order=in_order):
+                result = run()
+        finally:
+            context.set_config(WATCH_KEY, earlier)
+        # Another run would not repair blocks that were materialized before.
+        check_rows_are_exact(context)
+        if not attempts_disagree(watch):
+            return result
+        logger.warning("discarding run %d of the Dataset, of at most %d: %s", number, RUNS_MAX, _DISAGREEMENT)
+    raise _inexact_rows_error()
+
+
+def check_rows_are_exact(*contexts: Any) -> None:
+    """Raise TransactionAborted if a retry may have lost or repeated rows in any of these contexts."""
+    if any(attempts_disagree(each.get_config(WATCH_KEY)) for each in contexts):
+        raise _inexact_rows_error()
+
+
+def _inexact_rows_error() -> TransactionAborted:
+    return TransactionAborted(
+        f"the rows were not written, because {_DISAGREEMENT}",
+        hint="read the input again, and repeat the write. To prevent this, let each task return one block: "
+        "set ds.context.target_max_block_size = None, with tasks whose output fits into memory",
+    )
 
 
 @contextlib.contextmanager

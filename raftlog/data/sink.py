@@ -12,7 +12,8 @@ Why this is exactly once:
 
 - *One result per task.* A task writes nothing to the topic, so Ray may run it any number of times. The driver
   takes one result of each task and sends it once. The producer's sequence numbers remove duplicates of
-  retried batches.
+  retried batches. If Ray has combined attempts that do not fit together, the Dataset is run again
+  (``block_watch.py``).
 - *All or nothing.* No record can be read until the commit is decided, and afterwards all of them can. If the
   driver dies before that, the transaction is aborted when it times out, or at the next write for the same
   group.
@@ -29,7 +30,7 @@ Until they are sent, the batches are in Ray's object store, which spills to disk
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import nullcontext
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias, get_args
@@ -57,7 +58,7 @@ from raftlog.data.groups import commit_offsets, committed_offsets, own_transacti
 from raftlog.data.lineage import keep_nans_through_numpy, origin_of
 from raftlog.data.ray_internals import limited_reads, using_private_api
 from raftlog.data.read_note import note_of
-from raftlog.data.run_settings import all_or_nothing
+from raftlog.data.run_settings import all_or_nothing, check_rows_are_exact, run_exactly_once
 from raftlog.data.source import TopicDatasource, offsets_of
 from raftlog.data.spans import Offsets
 from raftlog.data.write_result import WriteResult
@@ -160,9 +161,9 @@ def write_topic(
         if commit is not None:
             commit_offsets(log, *commit)
     elif semantics == "exactly-once":
-        blocks, size = _encode_dataset(ds, layout)
+        blocks, size, contexts = _encode_dataset(ds, layout)
         if blocks or commit is not None:
-            _send_all(log, layout, blocks, commit, transaction_timeout_ms or timeout_for(size))
+            _send_all(log, layout, blocks, commit, transaction_timeout_ms or timeout_for(size), contexts)
     else:
         raise ConfigError(
             f"semantics must be 'exactly-once' or 'at-least-once', got {semantics!r}: at-most-once is not "
@@ -185,19 +186,18 @@ def _limits_of(log: Log, topic: str) -> tuple[int, int]:
 # -- the transaction -----------------------------------------------------------------------------------------
 
 
-def _encode_dataset(ds: ray.data.Dataset, layout: Layout) -> tuple[list[Any], int]:
-    """Encode the Dataset in Ray tasks, and return references to the encoded blocks, in order, and their total
-    size.
+def _encode_dataset(ds: ray.data.Dataset, layout: Layout) -> tuple[list[Any], int, list[Any]]:
+    """Encode the Dataset in Ray tasks. Return references to the encoded blocks in order, their total size,
+    and the contexts in which their tasks ran.
     """
     encoding = ds.map_batches(
         partial(encode_table, layout=layout), batch_size=None, batch_format="pyarrow", zero_copy_batch=True
     )
-    with all_or_nothing(encoding.context, in_order=True):
-        made = encoding.materialize()
+    made = run_exactly_once(encoding.context, encoding.materialize, in_order=True)
     with using_private_api("fetch the encoded blocks of a Dataset"):
         bundles = list(made.iter_internal_ref_bundles())
         refs = [ref for bundle in bundles for ref in bundle.block_refs]
-        return refs, sum(bundle.size_bytes() for bundle in bundles)
+        return refs, sum(bundle.size_bytes() for bundle in bundles), [ds.context, made.context]
 
 
 def timeout_for(size: int) -> int:
@@ -215,6 +215,7 @@ def _send_all(
     blocks: list[Any],
     commit: tuple[str, Offsets] | None,
     transaction_timeout_ms: int,
+    contexts: Sequence[Any] = (),
 ) -> None:
     with (
         own_transactional_id() if commit is None else nullcontext(transactional_id(commit[0])) as name,
@@ -222,7 +223,7 @@ def _send_all(
             transactional_id=name, transaction_timeout_ms=transaction_timeout_ms, **ENDLESS_DELIVERY
         ) as producer,
     ):
-        send = partial(_send_in_transaction, log, producer, layout.topic, blocks, commit)
+        send = partial(_send_in_transaction, log, producer, layout.topic, blocks, commit, contexts)
         try:
             identity = send()
         except TransactionAborted as aborted:
@@ -237,7 +238,12 @@ def _send_all(
 
 
 def _send_in_transaction(
-    log: Log, producer: Producer, topic: str, blocks: list[Any], commit: tuple[str, Offsets] | None
+    log: Log,
+    producer: Producer,
+    topic: str,
+    blocks: list[Any],
+    commit: tuple[str, Offsets] | None,
+    contexts: Sequence[Any],
 ) -> Identity:
     if commit is not None:
         check_group_position(log, *commit)
@@ -247,6 +253,8 @@ def _send_in_transaction(
             identity = identity_of(producer)
             for block in _fetched(blocks):
                 _send_block(producer, topic, block)
+            # If a node has died since the run, Ray has run tasks again to reconstruct their blocks.
+            check_rows_are_exact(*contexts)
             if commit is not None:
                 tombstones = next((each.tombstones for each in open_batches(*commit)), None)
                 send_offsets(log, producer, *commit, tombstones)

@@ -20,7 +20,7 @@ from raftlog.api.extension import (
     plain_dead_letter,
 )
 from raftlog.data.naming import ERROR
-from raftlog.data.run_settings import all_or_nothing
+from raftlog.data.run_settings import run_exactly_once
 from raftlog.data.sink import write_topic
 from raftlog.data.source import Isolation, TopicDatasource, dataset_of
 from raftlog.data.stream_logs import prepare_batch
@@ -74,8 +74,7 @@ def write_dead_letters(
         )
         found = dataset_of(TopicDatasource(log.bootstrap, some, _COLUMNS, isolation, letters), {})
         prepare_batch(found)
-        with all_or_nothing(found.context):
-            found = found.materialize()
+        found = run_exactly_once(found.context, found.materialize)
         if count := found.count():
             total += count
             runtime, name = client_of(log), dead_letter_topic_for(topic)

@@ -225,7 +225,8 @@ def write_topic(
     Raises:
         StaleOffsets: the group's offsets have changed since the Dataset was read. Nothing was written.
         TransactionAborted, TransactionTimedOut, ProducerFenced: another write for the same group has started,
-        or this write took too long. Nothing was written.
+        this write took too long, or Ray's retries have lost or repeated rows (docs/use/ray-data.md). Nothing
+        was written.
         CommitInDoubt: the coordinator has not responded for minutes. With ``commit=``, the group's offsets
             show whether the rows were written.
         GroupNotEmpty: the group has members, and only they may commit.

@@ -31,8 +31,9 @@ RUNS_TASKS_AGAIN = """
     max_map_retries retried_io_errors retried_map_errors task_pool_data_task_remote_args
     write_file_retry_on_errors
 """
-"""These repeat work, but not rows. A read task yields the same blocks again, and Ray skips those that it has.
-A write task only returns files or batches, of which the driver commits those of one attempt.
+"""These repeat work. Ray skips as many blocks as it already has, and ``block_watch.py`` detects if those are
+not the same blocks. A write task only returns files or batches, of which the driver commits those of one
+attempt.
 """
 ONLY_IN_SHUFFLES = """
     default_hash_shuffle_parallelism enable_aggregate_shuffle_elimination gpu_shuffle_num_actors

@@ -5,6 +5,7 @@ file.
 from __future__ import annotations
 
 from collections.abc import Iterable
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 import pyarrow as pa
@@ -13,7 +14,7 @@ from ray.data.datasource import Datasink
 
 from raftlog.data.origin import Origin, dead_letter_table_rejects, prepare_for_table
 from raftlog.data.read_note import note_of
-from raftlog.data.run_settings import all_or_nothing
+from raftlog.data.run_settings import run_exactly_once
 from raftlog.data.tables.adapting import adapt, warn_of_extra_columns
 from raftlog.data.tables.findings import Findings
 from raftlog.data.tables.fitting import extended, fit, with_columns
@@ -84,6 +85,7 @@ class FilesOfTasks(Datasink[tuple[dict[str, pa.Schema], Findings]]):
         """Collect the files of all tasks. Ray passes exactly one result per task, even if the task was
         retried.
         """
+        self.files, self.findings = {}, Findings()  # This discards the result of an earlier run.
         for files, findings in filter(None, write_result.write_returns):
             self.files |= files
             self.findings.add(findings)
@@ -124,8 +126,7 @@ class ParquetTarget:
         prefix = file_prefix(step)
         while True:
             sink = FilesOfTasks(self._folder.url, self._pipeline, columns, origin, prefix)
-            with all_or_nothing(ds.context):
-                ds.write_datasink(sink, **self._options)
+            run_exactly_once(ds.context, partial(ds.write_datasink, sink, **self._options))
             if not (schemas := set(sink.files.values())):
                 break
             columns = schema_for([field for each in sink.files.values() for field in each])

@@ -7,6 +7,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar
 
 import pyarrow as pa
@@ -16,7 +17,7 @@ from ray.data.datasource import Datasink
 from raftlog.data.origin import Origin, dead_letter_table_rejects, prepare_for_table
 from raftlog.data.ray_internals import operators_of
 from raftlog.data.read_note import note_of
-from raftlog.data.run_settings import all_or_nothing
+from raftlog.data.run_settings import run_exactly_once
 from raftlog.data.tables.adapting import adapt, adds_field_to_map, warn_of_extra_columns
 from raftlog.data.tables.blocks import Block
 from raftlog.data.tables.changes import RECORD_KEY, Changes, Keyed
@@ -219,6 +220,7 @@ class _Sink(Datasink[_Result]):
         """Combine the results of all tasks. Ray passes exactly one result per task, even if the task was
         retried.
         """
+        self.result = _Result()  # This discards the result of an earlier run.
         for each in filter(None, write_result.write_returns):
             self.result.files += each.files
             self.result.changes += each.changes
@@ -281,8 +283,8 @@ class TasksTarget(Generic[W]):
             rules = replace(self._table.rules, taken_names=(files or self._creation).partition_names)
             sink = _Sink(files, self._keyed, self._prepare(ds, files), rules)
             if not (missing := sink.predicted_missing_columns()):
-                with all_or_nothing(ds.context, in_order=self._keyed is not None):
-                    ds.write_datasink(sink, **self._options)
+                run = partial(ds.write_datasink, sink, **self._options)
+                run_exactly_once(ds.context, run, in_order=self._keyed is not None)
                 if not (missing := sink.result.lacking):
                     return self._finish(ds, files, sink.result)
             new, present = schema_for(missing), pa.schema([]) if files is None else files.columns
