@@ -39,15 +39,15 @@ def current_retry() -> TaskRetry | None:
         if number > 0:
             return TaskRetry(worker.current_task_id.hex(), worker.current_task_name, number)
         if worker.mode == ray.WORKER_MODE and threading.current_thread() is not threading.main_thread():
-            return _actor_restart()
-    except (AttributeError, TypeError):  # Ray has changed its private API, which only costs a warning.
+            actor_id = ray.get_runtime_context().get_actor_id()
+            return TaskRetry(actor_id, actor_id, 0) if actor_id and _was_actor_restarted() else None
+    # If Ray has changed its private API, or its GCS does not respond, that only costs a warning.
+    except (AttributeError, TypeError, ray.exceptions.RayError):
         pass
     return None
 
 
 @cache
-def _actor_restart() -> TaskRetry | None:
-    """Return the restart of this process's actor, if any. This asks Ray's GCS, so the result is cached."""
-    context = ray.get_runtime_context()
-    actor_id = context.get_actor_id()
-    return TaskRetry(actor_id, actor_id, 0) if actor_id and context.was_current_actor_reconstructed else None
+def _was_actor_restarted() -> bool:
+    """Return whether this process's actor was restarted. This asks Ray's GCS, so the result is cached."""
+    return bool(ray.get_runtime_context().was_current_actor_reconstructed)

@@ -31,6 +31,7 @@ from raftlog.record.table_findings import (
     KINDS,
     TABLE_RANGE,
     TABLES_PREFIX,
+    TABLES_RESET,
     UPSERTS,
     LongHistory,
     format_findings,
@@ -92,6 +93,8 @@ class GroupProgress:
     """The ids that the topic had before it was restored, newest first."""
     has_upserts: bool = False
     """Whether any write of the group has upserted."""
+    had_tables: bool = False
+    """Whether a reset has erased a list of tables."""
 
     def with_history(self, table: str, is_long: bool, now_s: int) -> GroupProgress:
         """Return a copy that sets or clears the warning that ``table`` has too many versions.
@@ -153,6 +156,7 @@ def read_group_tables(log: Log, group: str, places: Sequence[Any]) -> dict[Any, 
             parse_long_history(row.metadata),
             parse_former_ids(row.metadata),
             has_upserts(row.metadata),
+            row.metadata == TABLES_RESET,
         )
     return found
 

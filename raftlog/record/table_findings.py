@@ -28,6 +28,8 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
 TABLES_PREFIX: Final = "tables:"
+TABLES_RESET: Final = "tables-reset"
+"""The metadata that a reset leaves in place of a list of tables, so that a stream still checks them."""
 KINDS: Final = (
     "possibly_erased",
     "sibling_values",

@@ -23,7 +23,6 @@ from raftlog.util.commands import shell_command
 
 if TYPE_CHECKING:
     from raftlog.api.extension import Log
-    from raftlog.net.rpc import TopicRow
 
 logger = logging.getLogger("raftlog.data")
 
@@ -127,20 +126,20 @@ class RestoreCheck:
             for topic in client.io.call(client.cluster.list_topics(topics, timeout=LOOKUP_TIMEOUT_S)):
                 if topic.restored_from:
                     own = [name for name in others if name.topic == topic.name]
-                    found |= self._translate_without_group(topic, own, read)
+                    found |= self._translate_without_group(topic.name, topic.restored_from.hex(), own, read)
         return found
 
     def _translate_without_group(
-        self, topic: TopicRow, names: Collection[TopicPartition], read: Callable[[Step], Positions]
+        self, topic: str, original: str, names: Collection[TopicPartition], read: Callable[[Step], Positions]
     ) -> dict[TopicPartition, int]:
         """Translate the table's offsets for a restored topic, although the group does not list the table.
 
         Either the table is new and has no offsets, or a reset of the group has erased the list.
+        ``original`` is the id of the topic that was restored.
         """
-        original = topic.restored_from.hex()
         # A Delta table returns offsets only for the ids that it is asked about. After several restores, those
         # may be ids that only the group still knows.
-        ids = dict.fromkeys([original, *deleted_topics_of(self._log, self._group)], topic.name)
+        ids = dict.fromkeys([original, *deleted_topics_of(self._log, self._group)], topic)
         positions = read(Step(self._group, ids, {}, {Place(each, at): 0 for each in ids for _, at in names}))
         by_id = defaultdict[str, dict[TopicPartition, tuple[str, int]]](dict)
         for (topic_id, index), offset in positions.offsets.items():
