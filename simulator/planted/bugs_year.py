@@ -35,7 +35,7 @@ YEAR: Final = (
         "raftlog.state.once_ids",
         "if at % _PACKED_BYTES == _TIME_BYTES:",
         "if False:",
-        profile=_year("once"),
+        profile=_year("once", months=6),
     ),
     Mutation(
         "year: an outage counts as idleness",

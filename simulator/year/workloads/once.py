@@ -1,4 +1,4 @@
-"""Tasks that write with ``log.once``. Their ids must hold during a visit, and must not pile up."""
+"""Tasks that write with ``log.once``. Their ids must hold for a day, and must not pile up."""
 
 from __future__ import annotations
 
@@ -10,6 +10,8 @@ from raftlog.errors import CommitInDoubt, ProducerFenced, TransactionAborted
 from simulator.year.workloads.workload import OUTPUTS, Workload
 
 _WORKER: Final = "worker of a retried task"
+_RETRY_MS: Final = 23 * 3_600_000
+"""For how long a task is repeated. A visit on the next day may still be in time, and finds its id packed."""
 
 
 class Once(Workload):
@@ -19,13 +21,15 @@ class Once(Workload):
 
     def set_up(self, stack: ExitStack) -> None:
         self._written = self.add_outputs(self.name)
-        self._to_retry: list[bytes] = []
+        self._to_retry: dict[bytes, int] = {}
+        """The time at which each task first began."""
 
     async def feed(self) -> None:
         for value in self.new_values(3):
             self._written.expect(value)
+            began_ms = self.site.now_ms
             await self._run_task(self.log, value)
-            self._to_retry.append(value)
+            self._to_retry[value] = began_ms
 
     async def _run_task(self, log: aio.Log, value: bytes) -> None:
         while True:
@@ -39,9 +43,11 @@ class Once(Workload):
                 return
 
     def visit(self) -> None:
-        """Repeat the day's tasks in another process, which then dies in a block that is never retried."""
-        values, self._to_retry = self._to_retry, []
-        if values:
+        """Repeat the recent tasks in another process, which then dies in a block that is never retried."""
+        self._to_retry = {
+            each: at for each, at in self._to_retry.items() if self.site.now_ms - at < _RETRY_MS
+        }
+        if values := list(self._to_retry):
             self.site.run(_WORKER, self._retry(values))
             self.site.kill(_WORKER)
 
