@@ -285,6 +285,12 @@ class _PackedSnapshot(_OnceSnapshot, frozen=True):
     once_buckets: dict[int, bytes]
 
 
+_NEWER_SNAPSHOTS: Final[dict[int, type[_Snapshot]]] = {
+    _ONCE_SNAPSHOT_VERSION: _OnceSnapshot,
+    _PACKED_SNAPSHOT_VERSION: _PackedSnapshot,
+}
+
+
 def _is_valid_successor(old: Transaction, new: Transaction) -> bool:
     """Return True if the change from ``old`` to ``new`` follows the rules for producer id, epoch and
     transaction number.
@@ -506,8 +512,7 @@ class TransactionsState:
         Raises:
             UnknownSnapshot: The data has an unknown version, or is not a snapshot of this state machine.
         """
-        newer = {_ONCE_SNAPSHOT_VERSION: _OnceSnapshot, _PACKED_SNAPSHOT_VERSION: _PackedSnapshot}
-        state = decode_snapshot(data, _Snapshot, _SNAPSHOT_VERSION, newer)
+        state = decode_snapshot(data, _Snapshot, _SNAPSHOT_VERSION, _NEWER_SNAPSHOTS)
         restored = cls()
         restored.applied_index = state.applied_index
         if isinstance(state, _OnceSnapshot):
