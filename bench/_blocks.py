@@ -601,6 +601,7 @@ def once(figures: Figures) -> str:
         "console_ms": "the console's overview and transactions, ms",
         "list_ms": "`raftlog transactions list --all`, ms",
         "point_ms": "a restore point that uploads the ids, ms",
+        "pause_ms": "longest pause while snapshots are saved and uploaded, ms",
         "archive_mb": "the archive after that, MB",
         "restart_ms": "a killed broker has caught up, ms",
         "restore_ms": "the cluster is restored from its archive, ms",

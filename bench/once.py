@@ -1,6 +1,6 @@
-"""Measures what a block of ``log.once`` costs, and what a million remembered ids cost the brokers.
+"""Measures what a block of ``log.once`` costs, and what the default limit of ids costs the brokers.
 
-A million real blocks would take most of an hour. The ids are therefore put straight into the state of every
+Ten million real blocks would take many hours. The ids are therefore put straight into the state of every
 replica, which then saves its snapshot. The cluster is restarted from its disks before anything is measured,
 and samples of the ids must be recognised as repeats.
 """
@@ -10,18 +10,20 @@ from __future__ import annotations
 import asyncio
 import itertools
 import logging
+import math
 import os
+import random
 import shutil
 import signal
 import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import partial
 from pathlib import Path
 from statistics import median
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 from urllib.request import Request, urlopen
 
 import ray
@@ -35,6 +37,8 @@ from raftlog import Log
 from raftlog.actors.launch import broker_actor
 from raftlog.broker.coordinators.transaction_replica import TransactionReplica
 from raftlog.broker.metadata.internal_topics import TRANSACTIONS_TOPIC, partition_of
+from raftlog.config import BrokerConfig
+from raftlog.state import once_ids
 from raftlog.state.once_ids import CommittedOnceIds, OnceCommit
 from raftlog.util.names import ONCE_PREFIX
 
@@ -42,6 +46,7 @@ TOPIC: Final = "orders"
 VALUE: Final = bytes(200)
 CONCURRENT_BLOCKS: Final = 32
 SAMPLES: Final = 200
+Encoded: TypeAlias = tuple[bytes, bytes, Mapping[int, bytes]]
 _numbers: Final = itertools.count()
 
 
@@ -87,22 +92,56 @@ def coordinators(host: Any) -> list[TransactionReplica]:
     return [each for each in host._broker.replicas if isinstance(each, TransactionReplica)]
 
 
-def encoded_ids(count: int, partitions: int) -> list[tuple[bytes, bytes]]:
-    """Return each coordinator's share of ``count`` ids that have just committed."""
+def sample_ids(count: int) -> list[str]:
+    """Return the names of those among ``count`` ids that are later checked."""
+    return [f"order-{number}" for number in range(min(count, SAMPLES))]
+
+
+def encoded_ids(count: int, partitions: int) -> list[Encoded]:
+    """Return each coordinator's share of ``count`` packed ids, whose expiry has just begun.
+
+    Hashing millions of names would take minutes, so all but the samples get random digests.
+    """
     tables, now_ms = [CommittedOnceIds() for _ in range(partitions)], int(time.time() * 1000)
-    for number in range(count):
-        name = f"{ONCE_PREFIX}order-{number}"
-        tables[partition_of(name, partitions)].add(name, OnceCommit(now_ms, 2**40 + number, 0))
-    return [each.encode() for each in tables]
+    for name in (ONCE_PREFIX + each for each in sample_ids(count)):
+        tables[partition_of(name, partitions)].add(name, OnceCommit(now_ms, 2**40, 0))
+    found: list[Encoded] = []
+    bucket_count, stamp = 2**once_ids._BUCKET_BITS, now_ms.to_bytes(once_ids._TIME_BYTES)
+    for table in tables:
+        table.pack(SAMPLES)
+        buckets, missing = dict(table.encode()[2]), count // partitions - len(table)
+        for number in range(min(bucket_count, missing)):
+            digests = [
+                random.randbytes(once_ids._KEPT_DIGEST_BYTES) for _ in range(number, missing, bucket_count)
+            ]
+            buckets[number] = buckets.get(number, b"") + stamp + stamp.join(digests)
+        found.append((b"", b"", buckets))
+    return found
 
 
-def load_ids(host: Any, encoded: list[tuple[bytes, bytes]]) -> None:
-    """Give a broker's replicas these ids, and save their snapshots. This runs in the broker's actor."""
+def load_ids(host: Any, encoded: list[Encoded]) -> None:
+    """Give a broker's replicas these ids. This runs in the broker's actor."""
     for replica in coordinators(host):
         table = CommittedOnceIds.decode(*encoded[replica.log.spec.partition])
         for state in filter(None, (replica.machine, replica.staged)):
             state.committed_once = table.copy()
-        replica.save_state()
+
+
+def watch_pauses(host: Any) -> None:
+    """Keep the longest processor time between two turns of a broker's event loop in ``host.pause_s``."""
+
+    def tick(before_s: float = math.inf) -> None:
+        now_s = time.thread_time()
+        host.pause_s = max(host.pause_s, now_s - before_s)
+        asyncio.get_running_loop().call_later(0.002, tick, now_s)
+
+    host.pause_s = 0.0
+    host._broker._loop.call_soon_threadsafe(tick)
+
+
+def save_snapshot(host: Any, number: int) -> None:
+    """Let one of a broker's coordinators save its snapshot. This runs in the broker's actor."""
+    host._broker._loop.call_soon_threadsafe(coordinators(host)[number].save_state)
 
 
 def snapshot_ms(host: Any) -> float:
@@ -168,7 +207,7 @@ def operations(log: Log, calls: int) -> Metrics:
 
 def check_ids(log: Log, count: int) -> None:
     """Raise unless the cluster recognises samples of the added ids."""
-    if not all(block(log, f"order-{number}") for number in range(0, count, max(count // SAMPLES, 1))):
+    if not all(block(log, each) for each in sample_ids(count)):
         raise RuntimeError("the cluster has forgotten some of its ids")
 
 
@@ -178,9 +217,15 @@ def fill(log: Log, ids: int) -> Metrics:
     log.producer(transactional_id="creates-the-coordinators").close()
     wait_until_ready(log)
     log.mark_point("empty")
-    on_brokers(load_ids, encoded_ids(ids, len(log.describe_topic(TRANSACTIONS_TOPIC).partitions)))
+    partitions = len(log.describe_topic(TRANSACTIONS_TOPIC).partitions)
+    on_brokers(load_ids, encoded_ids(ids, partitions))
+    on_brokers(watch_pauses)
+    for number in range(partitions):
+        on_brokers(save_snapshot, number)
+        time.sleep(0.5)  # In real use, the partitions save their snapshots at different times.
     asyncio.run(blocks_per_s(log, 4 * CONCURRENT_BLOCKS))  # A restore point skips logs without new entries.
-    return {"point_ms": median_ms(partial(log.mark_point, "full"), 1)}
+    point_ms = median_ms(partial(log.mark_point, "full"), 1)
+    return {"point_ms": point_ms, "pause_ms": max(on_brokers(lambda host: host.pause_s)) * 1e3}
 
 
 def measure(ids: int, calls: int) -> Metrics:
@@ -188,7 +233,8 @@ def measure(ids: int, calls: int) -> Metrics:
     with own_ray(), tempfile.TemporaryDirectory(prefix="raftlog-bench-") as folder:
         data, archive = Path(folder, "log"), Path(folder, "archive")
         # No periodic restore point may upload the ids before the one that is measured.
-        config = {"archive_interval_ms": 600_000}
+        # The limit leaves room for the blocks that are measured.
+        config = {"archive_interval_ms": 600_000, "once_ids_max": ids + 1_000_000}
         start = partial(raftlog.start, CLUSTER, brokers=BROKERS, archive=archive.as_uri(), config=config)
         try:
             with start(data_dir=data) as log:
@@ -216,7 +262,8 @@ def measure(ids: int, calls: int) -> Metrics:
 def main() -> None:
     """Measure and report."""
     parser = arguments(__doc__)
-    parser.add_argument("--ids", type=int, default=1_000_000, help="how many ids the full cluster remembers")
+    limit = BrokerConfig().once_ids_max
+    parser.add_argument("--ids", type=int, default=limit, help="how many ids the full cluster remembers")
     parser.add_argument("--calls", type=int, default=300, help="for each latency")
     options = parser.parse_args()
     logging.getLogger("raftlog.client").setLevel(logging.ERROR)  # Every repeat logs a warning.
