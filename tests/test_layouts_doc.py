@@ -88,7 +88,11 @@ MACHINES: Final[dict[str, tuple[Any, CommandCodec[Any], tuple[str, ...]]]] = {
         groups.CODEC,
         ("_Snapshot", "_ClassicSnapshot", "_MixedSnapshot", "_KeptSnapshot"),
     ),
-    "Transactional ids": (transactions, transactions._codec, ("_Snapshot", "_OnceSnapshot")),
+    "Transactional ids": (
+        transactions,
+        transactions._codec,
+        ("_Snapshot", "_OnceSnapshot", "_PackedSnapshot"),
+    ),
 }
 """Maps each section title to the state machine's command module, its codec, and its snapshot layouts (oldest
 version first).

@@ -74,6 +74,8 @@ def content(each: Any) -> Any:
         return type(each), each.message, each.details
     if isinstance(each, Exception):
         return type(each), each.args, vars(each)
+    if isinstance(each, BrokerConfig):  # Brokers get only the settings that were set, and their own defaults.
+        return each.model_dump(exclude_unset=True)
     if isinstance(each, Offsets):
         return dict(each), each.starts
     return each.bootstrap if isinstance(each, raftlog.Log | raftlog.aio.Log) else each
