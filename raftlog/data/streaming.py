@@ -272,7 +272,7 @@ class DatasetStream(Iterator[ray.data.Dataset]):
         A stream with ``until="end"`` yields at most one such batch.
         """
         is_due = now - self._returned_at >= (TABLE_CHECK_INTERVAL_S if self._ends is None else inf)
-        return is_due and any(each.tables for each in self._followed.values())
+        return is_due and any(each.tables or each.had_tables for each in self._followed.values())
 
     async def _sized(self, spans: Sequence[Span]) -> list[Span]:
         cluster = self._runtime.cluster

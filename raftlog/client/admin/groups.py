@@ -82,6 +82,7 @@ from raftlog.record.batch import BatchHeader
 from raftlog.record.frame import FRAME_HEADER_BYTES, FrameKind, iter_frames
 from raftlog.record.gap import offsets_between
 from raftlog.record.pipeline_layout import PipelineLayout, internal_topic_of, state_topic_of
+from raftlog.record.table_findings import TABLES_PREFIX, TABLES_RESET
 from raftlog.record.types import TopicPartition
 from raftlog.util.commands import shell_command
 from raftlog.util.names import validate_topic_name
@@ -473,10 +474,20 @@ class GroupMethods(ClusterMethods):
         self, group: str, offsets: Mapping[TopicPartition, Offset], timeout: float, *, require_point: bool
     ) -> dict[TopicPartition, int]:
         named: dict[PartitionName, Offset] = dict(offsets.items())
+        if await self._has_tables(group, timeout):
+            named |= {name: (at, TABLES_RESET) for name, at in offsets.items() if isinstance(at, int)}
         await self._with_point(
             partial(self._commit, group, named, timeout), timeout, is_required=require_point
         )
         return {name: offset if isinstance(offset, int) else offset[0] for name, offset in offsets.items()}
+
+    async def _has_tables(self, group: str, timeout: float) -> bool:
+        """Return whether the group writes to tables, as far as the user may describe it."""
+        with suppress(PermissionDenied):
+            answer = await self._call(group, partial(DescribeGroupsRequest, groups=[group]), timeout=timeout)
+            notes = (each.metadata for row in answer.groups for each in row.offsets)
+            return any(each.startswith((TABLES_PREFIX, TABLES_RESET)) for each in notes)
+        return False
 
     async def _is_missing(self, group: str, timeout: float) -> bool:
         """Return True if the group does not exist, and False if it exists or the user may not describe it."""

@@ -121,6 +121,7 @@ def test_a_table_that_is_rolled_back_to_before_a_restore_gets_no_row_twice(feed)
         "earliest restore restore",
         "restore load earliest restore restore",
         "restore forget",
+        "latest latest",
     ],
 )
 def test_a_table_continues_after_its_last_record_although_its_group_was_reset(feed, steps):
@@ -135,6 +136,7 @@ def test_a_table_continues_after_its_last_record_although_its_group_was_reset(fe
             feed.log.delete_group(feed.name)
         else:
             feed.log.reset_offsets(feed.name, feed.name, step)
+    assert load(feed) == list(range(8))
     assert load(feed, [8]) == list(range(9))
     assert load(feed, [9]) == list(range(10))
 

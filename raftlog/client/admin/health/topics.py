@@ -72,8 +72,9 @@ def many_once_ids(survey: Survey) -> Iterator[Problem]:
             "attention",
             f"the cluster remembers {sum(each.once_ids for each in limited):,} ids of log.once, and its "
             f"fullest coordinator is at {int(share * 100)} % of its limit, at which new ids are rejected",
-            "send more records in each block, or start the brokers with a higher once_ids_max or a shorter "
-            "once_id_expiry_ms",
+            "send more records in each block, or start the brokers with a higher once_ids_max. A shorter "
+            "once_id_expiry_ms also makes room, but a retry that comes later than that writes its records "
+            "again",
         )
 
 
