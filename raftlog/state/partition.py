@@ -29,7 +29,7 @@ from raftlog.errors import (
 )
 from raftlog.raft.types import Entry
 from raftlog.record.batch import CONTROL, TRANSACTIONAL, BatchHeader, unpack_batch_header
-from raftlog.record.control import ANY_PRODUCER_ID, ANY_TRANSACTION_NUMBER, Marker, decode_marker
+from raftlog.record.control import ANY_PRODUCER_ID, ANY_TRANSACTION_NUMBER, Marker, decode_marker, is_aborted
 from raftlog.record.frame import BATCH, COMMAND, CONF, FRAME_HEADER_BYTES, NOOP, SEGMENT_END, Buffer
 from raftlog.record.volume import Volume
 from raftlog.state.aborted import UNMARKED_EPOCH, AbortedRange, AbortedRanges, UnmarkedAbort
@@ -453,8 +453,7 @@ class PartitionState:
         offset, opened = header.base_offset, self.open.get(header.producer_id)
         if opened is not None and opened.first_offset <= offset:
             return False
-        aborted = self.aborted.overlapping(offset, offset + 1)
-        return all(each.producer_id != header.producer_id for each in aborted)
+        return not is_aborted(header, self.aborted_in(offset, offset + 1))
 
     def open_transactions(self) -> list[tuple[int, OpenTransaction]]:
         """Return (producer id, transaction) for each open transaction.
