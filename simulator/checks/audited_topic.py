@@ -18,7 +18,7 @@ from simulator.environment.sim_cluster import SimCluster
 T = TypeVar("T")
 
 _PROGRESS_SECONDS: Final = 120.0
-_PRODUCER: Final = {"linger_ms": 0, "compression": "none", "delivery_timeout_ms": 600_000}
+_PRODUCER: Final[dict[str, Any]] = {"linger_ms": 0, "compression": "none", "delivery_timeout_ms": 600_000}
 _ABORTED: Final = b"aborted "
 
 
