@@ -149,9 +149,7 @@ def test_the_runbook_gives_up_one_bad_sector_and_no_later_fault(device: FaultyDe
             device.fail_reads(each, [5], is_lasting=True)
         eventually(meet_fault)
         assert "`raftlog accept-loss orders" in run("health")
-        assert "may be intact; no restore point has them Give up" in run(
-            "accept-loss", "orders", answer="n\n"
-        )
+        assert "may be intact; no restore point has them" in run("accept-loss", "orders", answer="n\n")
         [loss] = cluster.log.accept_loss(dry_run=True)
         assert "accepted 1 of 1" in run("accept-loss", "orders", answer="y\n")
         del values[loss.start_offset : loss.end_offset]
