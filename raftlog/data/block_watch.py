@@ -23,7 +23,7 @@ from __future__ import annotations
 import sys
 import weakref
 from collections import deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator
 from contextlib import suppress
 from importlib import import_module
 from itertools import chain, pairwise
@@ -58,7 +58,7 @@ class BlockWatch:
     def __init__(self) -> None:
         # A Dataset that has yet to start Ray has no job. Its keys are deleted only by a later watch.
         job = ray.get_runtime_context().get_job_id() if ray.is_initialized() else ""
-        self._prefix = f"FunctionsToRun:{job}:raftlog:{uuid4().hex}"
+        self._prefix = _job_prefix(job) + uuid4().hex
         weakref.finalize(self, _unused_prefixes.append, self._prefix)
         with using_private_api(_PURPOSE):
             store = import_module(_STORE)
@@ -89,6 +89,19 @@ def attempts_disagree(watch: BlockWatch | str | None) -> bool:
     with using_private_api(_PURPOSE):
         keys = import_module(_STORE)._internal_kv_list(str(watch), namespace=_NAMESPACE)
     return len({key.rpartition(b"/")[0] for key in keys}) < len(keys)
+
+
+def watches_of(task_ids: Container[str]) -> set[str]:
+    """Return the prefixes of this job's watches under which these tasks have run."""
+    prefix = _job_prefix(ray.get_runtime_context().get_job_id())
+    with using_private_api(_PURPOSE):
+        keys = import_module(_STORE)._internal_kv_list(prefix, namespace=_NAMESPACE)
+    parts = (key.decode().rsplit(":", 2) for key in keys)
+    return {watch for watch, task_id, _ in parts if task_id in task_ids}
+
+
+def _job_prefix(job: str) -> str:
+    return f"FunctionsToRun:{job}:raftlog:"
 
 
 def _patch_worker(prefix: str) -> str:

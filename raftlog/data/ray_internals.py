@@ -47,6 +47,14 @@ def operators_of(ds: ray.data.Dataset) -> list[Any]:
         return list(_with_inputs(ds._logical_plan.dag))
 
 
+def materialized_task_ids(ds: ray.data.Dataset) -> set[str]:
+    """Return the ids of the tasks that made the blocks of a Dataset's materialized inputs, if it has any."""
+    inputs = [each for each in operators_of(ds) if type(each).__name__ == "InputData"]
+    with using_private_api("find the materialized blocks of a Dataset"):
+        refs = (ref for each in inputs for bundle in each.input_data for ref in bundle.block_refs)
+        return {ref.task_id().hex() for ref in refs}
+
+
 def _with_inputs(operator: Any) -> Iterator[Any]:
     yield operator
     for each in operator.input_dependencies:

@@ -21,12 +21,13 @@ from __future__ import annotations
 
 import contextlib
 import logging
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Final, TypeVar
 
 import ray
 
-from raftlog.data.block_watch import WATCH_KEY, BlockWatch, attempts_disagree
+from raftlog.data.block_watch import WATCH_KEY, BlockWatch, attempts_disagree, watches_of
+from raftlog.data.ray_internals import materialized_task_ids
 from raftlog.errors import RaftlogError, TransactionAborted
 
 T = TypeVar("T")
@@ -59,14 +60,20 @@ def protect_read(context: Any, *, has_group: bool) -> None:
         context.set_config(WATCH_KEY, BlockWatch())
 
 
-def run_exactly_once(context: Any, run: Callable[[], T], *, in_order: bool = False) -> T:
-    """Call ``run``, which runs a Dataset and commits nothing, until a run has passed on each row once. Return
-    that run's result. The other arguments are those of :func:`all_or_nothing`.
+def run_exactly_once(ds: ray.data.Dataset, run: Callable[[], T], *, in_order: bool = False) -> T:
+    """Call ``run``, which runs ``ds`` and commits nothing, until a run has passed on each row once. Return
+    that run's result. See :func:`all_or_nothing` for ``in_order``.
 
     Raises:
         TransactionAborted: No run was exact, or rows were already lost or repeated in ``materialize()``.
     """
+    context = ds.context
     earlier = context.get_config(WATCH_KEY)
+    # Another run would not repair blocks that were materialized before. They are checked first, because a new
+    # watch deletes the keys of Datasets that the program has dropped, and again after the run, in which Ray
+    # may have reconstructed some.
+    materialized = materialized_watches(ds)
+    check_rows_are_exact(materialized)
     for number in range(1, RUNS_MAX + 1):
         watch = BlockWatch()
         context.set_config(WATCH_KEY, watch)
@@ -75,17 +82,27 @@ def run_exactly_once(context: Any, run: Callable[[], T], *, in_order: bool = Fal
                 result = run()
         finally:
             context.set_config(WATCH_KEY, earlier)
-        # Another run would not repair blocks that were materialized before.
-        check_rows_are_exact(context)
+        check_rows_are_exact(materialized)
         if not attempts_disagree(watch):
             return result
         logger.warning("discarding run %d of the Dataset, of at most %d: %s", number, RUNS_MAX, _DISAGREEMENT)
     raise _inexact_rows_error()
 
 
-def check_rows_are_exact(*contexts: Any) -> None:
-    """Raise TransactionAborted if a retry may have lost or repeated rows in any of these contexts."""
-    if any(attempts_disagree(each.get_config(WATCH_KEY)) for each in contexts):
+def materialized_watches(ds: ray.data.Dataset) -> list[Any]:
+    """Return the watches under which a Dataset's materialized inputs were made.
+
+    A Dataset without such inputs has none. If it has run before, as for ``count()``, its next run uses no
+    block of that one.
+    """
+    task_ids = materialized_task_ids(ds)
+    # A union has only the context of its first input, so the other inputs are found by their tasks.
+    return [ds.context.get_config(WATCH_KEY), *watches_of(task_ids)] if task_ids else []
+
+
+def check_rows_are_exact(watches: Iterable[Any]) -> None:
+    """Raise TransactionAborted if a retry may have lost or repeated rows under any of these watches."""
+    if any(map(attempts_disagree, watches)):
         raise _inexact_rows_error()
 
 

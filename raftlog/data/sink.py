@@ -52,13 +52,19 @@ from raftlog.api.extension import (
     to_topic_partition,
     wait_for_markers,
 )
+from raftlog.data.block_watch import WATCH_KEY
 from raftlog.data.encoding import ANY_PARTITION, Layout, encode, encode_table
 from raftlog.data.group_tables import open_batches
 from raftlog.data.groups import commit_offsets, committed_offsets, own_transactional_id, transactional_id
 from raftlog.data.lineage import keep_nans_through_numpy, origin_of
 from raftlog.data.ray_internals import limited_reads, using_private_api
 from raftlog.data.read_note import note_of
-from raftlog.data.run_settings import all_or_nothing, check_rows_are_exact, run_exactly_once
+from raftlog.data.run_settings import (
+    all_or_nothing,
+    check_rows_are_exact,
+    materialized_watches,
+    run_exactly_once,
+)
 from raftlog.data.source import TopicDatasource, offsets_of
 from raftlog.data.spans import Offsets
 from raftlog.data.write_result import WriteResult
@@ -161,9 +167,9 @@ def write_topic(
         if commit is not None:
             commit_offsets(log, *commit)
     elif semantics == "exactly-once":
-        blocks, size, contexts = _encode_dataset(ds, layout)
+        blocks, size, watches = _encode_dataset(ds, layout)
         if blocks or commit is not None:
-            _send_all(log, layout, blocks, commit, transaction_timeout_ms or timeout_for(size), contexts)
+            _send_all(log, layout, blocks, commit, transaction_timeout_ms or timeout_for(size), watches)
     else:
         raise ConfigError(
             f"semantics must be 'exactly-once' or 'at-least-once', got {semantics!r}: at-most-once is not "
@@ -188,16 +194,17 @@ def _limits_of(log: Log, topic: str) -> tuple[int, int]:
 
 def _encode_dataset(ds: ray.data.Dataset, layout: Layout) -> tuple[list[Any], int, list[Any]]:
     """Encode the Dataset in Ray tasks. Return references to the encoded blocks in order, their total size,
-    and the contexts in which their tasks ran.
+    and the watches under which their tasks ran.
     """
     encoding = ds.map_batches(
         partial(encode_table, layout=layout), batch_size=None, batch_format="pyarrow", zero_copy_batch=True
     )
-    made = run_exactly_once(encoding.context, encoding.materialize, in_order=True)
+    made = run_exactly_once(encoding, encoding.materialize, in_order=True)
+    watches = [*materialized_watches(ds), made.context.get_config(WATCH_KEY)]
     with using_private_api("fetch the encoded blocks of a Dataset"):
         bundles = list(made.iter_internal_ref_bundles())
         refs = [ref for bundle in bundles for ref in bundle.block_refs]
-        return refs, sum(bundle.size_bytes() for bundle in bundles), [ds.context, made.context]
+        return refs, sum(bundle.size_bytes() for bundle in bundles), watches
 
 
 def timeout_for(size: int) -> int:
@@ -215,7 +222,7 @@ def _send_all(
     blocks: list[Any],
     commit: tuple[str, Offsets] | None,
     transaction_timeout_ms: int,
-    contexts: Sequence[Any] = (),
+    watches: Sequence[Any] = (),
 ) -> None:
     with (
         own_transactional_id() if commit is None else nullcontext(transactional_id(commit[0])) as name,
@@ -223,7 +230,7 @@ def _send_all(
             transactional_id=name, transaction_timeout_ms=transaction_timeout_ms, **ENDLESS_DELIVERY
         ) as producer,
     ):
-        send = partial(_send_in_transaction, log, producer, layout.topic, blocks, commit, contexts)
+        send = partial(_send_in_transaction, log, producer, layout.topic, blocks, commit, watches)
         try:
             identity = send()
         except TransactionAborted as aborted:
@@ -243,7 +250,7 @@ def _send_in_transaction(
     topic: str,
     blocks: list[Any],
     commit: tuple[str, Offsets] | None,
-    contexts: Sequence[Any],
+    watches: Sequence[Any],
 ) -> Identity:
     if commit is not None:
         check_group_position(log, *commit)
@@ -254,7 +261,7 @@ def _send_in_transaction(
             for block in _fetched(blocks):
                 _send_block(producer, topic, block)
             # If a node has died since the run, Ray has run tasks again to reconstruct their blocks.
-            check_rows_are_exact(*contexts)
+            check_rows_are_exact(watches)
             if commit is not None:
                 tombstones = next((each.tombstones for each in open_batches(*commit)), None)
                 send_offsets(log, producer, *commit, tombstones)

@@ -74,7 +74,7 @@ def write_dead_letters(
         )
         found = dataset_of(TopicDatasource(log.bootstrap, some, _COLUMNS, isolation, letters), {})
         prepare_batch(found)
-        found = run_exactly_once(found.context, found.materialize)
+        found = run_exactly_once(found, found.materialize)
         if count := found.count():
             total += count
             runtime, name = client_of(log), dead_letter_topic_for(topic)

@@ -139,6 +139,20 @@ class TestOnRay:
         write(log, name, questions, answered(questions, folder, block_bytes=None, **RETRIED).materialize())
         assert (written(log, name), attempts(folder)) == (IDS, 2)
 
+    def test_a_materialized_second_input_of_a_union_is_checked(self, log, tmp_path):
+        first, second = questions_of(log, "union-first"), questions_of(log, "union")
+        answers = answered(second, tmp_path, **RETRIED).materialize()
+        with pytest.raises(TransactionAborted, match="other sizes"):
+            write(log, "union", second, first.add_column("answer", lambda rows: rows["id"]).union(answers))
+        assert written(log, "union") == []
+
+    def test_a_retry_in_an_earlier_iteration_does_not_fail_a_write(self, log, tmp_path):
+        questions = questions_of(log, "looked-at")
+        answers = answered(questions, tmp_path, **RETRIED)
+        assert sum(len(batch["id"]) for batch in answers.iter_batches()) != COUNT
+        write(log, "looked-at", questions, answers)
+        assert written(log, "looked-at") == IDS
+
     def test_a_block_that_is_reconstructed_differently_during_the_transaction_aborts_it(
         self, log, tmp_path, monkeypatch
     ):
@@ -146,7 +160,7 @@ class TestOnRay:
 
         def encode_and_remember(*arguments):
             result = encode(*arguments)
-            watches.append(result[2][-1].get_config(WATCH_KEY))
+            watches.append(result[2][-1])
             return result
 
         def reconstruct(blocks):

@@ -126,7 +126,7 @@ class ParquetTarget:
         prefix = file_prefix(step)
         while True:
             sink = FilesOfTasks(self._folder.url, self._pipeline, columns, origin, prefix)
-            run_exactly_once(ds.context, partial(ds.write_datasink, sink, **self._options))
+            run_exactly_once(ds, partial(ds.write_datasink, sink, **self._options))
             if not (schemas := set(sink.files.values())):
                 break
             columns = schema_for([field for each in sink.files.values() for field in each])

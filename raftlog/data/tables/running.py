@@ -284,7 +284,7 @@ class TasksTarget(Generic[W]):
             sink = _Sink(files, self._keyed, self._prepare(ds, files), rules)
             if not (missing := sink.predicted_missing_columns()):
                 run = partial(ds.write_datasink, sink, **self._options)
-                run_exactly_once(ds.context, run, in_order=self._keyed is not None)
+                run_exactly_once(ds, run, in_order=self._keyed is not None)
                 if not (missing := sink.result.lacking):
                     return self._finish(ds, files, sink.result)
             new, present = schema_for(missing), pa.schema([]) if files is None else files.columns
