@@ -157,7 +157,7 @@ class ReadEnds:
         if len(held) > _PARTITIONS_NAMED_MAX:
             places += f" and more in {len(held) - _PARTITIONS_NAMED_MAX} other partitions"
         if cluster.identities.is_own_transaction(identity):
-            remedy = "This process has opened the transaction, so end it before you read"
+            remedy = "This process has opened the transaction, so read again once it has ended"
         elif name is not None:
             abort = shell_command("raftlog transactions abort", name, cluster=cluster.name)
             remedy = f"Read again once it has ended. If its producer has died, end it with {abort}"

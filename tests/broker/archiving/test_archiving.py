@@ -503,5 +503,12 @@ def test_readers_are_told_which_records_the_archive_has_lost(monkeypatch: pytest
 
     lost_numbers = range(second.base_offset, second.end_offset)
     others = [number for number in range(host.count) if number not in lost_numbers]
+
+    async def accept() -> None:
+        async with host.log("operator") as log:
+            assert [each.cause for each in await log.accept_loss(TOPIC)] == ["archive"]
+
+    # The object may return, so the queue skips its tasks only with a consent.
+    host.cluster.run(accept(), node="operator")
     assert host.cluster.run(work(), node="worker") == others
     host.close()

@@ -181,7 +181,7 @@ def test_a_read_does_not_wait_for_its_own_process(world):
     keys, seconds = world.read()
     assert keys == [b"before"]
     assert seconds < AT_ONCE_S
-    assert "This process has opened the transaction, so end it before you read" in world.warnings.pop()
+    assert "This process has opened the transaction, so read again once it has ended" in world.warnings.pop()
     world.run(txn.commit(), "reader")
     assert (world.read()[0], world.warnings) == ([b"before", b"open", b"behind"], [])
 
