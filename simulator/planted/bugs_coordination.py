@@ -142,8 +142,8 @@ COORDINATION: Final = (
     _planted(
         "the end offset for read_committed ignores open transactions",
         "raftlog.broker.requests.offsets",
-        "if isolation == rpc.READ_COMMITTED and replica.machine.open:",
-        "if False:",
+        "        await host.outcomes.catch_up(replica)\n    return readable_end(replica, isolation)",
+        "        pass\n    return readable_end(replica, isolation)",
     ),
     _planted(
         "readers are not told which transactions were aborted",
