@@ -14,6 +14,8 @@ from typing import Any, Final
 from raftlog import aio
 from raftlog.broker.partitions.partition_replica import PartitionReplica
 from raftlog.client.admin.health import judge
+from raftlog.net.rpc import RELUCTANCE_RELAPSE
+from raftlog.storage.disk_watchdog import RELAPSE_S
 from simulator.checks.observed_state import Violation
 from simulator.environment.loop import ConditionTimeout, NoProgress
 from simulator.environment.sim_cluster import SimCluster, broker_name
@@ -68,6 +70,10 @@ class OneBadReplica:
                 raise Violation(f"one bad replica: {fault!r} was taken for a worse fault")
         self._demand(self._log.delete_topic(TOPIC), "deleting a topic")
         cluster.loop.kill(_NODE)
+        if any(each.reluctance(broker_id) == RELUCTANCE_RELAPSE for each in cluster.brokers.values()):
+            # After its second disk problem, the broker declines the leadership for a while. A later check
+            # would time out while it waits for the preferred leaders.
+            cluster.loop.run_for(RELAPSE_S)
         cluster.invariants.counts["progress with one bad replica"] += 1
 
     def _leaders(self) -> dict[int, PartitionReplica]:

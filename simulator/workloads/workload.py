@@ -62,6 +62,10 @@ RUSH: Final = "rush"
 RUSH_PARTITIONS: Final = 60
 VISITORS: Final = 6
 QUIET_SECONDS: Final = 120.0
+PROCESSING_SECONDS: Final = 360.0
+"""The time that processors get to catch up. A worker waits for a minute before it gives up an output for a
+missing topic, and waits again if the simulator aborts that batch.
+"""
 PROGRESS_SECONDS: Final = 30.0
 """Within this time a healed quorum must acknowledge a write to every partition."""
 SETTLE_SECONDS: Final = 4.0
@@ -292,7 +296,7 @@ class Workload:
         if self.reads is not None:
             self.reads.finish(self._wait_until)
         if self.processors is not None:
-            self.processors.finish(self._wait_until)
+            self.processors.finish(lambda condition: self._wait_until(condition, PROCESSING_SECONDS))
         if self.pipeline is not None:
             self.pipeline.finish(self._wait_until)
         if self.compacted is not None:
@@ -323,16 +327,16 @@ class Workload:
         self._wait_until(self._all_equal)  # wait again, because there may have been an election
         self._check_replicas()
 
-    def _wait_until(self, condition: Callable[[], bool]) -> None:
+    def _wait_until(self, condition: Callable[[], bool], seconds: float = QUIET_SECONDS) -> None:
         """Run until the condition holds. Meanwhile, restart brokers that exit by themselves, and replace
         those that find out that they were removed from the cluster.
         """
         loop, nemesis = self.cluster.loop, self.nemesis
-        until = loop.time() + QUIET_SECONDS
+        until = loop.time() + seconds
         while not condition():
             if loop.time() > until:
                 raise NoProgress(
-                    f"the condition {condition.__qualname__} did not hold within {QUIET_SECONDS:.0f} s"
+                    f"the condition {condition.__qualname__} did not hold within {seconds:.0f} s"
                 )
             if nemesis.has_ended_processes:
                 nemesis.heal()
