@@ -441,9 +441,11 @@ class InvariantChecker:
         volumes (files of older records).
 
         A replica that was repaired from a peer's snapshot is exempt while it knows that its volumes are
-        incomplete.
+        incomplete. So is a removed replica, because its log is emptied while a truncation may be in progress.
         """
         log, start = view.replica.log, view.group.starts[-1]
+        if log.removed:
+            return
         self._check_archived(view)
         if not cover(log.volumes.listed, start, log.start_offset) and not log.volumes.is_incomplete:
             raise Violation(
