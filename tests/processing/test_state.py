@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import json
 import re
 from collections.abc import Awaitable, Callable, Iterable, Iterator
@@ -12,6 +13,7 @@ import pytest
 
 import raftlog
 from raftlog import EventTime, KeyState, Output, ProcessStats, Record, State, aio, windows
+from raftlog.client.consumer.assignment import Assignment
 from raftlog.errors import ConfigError, ProcessingFailed, StateMismatch
 from raftlog.processing.arguments import describe_work
 from raftlog.processing.state.layout import InputProgress, Progress
@@ -127,6 +129,32 @@ def test_state_survives_a_redeployment_with_another_function(world: StateWorld) 
     world.add("ab")
     world.count()
     assert world.values() == ["a1", "b1", "a2", "a1", "b0", "a2", "b1"]
+
+
+def test_a_bounded_run_ends_if_only_aborted_records_precede_a_newer_one(
+    world: StateWorld, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    find_ends = Assignment.end_offsets
+
+    async def run(log: aio.Log) -> None:
+        async def find_ends_and_write(*args: Any, **kwargs: Any) -> Any:
+            ends = await find_ends(*args, **kwargs)
+            monkeypatch.undo()
+            await write(log, "in", [(b"b", b"", 0)])
+            return ends
+
+        with contextlib.suppress(KeyError):
+            async with log.producer(transactional_id="t") as producer, producer.transaction() as txn:
+                await txn.send("in", b"", b"a")
+                await producer.flush()
+                raise KeyError
+        monkeypatch.setattr(Assignment, "end_offsets", find_ends_and_write)
+        await log.process("in", "out", "g", count, until="end", state=State()).wait()
+
+    world.ask(run)
+    assert world.values() == []
+    world.count()
+    assert world.values() == ["b1"]
 
 
 def test_loading_waits_for_a_former_owner_that_can_still_commit(world: StateWorld) -> None:
