@@ -1,4 +1,7 @@
-"""Damage in records that nobody reads, which only scrubbing can find, and losses that an operator accepts."""
+"""Damages stored records during the simulated year, and accepts their loss as an operator would.
+
+No client reads the damaged records, so only the brokers' scrubbing can find them.
+"""
 
 from __future__ import annotations
 
