@@ -116,8 +116,8 @@ class ReadEnds:
         """Wait for a partition's last stable offset to reach ``wanted``, and return its last value."""
         cluster, request = self._cluster, OpenTransactionsRequest(view.topic_id, view.index)
         attempts = count(1)
+        state, _ = await cluster.call_leader(view, request, timeout=LOOKUP_TIMEOUT_S)
         while True:
-            state, _ = await cluster.call_leader(view, request, timeout=LOOKUP_TIMEOUT_S)
             # The log may have become shorter than `wanted`, if the topic allows unclean elections.
             if state.last_stable >= min(wanted, state.committed) or self._is_abandoned():
                 return state.last_stable
@@ -130,6 +130,10 @@ class ReadEnds:
                 self._held_back.setdefault(identity, []).append(held)
                 return state.last_stable
             await asyncio.sleep(min(next(attempts) * _POLL_STEP_S, _POLL_S_MAX, left_s))
+            # If the leader is lost now, the wait still ends in time, with what the leader has last reported.
+            with suppress(TimeoutError):
+                async with asyncio.timeout_at(deadline + _POLL_S_MAX):
+                    state, _ = await cluster.call_leader(view, request, timeout=LOOKUP_TIMEOUT_S)
 
     async def _transactional_ids(self, timeout: float) -> dict[Identity, str]:
         """Return the transactional ids that the user may see and that the coordinators report in time."""

@@ -196,6 +196,23 @@ def test_idle_timeout_ends_the_wait_with_a_warning(world, group):
     assert len(world.warnings) == 1
 
 
+def test_losing_the_leader_does_not_prolong_the_wait(world):
+    async def find():
+        cluster = cluster_of(world.log_of("reader"))
+        return await ReadEnds(cluster).find((await cluster.topic("t", timeout=5)).partitions, timeout=2)
+
+    async def kill():
+        for broker in list(world.cluster.brokers):
+            world.cluster.kill_broker(broker)
+
+    world.open()
+    world.write(b"behind")
+    world.later(1, kill)
+    ends, seconds = world.timed(find())
+    assert (ends, len(world.warnings)) == ([1], 1)
+    assert 2 <= seconds < 3
+
+
 def test_catch_up_warns_within_its_timeout(world):
     async def load():
         return await world.log_of("reader").table("t").__aenter__()
