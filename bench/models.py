@@ -7,6 +7,7 @@ The others use stand-ins that sleep, and compare with the time that those sleep.
 from __future__ import annotations
 
 import asyncio
+import json
 import logging
 import os
 import statistics
@@ -56,37 +57,37 @@ def embeddings(log: Log, scale: float) -> Metrics:
     ray.cloudpickle.register_pickle_by_value(example)
 
     class Timed(example.Embed):
-        def __call__(self, records: list[Record]) -> list[bytes]:
+        def __call__(self, batch: dict[str, Any]) -> dict[str, Any]:
             began = time.time()
-            vectors = super().__call__(records)
-            times = np.array([began, time.time()]).tobytes()
-            return [times + each for each in vectors]
+            columns = super().__call__(batch)
+            return columns | {
+                "key": batch["key"],
+                "times": np.array([[began, time.time()]] * len(batch["key"])),
+            }
 
-    class ForRayData(Timed):
-        def __call__(self, batch: Any) -> Any:
-            records = [Record("", 0, 0, 0, None, value) for value in batch["value"]]
-            return {"key": batch["key"], "value": np.array(super().__call__(records), dtype=object)}
+    def run_raftlog(name: str) -> dict[bytes, Any]:
+        log.process(
+            "texts", name, name, Timed, (1, 1), "end", batch_format="numpy", schema=example.Text, **settings
+        ).wait()
+        return {each.key or b"": json.loads(each.value) for each in read(log, name)}
 
-    def run_raftlog(name: str) -> dict[bytes, bytes]:
-        log.process("texts", name, name, Timed, (1, 1), "end", **settings).wait()
-        return {each.key or b"": each.value for each in read(log, name)}
-
-    def run_ray_data(_: str) -> dict[bytes, bytes]:
+    def run_ray_data(_: str) -> dict[bytes, Any]:
         pool = ray.data.ActorPoolStrategy(size=1)
-        rows = raftlog.read_topic("texts", log=log).map_batches(ForRayData, compute=pool, **settings)
-        return {row["key"]: row["value"] for row in rows.take_all()}
+        texts = raftlog.read_topic("texts", log=log, schema=example.Text)
+        return {row["key"]: row for row in texts.map_batches(Timed, compute=pool, **settings).take_all()}
 
     text_count, rounds = int(TEXT_COUNT * scale), max(2, int(ROUNDS * scale) // 2 * 2)
-    fill(log, "texts", [text.encode() for text in sorted(example.TEXTS, key=len)[:text_count]])
+    shortest = sorted(example.TEXTS, key=len)[:text_count]
+    fill(log, "texts", [json.dumps({"text": text}).encode() for text in shortest])
     settings: dict[str, Any] = {"fn_constructor_args": [example.MODEL], "batch_size": BATCH_SIZE}
     seconds, vectors = {"raftlog": 0.0, "ray_data": 0.0}, []
     systems = [("raftlog", run_raftlog), ("ray_data", run_ray_data)]
     for number, (system, run) in enumerate([*systems, *reversed(systems)] * (rounds // 2)):
         log.create_topic(f"vectors-{number}")
         found = run(f"vectors-{number}")
-        calls = np.unique([np.frombuffer(value[:16]) for value in found.values()], axis=0)
+        calls = np.unique([row["times"] for row in found.values()], axis=0)
         seconds[system] += calls.max() - calls.min()
-        vectors.append([np.frombuffer(found[b"%d" % i][16:], np.float32) for i in range(text_count)])
+        vectors.append([found[b"%d" % i]["vector"] for i in range(text_count)])
     if (difference := np.abs(np.array(vectors) - vectors[0]).max()) > VECTOR_TOLERANCE:
         raise ValueError(f"both systems must compute the same vectors, but they differ by {difference:.1g}")
     return {f"{name}_texts_per_s": float(rounds * text_count / used) for name, used in seconds.items()}

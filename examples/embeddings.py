@@ -1,6 +1,7 @@
 """Embeds the paragraphs of Python's language reference into a topic, exactly once, on a pool of actors.
 
-Install the model's libraries first: ``pip install onnxruntime "tokenizers<1" huggingface_hub numpy``.
+Install the model's libraries first: ``pip install "raftlog[data]" onnxruntime "tokenizers<1"
+huggingface_hub``.
 """
 
 from pydoc_data.topics import topics
@@ -8,6 +9,7 @@ from pydoc_data.topics import topics
 import numpy as np
 import onnxruntime
 from huggingface_hub import hf_hub_download
+from pydantic import BaseModel
 from tokenizers import Tokenizer
 
 import raftlog
@@ -16,8 +18,17 @@ MODEL = "Xenova/all-MiniLM-L6-v2"  # the ONNX build of sentence-transformers/all
 TEXTS = sorted({text for page in topics.values() for text in page.split("\n\n") if len(text) > 80})
 
 
+class Text(BaseModel):
+    """The value of each record."""
+
+    text: str
+
+
 class Embed:
-    """Turns each text into a unit vector of 384 float32 values. Each worker loads the model once."""
+    """Turns each text into a unit vector of 384 float32 values. Each worker loads the model once.
+
+    The same class works in ``raftlog.read_topic("texts", schema=Text).map_batches(Embed, ...)``.
+    """
 
     def __init__(self, name: str) -> None:
         self.tokenizer = Tokenizer.from_file(hf_hub_download(name, "tokenizer.json"))
@@ -25,13 +36,13 @@ class Embed:
         self.tokenizer.enable_truncation(256)
         self.session = onnxruntime.InferenceSession(hf_hub_download(name, "onnx/model.onnx"))
 
-    def __call__(self, records: list[raftlog.Record]) -> list[bytes]:
-        """Return one vector for each record."""
-        encoded = self.tokenizer.encode_batch([record.value.decode() for record in records])
+    def __call__(self, batch: dict[str, np.ndarray]) -> dict[str, np.ndarray]:
+        """Return a column with one vector for each text."""
+        encoded = self.tokenizer.encode_batch(batch["text"].tolist())
         ids, mask = np.array([each.ids for each in encoded]), np.array([e.attention_mask for e in encoded])
         inputs = {"input_ids": ids, "attention_mask": mask, "token_type_ids": np.zeros_like(ids)}
         sums = (self.session.run(None, inputs)[0] * mask[:, :, None]).sum(axis=1)
-        return [(row / np.linalg.norm(row)).astype(np.float32).tobytes() for row in sums]
+        return {"vector": (sums / np.linalg.norm(sums, axis=1, keepdims=True)).astype(np.float32)}
 
 
 if __name__ == "__main__":
@@ -40,9 +51,18 @@ if __name__ == "__main__":
         log.create_topic(topic, partitions=4, exist_ok=True)
     with log.producer() as producer:
         for number, text in enumerate(TEXTS):
-            producer.send("texts", text.encode(), key=b"%d" % number)
+            producer.send("texts", Text(text=text), key=number)
     # Without until="end", the pool follows the topic as it grows, and scales with its load.
     work = log.process(
-        "texts", "vectors", "embed", Embed, (1, 2), "end", fn_constructor_args=[MODEL], batch_size=32
+        "texts",
+        "vectors",
+        "embed",
+        Embed,
+        workers=(1, 2),
+        until="end",
+        fn_constructor_args=[MODEL],
+        batch_size=32,
+        batch_format="numpy",
+        schema=Text,
     )
     print(work.wait())

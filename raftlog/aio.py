@@ -22,11 +22,11 @@ import contextlib
 import os
 import sys
 import weakref
-from collections.abc import AsyncGenerator, Callable, Iterable, Mapping
+from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequence
 from datetime import datetime
 from pathlib import Path
 from types import TracebackType
-from typing import Any, Literal, Self, Unpack
+from typing import TYPE_CHECKING, Any, Literal, Self, Unpack
 from uuid import UUID
 
 from raftlog.api import connect as clusters
@@ -67,7 +67,7 @@ from raftlog.processing.mirror.arguments import plan_mirror
 from raftlog.processing.mirror.destination import prepare_destination
 from raftlog.processing.pipeline import AioPipelineProcessing
 from raftlog.processing.sources.task_source import source_for
-from raftlog.processing.stages import PlannedStage, plan_stages
+from raftlog.processing.stages import PlannedStage, plan_stages, with_batch_format
 from raftlog.processing.state_table import AioStateTable, StateFormat
 from raftlog.queues.aio_queue import Queue
 from raftlog.queues.dead_letter_admin import DeadLetter, DeadLetterAdmin, LetterOutcome, Letters
@@ -79,6 +79,9 @@ from raftlog.restoring.methods import RestoreMethods
 from raftlog.serde import Serde, json
 from raftlog.util.names import flatten_topic_names, validate_topic_name
 from raftlog.util.units import Size, Span, seconds_of
+
+if TYPE_CHECKING:
+    from raftlog.schemas.schema_arguments import Schema
 
 __all__ = [
     "Consumer",
@@ -316,6 +319,10 @@ class Log(
         fn: Callable[..., Any],
         workers: int | tuple[int, int] = 1,
         until: Literal["end", "drain"] | None = None,
+        *,
+        batch_format: Literal["numpy", "pandas", "pyarrow"] | None = None,
+        schema: Schema | None = None,
+        record_columns: Sequence[str] | None = None,
         **settings: Unpack[ProcessSettings],
     ) -> Processing:
         """Process records on the running event loop, like :meth:`raftlog.Log.process`.
@@ -325,6 +332,7 @@ class Log(
         """
         _check_single_worker(workers)
         stages = plan_stages(source, sink, group, fn, until, settings)
+        stages = with_batch_format(stages, batch_format, schema, record_columns)
         warn_if_actor_options(stages[-1].work)
 
         def start(stage: PlannedStage) -> Processing:

@@ -12,6 +12,7 @@ read.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
@@ -32,7 +33,11 @@ PREFIX: Final = "value_"
 """The prefix for a value field whose name collides with one of the record's columns."""
 RESERVED: Final = frozenset({*(f"_{name}" for name in RECORD), ERROR, RAW_KEY})
 """The column names that never hold a field of the value."""
+PLAIN_COLUMNS: Final = tuple(name for name in SCHEMA.names if name != "value")
+"""The record's columns that a read with a schema has by default."""
 _PLAIN: Final = frozenset(SCHEMA.names)
+
+logger = logging.getLogger("raftlog.data")
 
 
 @dataclass(frozen=True)
@@ -131,6 +136,17 @@ class Naming:
         return (
             found if len({*found}) == len(found) else list(columns)
         )  # Keep the original names if a new name would collide with a column that the user's program added.
+
+
+def warn_of_displaced(field: str) -> None:
+    """Warn that a field of the values does not have the column with its own name."""
+    logger.warning(
+        "field %r of the values is in column %r. To keep the field's own name, pass record_columns=[…] "
+        "instead of columns=; the record's columns then begin with an underscore. Tables always get those "
+        "names, unless they already use the current ones",
+        field,
+        PREFIX + field,
+    )
 
 
 def column_for(field: str, fields: Collection[str], columns: Collection[str]) -> str:

@@ -13,8 +13,9 @@ from raftlog.data.lineage import Origin, keep_nans_through_numpy, origin_of
 from raftlog.data.naming import check_record_columns
 from raftlog.data.ray_internals import operators_of
 from raftlog.data.source import TopicDatasource, sources_of
-from raftlog.data.surveying import Seen, survey
+from raftlog.data.surveying import survey
 from raftlog.data.unfit import dead_letter_newly_invalid_records
+from raftlog.schemas.shapes import Seen
 from raftlog.schemas.siblings import base_of, field_paths
 
 if TYPE_CHECKING:

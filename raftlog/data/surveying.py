@@ -6,25 +6,21 @@ read without any value takes its columns from a sample, the topic's latest recor
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from copy import deepcopy
 from math import ceil
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import TYPE_CHECKING, Final
 
 from raftlog.api.extension import client_of, connect
 from raftlog.data.planning import estimate_sizes
 from raftlog.data.reading import read_span
 from raftlog.data.spans import Span, split_spans
 from raftlog.schemas.framing import without_ids
-from raftlog.schemas.shapes import Objects
+from raftlog.schemas.shapes import Objects, Seen
 
 if TYPE_CHECKING:
     from raftlog.api.extension import Bootstrap, Log
 
-Seen: TypeAlias = Mapping[str, Objects]
-"""Summaries of the JSON objects seen so far, from which schemas are inferred. The dict has an entry "value"
-if the values have no schema, and an entry "key" if the keys have none.
-"""
 
 TASK_BYTES: Final = 32 * 1024 * 1024
 """The input size per scan task. Smaller inputs are scanned in the calling process, which is faster than a

@@ -8,10 +8,10 @@ from __future__ import annotations
 
 import dataclasses
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import KW_ONLY, dataclass, replace
 from functools import cached_property
-from typing import TYPE_CHECKING, Final, Literal, NamedTuple, TypeAlias
+from typing import Final, Literal, NamedTuple, TypeAlias
 
 import pyarrow.compute as pc
 
@@ -35,13 +35,10 @@ from raftlog.schemas.inferring import (
 )
 from raftlog.schemas.json_schema import JsonSchema
 from raftlog.schemas.keys import Keys
-from raftlog.schemas.shapes import Objects
+from raftlog.schemas.shapes import Objects, Seen
 from raftlog.schemas.siblings import alias_of
 from raftlog.schemas.table_rules import TableRules
 from raftlog.schemas.value_schema import ValueSchema, decode_nullable, spread, take_rows
-
-if TYPE_CHECKING:
-    from raftlog.data.surveying import Seen
 
 logger = logging.getLogger("raftlog.data")
 
@@ -221,6 +218,26 @@ class TypedValues:
         columns, keys, invalid_rows = self.decode(table)
         if invalid_rows and self.on_error == "raise":
             raise _error(table, *min(invalid_rows.items()))
+        if invalid_rows and self.on_error == "column":
+            logger.warning(
+                "%s. In this block, %d of %d records do not match the schema. Their fields are null, "
+                "and column %s has the reason",
+                _error(table, *min(invalid_rows.items())).message,
+                len(invalid_rows),
+                len(table),
+                ERROR,
+            )
+        found = self._output_table(table, columns, keys, invalid_rows)
+        return _without(found, invalid_rows) if self.on_error == "dead-letters" else found
+
+    def convert_matching(self, table: pa.Table) -> tuple[pa.Table, dict[int, str]]:
+        """Convert only the records that match the schema. Also return the error of each other row."""
+        columns, keys, invalid_rows = self.decode(table)
+        return _without(self._output_table(table, columns, keys, invalid_rows), invalid_rows), invalid_rows
+
+    def _output_table(
+        self, table: pa.Table, columns: pa.StructArray, keys: pa.Array | None, invalid_rows: dict[int, str]
+    ) -> pa.Table:
         values = table.column("value")
         own = dict(zip(table.column_names, table.columns, strict=True)) | {TOMBSTONE: values.is_null()}
         made = {
@@ -234,21 +251,15 @@ class TypedValues:
             made.setdefault(VALUE, raw)
             if keys is not None:
                 made[RAW_KEY] = pc.if_else(keys.is_null(), own["key"], pa.scalar(None, pa.binary()))
-            if invalid_rows:
-                logger.warning(
-                    "%s. In this block, %d of %d records do not match the schema. Their fields are null, "
-                    "and column %s has the reason",
-                    _error(table, *min(invalid_rows.items())).message,
-                    len(invalid_rows),
-                    len(table),
-                    ERROR,
-                )
         if self.has_places:
             made[PLACE_COLUMN] = table.select(_PLACE).to_struct_array()
-        found = pa.Table.from_arrays([*made.values()], schema=self.arrow_schema)
-        if invalid_rows and self.on_error == "dead-letters" and made:
-            return found.take(pa.array(np.delete(np.arange(len(found)), [*invalid_rows])))
-        return found
+        return pa.Table.from_arrays([*made.values()], schema=self.arrow_schema)
+
+
+def _without(table: pa.Table, rows: Collection[int]) -> pa.Table:
+    if not rows or not table.num_columns:
+        return table
+    return table.take(pa.array(np.delete(np.arange(len(table)), [*rows])))
 
 
 def _with_names_kept(seen: Objects, types: dict[str, pa.DataType], survey: Callable[[Seen], Seen]) -> Objects:

@@ -8,17 +8,16 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, get_args
 
-from raftlog.data.naming import PREFIX, check_record_columns
-from raftlog.data.surveying import Seen, survey, survey_latest
+from raftlog.data.naming import PLAIN_COLUMNS, check_record_columns, warn_of_displaced
+from raftlog.data.surveying import survey, survey_latest
 from raftlog.data.typed import OnError, TypedValues
 from raftlog.errors import ConfigError, OffsetOutOfRange
-from raftlog.record.columns import SCHEMA
 from raftlog.schemas.inferring import check_objects, schema_for
 from raftlog.schemas.keys import Keys
 from raftlog.schemas.registry import Registry
 from raftlog.schemas.registry_client import UnknownSchema
 from raftlog.schemas.schema_arguments import schema_of
-from raftlog.schemas.shapes import Objects
+from raftlog.schemas.shapes import Objects, Seen
 from raftlog.schemas.siblings import base_of, field_paths
 from raftlog.schemas.value_schema import ValueSchema
 
@@ -55,7 +54,7 @@ def make_schema_resolver(
             )
         return None
     if record_columns is None:
-        plain = [name for name in SCHEMA.names if name != "value"] if columns is None else columns
+        plain = PLAIN_COLUMNS if columns is None else columns
         return SchemaResolver(schema, topics, plain, on_error, (), key_schema, is_stream)
     if columns is not None:
         raise ConfigError("record_columns= and columns= are mutually exclusive")
@@ -179,14 +178,7 @@ class SchemaResolver:
         )
         for field in typed.naming.displaced:
             if self._is_first_warning(field):
-                logger.warning(
-                    "field %r of the values is in column %r of this Dataset. To keep the field's own "
-                    "name, pass record_columns=[…] instead of columns=; the record's columns then begin "
-                    "with an underscore. Tables always get those names, unless they already use the "
-                    "current ones",
-                    field,
-                    PREFIX + field,
-                )
+                warn_of_displaced(field)
         return typed
 
     def _warn_of_other_topics(self, schema: ValueSchema) -> None:

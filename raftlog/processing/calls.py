@@ -17,7 +17,7 @@ from typing import Any, Final
 from raftlog.client.consumer.group_membership import AfterJoining
 from raftlog.client.work.runner import Convert, Raised
 from raftlog.client.work.work import ProcessStats, Work
-from raftlog.processing.batch_call import BatchCall
+from raftlog.processing.batch_call import batch_call
 from raftlog.processing.call_outcomes import CallOutcomes
 from raftlog.processing.call_queue import CallQueue
 from raftlog.processing.call_watch import CallWatch
@@ -50,6 +50,7 @@ class Calls:
     def __init__(
         self, work: Work, caller: Caller, check: OutputCheck, stats: ProcessStats, random: Random
     ) -> None:
+        self._work = work
         config = self._config = work.config
         self.caller: Final = caller
         self.check: Final = check
@@ -275,7 +276,7 @@ class Calls:
     async def _call_as_batch(self, items: list[Item[Any]], ticket: Ticket, watch: CallWatch) -> None:
         """Make one call for these items. If it raises, halve them, to isolate the failing records."""
         self._stats.retries += sum(item.attempts > 0 for item in items)
-        batch = BatchCall(self.caller.function, self.converter)
+        batch = batch_call(self.caller.function, self.converter, self._work)
         records = [item.record for item in items]
         await wait_for_calls(watch, self.caller.call_each(watch, batch.call, [records], batch.convert))
         if not watch.results:  # the function has cancelled all tasks of its event loop, including this one

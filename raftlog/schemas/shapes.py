@@ -10,11 +10,11 @@ shape already covers, so only the remaining values are examined in Python.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import reduce
 from operator import or_
-from typing import Annotated, Any, Final, Literal
+from typing import Annotated, Any, Final, Literal, TypeAlias
 
 import msgspec
 
@@ -189,6 +189,12 @@ class Objects:
 
     def _decoder(self) -> Callable[[bytes], Any]:
         return msgspec.json.Decoder(_struct(self.fields) if self.has_any else None).decode
+
+
+Seen: TypeAlias = Mapping[str, Objects]
+"""Summaries of the JSON objects seen so far, from which schemas are inferred. The dict has an entry "value"
+if the values have no schema, and an entry "key" if the keys have none.
+"""
 
 
 def _check(value: Any) -> None:
