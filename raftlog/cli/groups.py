@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from raftlog.api.log import Log
     from raftlog.client.admin.descriptions import GroupDescription
     from raftlog.client.admin.groups import ResetTo
+    from raftlog.client.admin.stages import StageRow
     from raftlog.record.types import TopicPartition
 
 app = typer.Typer(help="List, describe, delete, reset and rewind consumer groups.", no_args_is_help=True)
@@ -90,25 +91,53 @@ def list_groups(
 def describe(
     ctx: typer.Context, group: GroupArgument, cluster: ClusterOption = "default", as_json: JsonOption = False
 ) -> None:
-    """Show what a group's processor is doing, the group's dead letters and members, and its committed offset
+    """Show each stage of a group's processor, the group's dead letters and members, and its committed offset
     and lag in each partition.
     """
+    from msgspec.structs import asdict
+
+    from raftlog.client.admin.stages import describe_stages
 
     with connected(ctx, cluster) as log:
         described = [log.describe_group(group)]
-        for stage in [] if as_json else PipelineLayout.find(group, log.topics()).stages:
+        for stage in PipelineLayout.find(group, log.topics()).stages:
             # Each ``regroup`` stage of a pipeline has its own consumer group. Skip a stage that has not
             # started yet, because its group does not exist.
             with suppress(UnknownGroup):
                 described.append(log.describe_group(stage))
         stored = [None if as_json else _stored_late_records(log, each) for each in described]
+    stages = describe_stages(described)
     if as_json:
-        print_json(described[0])
+        print_json(asdict(described[0]) | {"stages": stages})
         return
+    if stages:
+        _print_stages(stages)
     for each, late in zip(described, stored, strict=True):
         if each is not described[0]:
             console().print("\nearlier stage: ", end="")
         _print_group(each, cluster, late)
+
+
+def _print_stages(stages: list[StageRow]) -> None:
+    figures = ("workers", "in/s", "out/s", "lag", "busy")
+    names = ("function", "reads", "writes")
+    rows = Table("stage", *names, *figures, "", right=frozenset(figures), names=names)
+    numbers = {each.sink: f"stage {number}" for number, each in enumerate(stages[:-1], 1)}
+    for number, each in enumerate(stages, 1):
+        rates = (each.records_in_per_s, each.records_out_per_s)
+        rows.add_row(
+            str(number),
+            each.function or "-",
+            ", ".join(numbers.get(topic, topic) for topic in each.sources),
+            each.sink if each is stages[-1] and each.sink else "-",
+            str(each.workers),
+            *("-" if rate is None else f"{rate:,.0f}" for rate in rates),
+            f"{each.lag:,}",
+            "-" if each.busy is None else f"{each.busy:.0%}",
+            "slowest" if each.holds_back else "",
+        )
+    console().print(rows, markup=False)
+    console().print()
 
 
 def _print_group(group: GroupDescription, cluster: str = "default", late: LateRecords | None = None) -> None:
@@ -210,7 +239,8 @@ def _status_lines(group: GroupDescription, cluster: str) -> Iterator[str]:
         state = f"{processor.state} for {since}" if wording is None else wording.format(since)
         yield f"processor: {state}" + (f", at {processor.record}" if processor.record else "")
         if processor.error is not None:
-            yield f"last error, {format_rounded_duration(processor.error_age_s or 0)} ago: {processor.error}"
+            what = "last error" if processor.has_current_error else "an earlier error has passed"
+            yield f"{what}, {format_rounded_duration(processor.error_age_s or 0)} ago: {processor.error}"
         if (times := processor.event_time) is not None:
             recent = f"{times.recent_late:,} of {times.recent_records:,} in the last five minutes"
             late = LateRecords(

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Sequence
 from operator import attrgetter
-from typing import Annotated, Final
+from typing import Annotated, Any, Final
 
 import msgspec
 from aiohttp import web
@@ -14,12 +14,14 @@ from msgspec import Meta
 from raftlog.api.extension import cluster_of
 from raftlog.client.admin.descriptions import GroupDescription, GroupOffsetDescription
 from raftlog.client.admin.groups import GroupAdmin, ResetTo
+from raftlog.client.admin.stages import describe_stages, processor_state
 from raftlog.console.listing import OFFSET_MAX, int_param, paginate
-from raftlog.console.sampler import Sampler
+from raftlog.console.sampler import Sample, Sampler
 from raftlog.console.series import POINTS_MAX, Series
 from raftlog.console.site import SITE, decode_body, json_response
 from raftlog.errors import ConfigError, UnknownGroup
 from raftlog.record.gap import offsets_between
+from raftlog.record.pipeline_layout import internal_topic_of, late_topic_of, pipeline_of_stage
 
 routes = web.RouteTableDef()
 
@@ -42,8 +44,6 @@ class GroupRow(msgspec.Struct, frozen=True):
 
     In a partition without a committed offset, lag is counted from the first record. The label is "not
     committed" or "partly committed", or empty if the group has committed all its offsets.
-
-    The value is "not committed" or "partly committed", or empty if the group has committed all its offsets.
     """
     trend: float | None
     """The growth of the lag in records per second, or None until there are two samples."""
@@ -62,47 +62,51 @@ async def groups(request: web.Request) -> web.Response:
     """Return one page of the list of consumer groups."""
     site = request.app[SITE]
     sample = await site.latest_sample()
-    sorts = {
-        "name": lambda group: group.name,
-        "state": lambda group: group.state,
-        "members": lambda group: len(group.members),
-        "lag": lambda group: group.lag,
-        "dead": _dead,
-        "trend": lambda group: _growth_per_s(site.sampler.lag.get(group.name)),
-    }
     found = paginate(
         request,
-        sample.groups.values(),
-        lambda group: " ".join([group.name, *_topics(group)]),
-        sorts,
-        lambda group: _row(group, site.sampler),
+        sample.pipelines.values(),
+        lambda stages: " ".join([stages[0].name, *_topics(stages)]),
+        {
+            "name": lambda stages: stages[0].name,
+            "state": lambda stages: stages[0].state,
+            "members": lambda stages: sum(len(each.members) for each in stages),
+            "lag": lambda stages: sum(each.lag for each in stages),
+            "dead": _dead,
+            "trend": lambda stages: _growth_per_s(site.sampler.lag.get(stages[0].name)),
+        },
+        lambda stages: _row(stages, site.sampler),
     )
     return json_response(found)
 
 
-def _topics(group: GroupDescription) -> list[str]:
-    return sorted({each.topic for each in group.offsets})
+def _topics(stages: Sequence[GroupDescription]) -> list[str]:
+    """Return the topics that a pipeline reads, without those between its stages."""
+    internal = {internal_topic_of(group.name) for group in stages}
+    return sorted({each.topic for group in stages for each in group.offsets} - internal)
 
 
-def _row(group: GroupDescription, sampler: Sampler, history: int = SPARKLINE_POINTS) -> GroupRow:
-    series = sampler.lag.get(group.name)
+def _row(stages: Sequence[GroupDescription], sampler: Sampler, history: int = SPARKLINE_POINTS) -> GroupRow:
+    """Summarize a group together with its stages, which follow it in ``stages``."""
+    series = sampler.lag.get(stages[0].name)
     return GroupRow(
-        group.name,
-        group.state,
-        len(group.members),
-        _topics(group),
-        group.lag,
-        group.doubt,
+        stages[0].name,
+        stages[0].state,
+        sum(len(each.members) for each in stages),
+        _topics(stages),
+        sum(each.lag for each in stages),
+        stages[0].doubt,
         _growth_per_s(series),
         [] if series is None else series.points(history),
-        None if group.processor is None else group.processor.state,
-        _dead(group),
-        group.held_back,
+        processor_state(stages),
+        _dead(stages),
+        sum(each.held_back for each in stages),
     )
 
 
-def _dead(group: GroupDescription) -> int | None:
-    return None if group.dead_letters is None else sum(each.count for each in group.dead_letters)
+def _dead(stages: Sequence[GroupDescription]) -> int | None:
+    if any(group.dead_letters is None for group in stages):
+        return None
+    return sum(each.count for group in stages for each in group.dead_letters or ())
 
 
 def _growth_per_s(series: Series | None) -> float | None:
@@ -159,14 +163,17 @@ async def group(request: web.Request) -> web.Response:
     for each in found.offsets:
         by_topic[each.topic] += each.lag
         by_member[each.member_id] += each.lag
+    stages = sample.with_stages(found)
     return json_response(
         {
-            "summary": _row(found, site.sampler, POINTS_MAX),
+            "summary": _row(stages, site.sampler, POINTS_MAX),
+            "pipeline": _pipeline(sample.pipelines.get(pipeline_of_stage(name) or name, stages), sample),
+            "has_current_error": found.processor is not None and found.processor.has_current_error,
             "epoch": found.epoch,
             "assignor": found.assignor,
             "protocol": found.protocol,
             "processor": found.processor,
-            "dead_letters": found.dead_letters,
+            "dead_letters": [each for stage in stages for each in stage.dead_letters or ()],
             "members": [
                 {
                     "id": member.member_id,
@@ -182,6 +189,20 @@ async def group(request: web.Request) -> web.Response:
             "offsets": offsets,
         }
     )
+
+
+def _pipeline(stages: Sequence[GroupDescription], sample: Sample) -> dict[str, Any] | None:
+    """Return what the diagram of a pipeline shows, or None if the group is not one."""
+    rows = describe_stages(stages)
+    if not rows:
+        return None
+    late = sample.topics.get(late_topic_of(stages[0].name))
+    return {
+        "name": stages[0].name,
+        "stages": rows,
+        "dead_letters": [each for stage in stages for each in stage.dead_letters or () if each.count],
+        "late": late and {"topic": late.name, "count": sum(each.records for each in late.partitions)},
+    }
 
 
 _OFFSET_SORTS: Final = {

@@ -66,7 +66,7 @@ async def overview(request: web.Request) -> web.Response:
             "internal": internal,
             "records": sum(each.records for each in partitions),
             "size_bytes": sum(each.size_bytes for each in partitions),
-            "groups": len(sample.groups),
+            "groups": len(sample.pipelines),
             "dead": sum(dead.values()) if dead else None,
             "dead_in_queues": not by_topic or any(each.dead for each in sample.queues),
             "traffic": {name: series.points() for name, series in site.sampler.traffic.items()},

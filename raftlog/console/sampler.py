@@ -17,6 +17,7 @@ from raftlog.client.admin.groups import GroupAdmin, Span
 from raftlog.client.admin.health import Health, Problem, judge, survey_readers, unsaved_s
 from raftlog.client.admin.queues import QueueDescription
 from raftlog.client.admin.rates import Rates, broker_rates, partition_rates
+from raftlog.client.admin.stages import by_pipeline
 from raftlog.client.admin.topics import Admin
 from raftlog.console.series import Series
 from raftlog.errors import RaftlogError
@@ -82,6 +83,15 @@ class Sample:
         for (topic, _), rate in self.records.items():
             rates[topic] = rates.get(topic, 0.0) + rate
         return rates
+
+    @cached_property
+    def pipelines(self) -> dict[str, list[GroupDescription]]:
+        """Maps each group that is not a stage of another to itself, followed by the groups of its stages."""
+        return {stages[0].name: stages for stages in by_pipeline(list(self.groups.values()))}
+
+    def with_stages(self, group: GroupDescription) -> list[GroupDescription]:
+        """Return the group, followed by the groups of its stages if it has any."""
+        return self.pipelines.get(group.name, [group])
 
     @cached_property
     def readers(self) -> dict[str, list[Reader]]:
@@ -251,7 +261,8 @@ class Sampler:
         for topic, rate in sample.topic_rates.items():
             _series(self.records, topic, RECENT_S).add(sample.at, rate)
         for group in sample.groups.values():
-            _series(self.lag, group.name, HOUR_S).add(sample.at, group.lag)
+            lag = sum(each.lag for each in sample.with_stages(group))
+            _series(self.lag, group.name, HOUR_S).add(sample.at, lag)
             for each in group.offsets:
                 key = (group.name, each.topic, each.partition)
                 _series(self.partition_lag, key, HOUR_S).add(sample.at, each.lag)

@@ -16,6 +16,7 @@ from raftlog.console.listing import paginate
 from raftlog.console.sampler import Sample
 from raftlog.console.settings import setting_rows
 from raftlog.console.site import SITE, json_response
+from raftlog.record.pipeline_layout import late_topic_of, pipeline_of_stage
 from raftlog.util.units import format_setting
 
 routes = web.RouteTableDef()
@@ -81,10 +82,27 @@ def _rows(sample: Sample) -> list[TopicRow]:
 
 def _readers(topic: str, sample: Sample) -> list[ReaderRow]:
     """Return the groups and queues that read ``topic``, sorted by lag in descending order."""
-    found = [ReaderRow(each.group, each.lag, each.doubt) for each in sample.readers.get(topic, [])]
+    readers = sample.readers.get(topic, [])
+    found = [ReaderRow(_pipeline_name(each.group, sample), each.lag, each.doubt) for each in readers]
     queues = sample.queues_by_topic.get(topic, [])
     found += [ReaderRow(each.group, each.size, "", True, each.dead) for each in queues]
     return sorted(found, key=lambda each: -each.lag)
+
+
+def _writers(topic: str, sample: Sample) -> list[str]:
+    """Return the pipelines that write their results, dead letters or late records to ``topic``."""
+    found = set()
+    for group in sample.groups.values():
+        if group.processor is not None:
+            dead = [each.dead_letter_topic for each in group.dead_letters or ()]
+            if topic in (group.processor.sink, late_topic_of(group.name), *dead):
+                found.add(_pipeline_name(group.name, sample))
+    return sorted(found)
+
+
+def _pipeline_name(group: str, sample: Sample) -> str:
+    """Return the name under which the list of groups shows this group."""
+    return group if group in sample.pipelines else pipeline_of_stage(group) or group
 
 
 def _row(topic: TopicDescription, sample: Sample) -> TopicRow:
@@ -161,6 +179,7 @@ async def topic(request: web.Request) -> web.Response:
             "summary": _row(found, sample),
             "topic_id": found.topic_id,
             "groups": _readers(name, sample),
+            "writers": _writers(name, sample),
             "settings": setting_rows(TopicConfig, found.config),
             "traffic": [] if series is None else series.points(),
             "partitions": partitions,

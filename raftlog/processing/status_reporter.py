@@ -8,19 +8,21 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections import deque
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
-from typing import Final
+from typing import Final, Protocol
 
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.coordinators import GROUPS_TOPIC, coordinator
 from raftlog.client.work.dead_letters import format_error
-from raftlog.client.work.work import Work
+from raftlog.client.work.work import ProcessStats, Work
 from raftlog.errors import IncompatibleVersion, PermissionDenied, RaftlogError
 from raftlog.net.connection import RpcConnection
 from raftlog.net.rpc_processors import ReportWorkerRequest
+from raftlog.processing.regroup_functions import name_of_function
 from raftlog.record.time_status import TimeStatus
 from raftlog.record.worker_status import (
     FAILED,
@@ -38,6 +40,8 @@ log = logging.getLogger("raftlog.client")
 
 _CHECK_INTERVAL_S: Final = 1.0
 """How often the reporter checks whether the worker's state has changed."""
+_RATE_SAMPLES: Final = 20
+"""Rates are averaged over this many checks, so that they cover several commits of a slow function."""
 _TIMEOUT_S: Final = 30.0
 _LAST_REPORT_TIMEOUT_S: Final = 1.0
 """The longest time by which the last report may delay the end of a worker."""
@@ -45,22 +49,31 @@ _DENIED_PAUSE_S: Final = 300.0
 """How long to send nothing to a broker that has denied a report, since each denial is audited."""
 
 
+class ReportedWorker(Protocol):
+    """What the reporter reads from a worker."""
+
+    stats: ProcessStats
+
+    def activity(self) -> Activity: ...
+    def time_status(self) -> TimeStatus | None: ...
+    def busy_s(self) -> float: ...
+
+
 @asynccontextmanager
 async def reporting_status(
     cluster: ClusterClient,
     work: Work,
-    activity: Callable[[], Activity],
+    function: object,
+    worker: ReportedWorker,
     is_stopping: Callable[[], bool],
-    event_time: Callable[[], TimeStatus | None],
 ) -> AsyncIterator[None]:
     """Report the worker's activity while the block runs, and then report how the block has ended.
 
     Args:
-        activity: Returns what the worker is doing.
+        function: The ``fn`` of the worker's stage.
         is_stopping: Returns whether the worker was told to stop.
-        event_time: Returns the worker's watermarks and late records, or None if it has no event time.
     """
-    reporter = _Reporter(cluster, work, activity, event_time)
+    reporter = _Reporter(cluster, work, function, worker)
     try:
         yield
     except Exception as error:
@@ -75,17 +88,12 @@ async def reporting_status(
 class _Reporter:
     """Sends one worker's reports to every broker that could become the coordinator of its group."""
 
-    def __init__(
-        self,
-        cluster: ClusterClient,
-        work: Work,
-        activity: Callable[[], Activity],
-        event_time: Callable[[], TimeStatus | None],
-    ) -> None:
-        self._event_time = event_time
+    def __init__(self, cluster: ClusterClient, work: Work, function: object, worker: ReportedWorker) -> None:
         self._cluster = cluster
         self._work = work
-        self._activity = activity
+        self._worker = worker
+        self._samples: deque[tuple[float, ...]] = deque(maxlen=_RATE_SAMPLES)
+        """The time, the records in and out, and the busy seconds, at each of the latest checks."""
         is_queue = work.config.order != "partition"
         self._setup = ProcessorSetup(
             work.source[:SOURCES_MAX],
@@ -93,6 +101,7 @@ class _Reporter:
             work.config.dead_letters,
             is_queue or work.consumer_config().auto_offset_reset == "earliest",
             work.sink,
+            _wire_text(name_of_function(function)),
         )
         self._sending: dict[int, asyncio.Task[None]] = {}
         """The latest report to each broker, which may still be in flight."""
@@ -149,28 +158,33 @@ class _Reporter:
         return list(view.replicas)
 
     def _current_report(self) -> WorkerReport:
-        now = self._activity()
-        return WorkerReport(
-            now.state,
-            max(now.for_s, 0.0),
-            _wire_text(now.record),
-            _wire_text(now.error),
-            max(now.error_age_s, 0.0),
-            now.skipped,
-            now.skipped_stored,
-            now.state_entries,
-            now.state_bytes,
-            now.has_tried_all,
-            now.has_scattered_keys,
-            _wire_text(now.doubt),
+        now = self._worker.activity()
+        return replace(
+            WorkerReport(*astuple(now), *self._measure_rates()),
+            for_s=max(now.for_s, 0.0),
+            record=_wire_text(now.record),
+            error=_wire_text(now.error),
+            error_age_s=max(now.error_age_s, 0.0),
+            doubt=_wire_text(now.doubt),
         )
+
+    def _measure_rates(self) -> list[float]:
+        """Return the recent records in and out per second and the busy share, or nothing at the start."""
+        stats, now = self._worker.stats, asyncio.get_running_loop().time()
+        latest = (stats.records_in, stats.records_out, self._worker.busy_s())
+        self._samples.append((now, *latest))
+        since, *earliest = self._samples[0]
+        if now - since < _CHECK_INTERVAL_S:
+            return []
+        rates = [max(last - first, 0) / (now - since) for first, last in zip(earliest, latest, strict=True)]
+        return [*rates[:2], min(rates[2], 1.0)]
 
     async def _send(self, broker_id: int, report: WorkerReport) -> None:
         clock, work = asyncio.get_running_loop().time, self._work
         if clock() < self._paused_until.get(broker_id, 0.0):
             return
         request = ReportWorkerRequest(
-            work.group, work.name[-TEXT_CHARS_MAX:], self._setup, report, self._event_time()
+            work.group, work.name[-TEXT_CHARS_MAX:], self._setup, report, self._worker.time_status()
         )
         with suppress(RaftlogError):  # the next report follows within seconds
             connection = await self._cluster.connections.to(broker_id)

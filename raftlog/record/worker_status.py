@@ -102,6 +102,11 @@ class WorkerReport(msgspec.Struct, frozen=True, array_like=True):
     has_tried_all: bool = False
     has_scattered_keys: bool = False
     doubt: str | None = None
+    records_in_per_s: float | None = None
+    """The worker's recent throughput. This and the next two fields are None until it has been measured."""
+    records_out_per_s: float | None = None
+    busy: float | None = None
+    """The share of the recent time, from 0 to 1, in which the worker has processed records."""
 
     def aged(self, seconds: float) -> WorkerReport:
         """Return the report as it reads ``seconds`` after it was made."""
@@ -121,6 +126,8 @@ class ProcessorSetup(msgspec.Struct, frozen=True, array_like=True):
     starts_at_earliest: bool = True
     """Whether the workers read a partition from its first record if the group has no offset in it."""
     sink: str | None = None
+    function: str | None = None
+    """The name of the function or class, or a description of the window or join."""
 
 
 class RecentCount(NamedTuple):

@@ -11,7 +11,7 @@ import pytest
 from kafka import KafkaConsumer
 from waiting import until
 
-from raftlog import Log
+from raftlog import Log, regroup
 from raftlog.processing.process_loop import ProcessLoop
 from raftlog.record.worker_status import Activity
 from raftlog.testing.local_cluster import LocalCluster
@@ -175,3 +175,26 @@ def test_describe_shows_a_processor_and_keeps_its_error_as_text(run, cluster, mo
     assert ok(run("health", "--ready")) == "ready\n"
     ok(run("dead-letters", "remove", name, "--all", "--yes"))
     assert json.loads(ok(run("groups", "describe", name, "--json")))["dead_letters"] == []
+
+
+@pytest.mark.slow
+def test_describe_has_one_row_for_each_stage(run: Run, cluster: LocalCluster) -> None:
+    def keep(record):
+        return record.value
+
+    keep.__name__ = "[bold]keep\x1b"
+    with Log(cluster.bootstrap) as log:
+        for topic in ("views", "kept"):
+            log.create_topic(topic)
+        ok(run("produce", "views", input='{"page": "a"}\n'))
+        log.process(regroup("views", key="page"), "kept", "stages", keep, until="end").wait()
+    text = ok(run("groups", "describe", "stages"))
+    assert rows(text, "1")[0][:5] == ["1", "regroup", "by", "page", "views"]
+    assert rows(text, "2")[0][:5] == ["2", "[bold]keep\\u001b", "stage", "1", "kept"]
+    described = json.loads(ok(run("groups", "describe", "stages", "--json")))
+    assert described["name"] == "stages"
+    assert [(each["function"], each["lag"]) for each in described["stages"]] == [
+        ("regroup by page", 0),
+        (keep.__name__, 0),
+    ]
+    ok(run("groups", "delete", "stages", "--yes"))

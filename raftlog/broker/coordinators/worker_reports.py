@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable
+from statistics import fmean
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
@@ -158,6 +159,13 @@ class Processor:
             state_entries=min(sum(each.report.state_entries for each in workers), _COUNT_MAX),
             state_bytes=min(sum(each.report.state_bytes for each in workers), _COUNT_MAX),
         )
+        if measured := [each.report for each in workers if each.report.busy is not None]:
+            summary = replace(
+                summary,
+                records_in_per_s=sum(each.records_in_per_s or 0.0 for each in measured),
+                records_out_per_s=sum(each.records_out_per_s or 0.0 for each in measured),
+                busy=fmean(each.busy or 0.0 for each in measured),
+            )
         if summary.state == WORKING:
             # The processor has been working only since the last of its workers resumed or started.
             summary = replace(summary, for_s=min(each.report.for_s for each in workers))
@@ -237,7 +245,7 @@ class WorkerReports:
 def _check(request: ReportWorkerRequest) -> None:
     setup, report = request.setup, request.report
     texts = request.group_id, request.worker, report.state, report.record, report.error, report.doubt
-    if (longest := max(len(each or "") for each in texts)) > TEXT_CHARS_MAX:
+    if (longest := max(len(each or "") for each in (*texts, setup.function))) > TEXT_CHARS_MAX:
         raise ConfigError(
             f"a string in a worker's report must have at most {TEXT_CHARS_MAX} characters, got {longest}"
         )
@@ -246,6 +254,9 @@ def _check(request: ReportWorkerRequest) -> None:
     for seconds in report.for_s, report.error_age_s:
         if not 0 <= seconds < 1e10:
             raise ConfigError(f"a duration in a worker's report must be from 0 to 1e10 s, got {seconds}")
+    for rate in report.records_in_per_s, report.records_out_per_s, report.busy:
+        if not 0 <= (rate or 0) < 1e15:
+            raise ConfigError(f"a rate in a worker's report must be from 0 to 1e15, got {rate}")
     if (size := min(report.state_entries, report.state_bytes)) < 0:
         raise ConfigError(f"the size of a worker's state must not be negative, got {size}")
     if request.time is not None:

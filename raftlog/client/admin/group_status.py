@@ -156,7 +156,9 @@ def _describe_processor(row: ProcessorRow) -> ProcessorDescription:
         for each in row.workers
     ]
     time = None if row.time is None else describe_event_time(row.time)
-    return ProcessorDescription(workers=workers, event_time=time, **_fields_of(row.summary))
+    setup = {"function": row.setup.function, "sources": row.setup.sources, "sink": row.setup.sink}
+    fields = _fields_of(row.summary) | setup
+    return ProcessorDescription(workers=workers, event_time=time, **fields)
 
 
 def _fields_of(report: WorkerReport) -> dict[str, Any]:

@@ -5,13 +5,18 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from raftlog.client.admin.descriptions import GroupDescription
+import msgspec
+
+from raftlog.client.admin.descriptions import GroupDescription, ProcessorDescription
 from raftlog.errors import ConfigError
+from raftlog.record.mirror_notes import mirrored_topic
 from raftlog.record.pipeline_layout import internal_topic_of, pipeline_of, pipeline_of_stage, stage_of
-from raftlog.record.worker_status import FAILED, LOST, STUCK, WAITING
+from raftlog.record.worker_status import FAILED, FINISHED, LOST, STOPPED, STUCK, WAITING
 from raftlog.util.commands import shell_command
 
 _TROUBLE: Final = (FAILED, LOST, STUCK, WAITING)
+_BEHIND_S: Final = 5.0
+"""A stage is behind if a record has waited for this long. Stages that keep up also have a small lag."""
 
 
 def reject_stage(group: object, command: str, cluster: str) -> None:
@@ -30,12 +35,81 @@ def by_pipeline(groups: Sequence[GroupDescription]) -> list[list[GroupDescriptio
     ``regroup`` stages.
     """
     read = {each.topic for group in groups for each in group.offsets}
+    read.update(topic for group in groups for topic in _sources_of(group))
     found = {group.name: [group] for group in groups}
     for group in groups:
         topic = internal_topic_of(group.name)
         if topic in read and (pipeline := pipeline_of(topic)) in found:
             found[str(pipeline)] += found.pop(group.name)
     return list(found.values())
+
+
+def _sources_of(group: GroupDescription) -> Sequence[str]:
+    if group.processor is not None:
+        return group.processor.sources
+    return sorted({each.topic for each in group.offsets})
+
+
+class StageRow(msgspec.Struct, frozen=True):
+    """One stage of a pipeline. The figures are those of :class:`ProcessorDescription`."""
+
+    group: str
+    sources: Sequence[str]
+    sink: str | None
+    lag: int
+    holds_back: bool
+    """Whether this is the stage that holds the pipeline back."""
+    state: str | None = None
+    function: str | None = None
+    workers: int = 0
+    records_in_per_s: float | None = None
+    records_out_per_s: float | None = None
+    busy: float | None = None
+
+
+def describe_stages(groups: Sequence[GroupDescription]) -> list[StageRow]:
+    """Return a row for each of a pipeline's groups, with every stage after those that it reads from.
+
+    The list is empty for a group of ordinary consumers, and for a mirror.
+    """
+    if len(groups) == 1 and (groups[0].processor is None or mirrored_topic(groups[0].name)):
+        return []
+    behind = [each for each in groups if each.processor is not None and _is_behind(each, each.processor)]
+    slowest = max(behind, key=_blame_of, default=None)
+    left = [_row_of(each, holds_back=each is slowest) for each in groups]
+    ordered: list[StageRow] = []
+    while left:
+        sinks = {each.sink for each in left if pipeline_of_stage(each.group)}
+        # The offsets of earlier versions can form a cycle, in which no stage comes first.
+        ordered.append(next((each for each in left if sinks.isdisjoint(each.sources)), left[-1]))
+        left.remove(ordered[-1])
+    return ordered
+
+
+def _is_behind(group: GroupDescription, processor: ProcessorDescription) -> bool:
+    waited_s = max((each.oldest_s or 0.0 for each in group.offsets), default=0.0)
+    return group.lag > 0 and waited_s >= _BEHIND_S and processor.state not in (FINISHED, STOPPED)
+
+
+def _blame_of(group: GroupDescription) -> tuple[bool, float]:
+    """Rank a stage that is behind. Lag would mislead, because a join falls behind on one input while it waits
+    for a slow stage on the other. The busiest worker counts, because one full partition is enough.
+    """
+    assert group.processor is not None
+    busy = max((each.busy or 0.0 for each in group.processor.workers), default=0.0)
+    return group.processor.state in _TROUBLE, busy
+
+
+def _row_of(group: GroupDescription, *, holds_back: bool) -> StageRow:
+    processor = group.processor
+    if processor is None:
+        sink = internal_topic_of(group.name) if pipeline_of_stage(group.name) else None
+        return StageRow(group.name, _sources_of(group), sink, group.lag, holds_back)
+    return StageRow(
+        *(group.name, processor.sources, processor.sink, group.lag, holds_back),
+        *(processor.state, processor.function, len(processor.workers)),
+        *(processor.records_in_per_s, processor.records_out_per_s, processor.busy),
+    )
 
 
 def processor_state(stages: Sequence[GroupDescription]) -> str | None:

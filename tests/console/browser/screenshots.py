@@ -206,6 +206,28 @@ def shoot_all(pages: Pages, console: Console, log: Log) -> None:
         )
     pages.open(console, "/dead-letters?topic=videos", "no audio track")
     shoot(pages, "console-dead-letters", "3 dead letters")
+    shoot_pipeline(pages, console, log)
+
+
+def classify(record: raftlog.Record) -> bytes:
+    """Stand in for a model that is slower than the orders arrive, and that rejects one of them."""
+    time.sleep(0.005)
+    if (record.partition, record.offset) == (0, 7):
+        raise ValueError("the order has no items")
+    return record.value
+
+
+def shoot_pipeline(pages: Pages, console: Console, log: Log) -> None:
+    """Take a screenshot of a pipeline with a slow model in front of a join."""
+    log.create_topic("reviewed-orders", 3)
+    sources = [raftlog.regroup("orders", classify), raftlog.regroup("payments", key="id")]
+    join = raftlog.joins.interval(lambda left, _: left.value, before="1m", after="1m", how="left")
+    time_rule = raftlog.EventTime(lateness="1m", idle="2s")
+    with log.process(sources, "reviewed-orders", "review", join, event_time=time_rule):
+        pages.open(console, "/group?name=review", "Holds the pipeline back")
+        pages.wait_for("1 dead letter", ".pipeline")
+        pages.until(lambda: "–" not in pages.text(".pipeline") and "classify" in pages.text(".slowest"))
+        shoot(pages, "console-pipeline", "")
 
 
 def main() -> None:

@@ -85,3 +85,34 @@ def test_open_windows_are_shown_with_their_results(pages):
                 row.click()
             pages.wait_for("Open windows", ".records")
             pages.driver.get("about:blank")
+
+
+@pytest.mark.slow
+def test_a_chain_of_pipelines_can_be_followed(pages):
+    def count(record):
+        return record.value
+
+    count.__name__ = "<b>count</b>"
+    with LocalCluster(brokers=1) as cluster:
+        log = cluster.log
+        for topic in ("clicks", "counts", "alerts"):
+            log.create_topic(topic)
+        with log.producer() as producer:
+            producer.send("clicks", b'{"page": "a"}').result()
+            log.process(raftlog.regroup("clicks", key="page"), "counts", "views", count, until="end").wait()
+            log.process("counts", "alerts", "alarm", lambda record: record.value, until="end").wait()
+            producer.send_batch("clicks", [b'{"page": "a"}'] * 7)
+        with raftlog.console(log) as console:
+            pages.open(console, "/groups", "steady")
+            assert "raftlog.stage" not in pages.text("main")
+            pages.find("main a", "views").click()
+            pages.wait_for("<b>count</b>", ".pipeline")
+            boxes = pages.driver.find_elements("css selector", ".pipeline .box")
+            names = [box.text.split("\n")[0] for box in sorted(boxes, key=lambda box: box.rect["x"])]
+            assert names == ["clicks", "regroup by page", "<b>count</b>", "counts"]
+            assert pages.text(".fact strong") == "7"
+            pages.find(".pipeline a", "counts").click()
+            pages.wait_for("views", "[aria-label='Written by']")
+            pages.find(".bars a", "alarm").click()
+            pages.wait_for("alerts", ".pipeline")
+            pages.driver.get("about:blank")

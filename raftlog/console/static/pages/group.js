@@ -5,8 +5,9 @@ import { chart, spark } from "../chart.js";
 import { command, dialog, state, tell } from "../controls.js";
 import { h, update } from "../dom.js";
 import { amount, count, counted, duration, rate, time } from "../format.js";
+import { pipelineSection } from "../pipeline.js";
 import { List, table } from "../table.js";
-import { deadCount, processorState, SLOW, withHeldBack } from "./groups.js";
+import { deadCount, processorState, SLOW, steady, withHeldBack } from "./groups.js";
 
 export function open(view) {
   const { name } = view.query;
@@ -30,11 +31,12 @@ export function open(view) {
         fact(amount(seen.lag), "records behind"),
         fact(...trendFact(seen)),
         seen.held_back > 0 && fact(amount(seen.held_back), "offsets held back by an open transaction"),
-        group.processor ? fact(processorState(group.processor.state), since(group.processor)) : fact(state(seen.state), `epoch ${count(group.epoch)}`),
+        group.processor ? fact(processorState(seen.processor), seen.processor === group.processor.state ? since(group.processor) : "in an earlier stage") : fact(state(seen.state), `epoch ${count(group.epoch)}`),
         !isQueue && fact(count(seen.members), seen.members === 1 ? "member" : "members"),
         (group.processor || seen.dead > 0) && fact(deadCount(seen), seen.dead === 1 ? "dead letter" : "dead letters"),
       ),
-      group.processor && processorSection(group.processor),
+      group.pipeline && pipelineSection(group.pipeline, name),
+      group.processor && processorSection(group.processor, group.has_current_error),
       group.processor?.event_time && eventTimeSection(group.processor.event_time),
       seen.dead > 0 && h("section", {}, h("h2", {}, "Dead letters"), table({
         columns: DEAD_LETTERS, rows: group.dead_letters, key: (each) => `${each.topic} ${each.dead_letter_topic}`, label: "Dead letters",
@@ -61,7 +63,7 @@ function trendFact({ lag, trend, doubt, held_back }) {
   if (doubt === "lag unknown") return [doubt, "the mirror is not reading Kafka"];
   if (doubt) return [doubt, "lag is counted from the first record"];
   if (!lag) return [held_back ? "held back" : "up to date", "trend"];
-  if (trend === null || Math.abs(trend) < SLOW) return ["not catching up", "trend"];
+  if (trend === null || Math.abs(trend) < SLOW) return [steady(lag), "trend"];
   return trend > 0 ? [`+${rate(trend)}/s`, "falling further behind"] : [duration(lag / -trend), "until caught up"];
 }
 
@@ -74,12 +76,18 @@ function since({ state, for_s, workers }) {
   return workers.length ? `${SINCE[state] ?? "for"} ${duration(for_s)}` : `${SINCE[state] ?? ""} ${duration(for_s)} ago`.trim();
 }
 
-const processorSection = ({ state, error, error_age_s, workers }) =>
+const processorSection = ({ state, error, error_age_s, workers }, isErrorCurrent) =>
   h(
     "section",
     { "aria-label": "Processor" },
     h("h2", {}, "Processor"),
-    error !== null && h(
+    error !== null && !isErrorCurrent && h(
+      "details",
+      { class: "last-error" },
+      h("summary", {}, `An earlier error has passed. It last occurred ${duration(error_age_s)} ago.`),
+      h("code", {}, error),
+    ),
+    isErrorCurrent && h(
       "p",
       { class: state === "waiting" || state === "failed" ? "last-error failure" : "last-error" },
       h("strong", {}, `Last error, ${duration(error_age_s)} ago: `),

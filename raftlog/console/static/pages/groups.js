@@ -30,6 +30,9 @@ export const SLOW = 0.05;
 /** A growing lag is highlighted only if it exceeds this number of records. */
 const FEW = 1000;
 
+/** Describes a lag that does not change. A group that keeps up with a live topic always has a small one. */
+export const steady = (lag) => (lag > FEW ? "not catching up" : "steady");
+
 /** Renders a figure, followed by the number of offsets that an open transaction holds back, if there are any. */
 export const withHeldBack = (figure, { held_back }) =>
   held_back ? h("span", {}, figure, h("span", { class: "warn", title: "Consumers cannot read these offsets until an open transaction ends" }, ` (${amount(held_back)} held back)`)) : figure;
@@ -38,7 +41,7 @@ export const withHeldBack = (figure, { held_back }) =>
 function trend({ lag, trend, doubt, held_back }) {
   if (doubt) return doubt;
   if (!lag) return held_back ? "held back" : "up to date";
-  if (trend === null || Math.abs(trend) < SLOW) return "not catching up";
+  if (trend === null || Math.abs(trend) < SLOW) return steady(lag);
   return trend > 0 ? `falling behind by ${rate(trend)}/s` : `up to date in ${duration(lag / -trend)}`;
 }
 

@@ -11,7 +11,7 @@ import { alterTopic, deleteTopic } from "../topic_forms.js";
 import { behindBy, isWell } from "./broker.js";
 import { fact } from "./group.js";
 import { withHeldBack } from "./groups.js";
-import { deadBadge, doubted, readerLink, retention } from "./topics.js";
+import { deadBadge, doubted, groupLink, readerLink, retention } from "./topics.js";
 
 export function open(view) {
   const name = view.params.topic;
@@ -48,7 +48,7 @@ export function open(view) {
           h("h2", {}, "Records per second"),
           chart({ lines: [{ label: "written", points: topic.traffic }], format: rate, label: "Records per second", span: 900 }),
         ),
-        h("div", { class: "card" }, h("h2", {}, "Read by"), groups(name, topic.groups)),
+        h("div", { class: "card" }, h("h2", {}, "Read by"), groups(name, topic.groups), writers(topic.writers)),
       ),
       h("section", {}, h("header", {}, h("h2", {}, "Partitions"), h("a", { href: `/transactions?topic=${name}` }, "Open transactions")), list.table(topic.partitions, {
         columns: partitions(name), key: (each) => each.index, label: "Partitions", what: "partition",
@@ -58,14 +58,20 @@ export function open(view) {
   });
 }
 
+const writers = (names) =>
+  names.length > 0 && [
+    h("h2", { class: "writers" }, "Written by"),
+    h("p", { class: "readers", "aria-label": "Written by" }, names.map((name) => h("a", { key: name, href: groupLink(name) }, name))),
+  ];
+
 function groups(topic, found) {
   if (!found.length) return h("p", { class: "muted" }, "No group has read this topic.");
   const most = Math.max(...found.map(({ lag }) => lag), 1);
   const behind = (reader) => (reader.is_queue ? `${counted(reader.lag, "task")} not finished` : `${amount(reader.lag)} behind${doubted(reader)}`);
-  return h("ul", { class: "bars" }, found.map((reader) =>
+  return h("ul", { class: "bars" }, found.map((reader, at) =>
     h(
       "li",
-      { key: `${reader.is_queue} ${reader.group}` },
+      { key: `${at} ${reader.group}` },
       h("span", {}, h("a", { href: readerLink(topic, reader) }, reader.group), deadBadge(topic, reader)),
       h("span", {}, reader.lag ? behind(reader) : "up to date"),
       h("meter", { max: most, value: reader.lag, "aria-hidden": "true" }),

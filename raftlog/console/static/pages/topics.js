@@ -64,9 +64,9 @@ function readers(topic) {
   return h(
     "div",
     { class: "readers" },
-    topic.groups.map((reader) => h(
+    topic.groups.map((reader, at) => h(
       "span",
-      { key: `${reader.is_queue} ${reader.group}` },
+      { key: `${at} ${reader.group}` },
       h("a", { href: readerLink(topic.name, reader) }, reader.group, " ", h("span", { class: "lag" }, reader.is_queue ? counted(reader.lag, "task") : amount(reader.lag), doubted(reader))),
       deadBadge(topic.name, reader),
     )),
