@@ -171,14 +171,14 @@ class RecordTooLarge(RaftlogError, ValueError):
 
 
 class SerializationError(RaftlogError, ValueError):
-    """A serializer raised an exception for a key or value.
+    """A serializer raised an exception for a key or value, or JSON cannot represent a part of the value.
 
     Remedy: Correct the value or the serializer. The record was not sent.
     """
 
 
 class DeserializationError(RaftlogError, ValueError):
-    """A deserializer raised an exception for a record. Details: topic, partition, offset."""
+    """A deserializer or ``record.json()`` failed for a record. Details: topic, partition, offset."""
 
     hint = "seek past it with consumer.seek(topic_partition, offset + 1)"
 

@@ -10,9 +10,11 @@ import msgspec
 import numpy as np
 import pydantic
 import pytest
+from pydantic.alias_generators import to_camel
 
 from raftlog import serde
 from raftlog.errors import ConfigError
+from raftlog.processing.state import values
 
 
 class Order(pydantic.BaseModel):
@@ -112,3 +114,71 @@ def test_invalid_serializer_is_a_config_error_that_shows_the_value(wrong: object
 
 def test_pickle_is_not_offered_as_a_serde() -> None:
     assert "import pickle" not in Path(serde.__file__).read_text()
+
+
+class Click(pydantic.BaseModel, alias_generator=to_camel):
+    was_clicked: bool = False
+
+
+class Visit(pydantic.BaseModel, alias_generator=to_camel):
+    user_id: int
+    last_click: Click
+
+
+def test_pydantic_writes_names_and_reads_names_and_aliases(caplog):
+    visits, visit = serde.pydantic(Visit), Visit(userId=1, lastClick=Click(wasClicked=True))
+    data = visits.serialize(visit)
+    assert data == visits.serialize(visit.model_dump()) == b'{"user_id":1,"last_click":{"was_clicked":true}}'
+    assert (
+        visits.deserialize(data) == visits.deserialize(visit.model_dump_json(by_alias=True).encode()) == visit
+    )
+    visits.serialize(Visit(userId=1, lastClick=Click()))
+    assert caplog.messages == []
+
+
+def test_pydantic_warns_once_of_a_secret_however_late_it_appears(caplog):
+    class Login(pydantic.BaseModel):
+        password: pydantic.SecretStr | None = None
+
+    for password in [None] * 200 + ["hunter2"] * 2:
+        data = serde.pydantic(Login).serialize(Login(password=password))
+    assert data == b'{"password":"**********"}'
+    (message,) = caplog.messages
+    assert "Login" in message
+    assert "these fields change: password" in message
+    assert "hunter2" not in message
+
+
+def test_pydantic_does_not_warn_of_a_secret_that_a_field_serializer_writes(caplog):
+    class Login(pydantic.BaseModel):
+        password: pydantic.SecretStr
+
+        @pydantic.field_serializer("password")
+        def reveal(self, password):
+            return password.get_secret_value()
+
+    logins, login = serde.pydantic(Login), Login(password="hunter2")
+    assert logins.deserialize(logins.serialize(login)) == login
+    assert caplog.messages == []
+
+
+def test_pydantic_warns_of_a_value_that_it_cannot_read(caplog):
+    class Square(pydantic.BaseModel, extra="forbid"):
+        side: int
+
+        @pydantic.computed_field
+        def area(self) -> int:
+            return self.side**2
+
+    assert serde.encode_with_models(Square(side=2)) == b'{"side":2,"area":4}'
+    assert "reading fails" in caplog.text
+
+
+@pytest.mark.parametrize("value", [b"{}", {"key": b"ann"}, [b"a"]])
+def test_json_warns_once_of_base64_but_not_for_state(value, caplog):
+    serde._warn_of_base64.cache_clear()
+    assert values.decode(values.serde_for(serde.json).serialize(value)) == value
+    assert caplog.messages == []
+    assert serde.json.serialize(value) == serde.encode_with_models(value) == msgspec.json.encode(value)
+    (message,) = caplog.messages
+    assert "Base64" in message

@@ -70,9 +70,9 @@ class ProducerSettings(TypedDict, total=False):
     - max_in_flight = 5: The maximum number of batches in flight per partition. Order is preserved at any
       value. The limit is 5 because a partition remembers only the last five batches of each producer.
     - key_serializer = None: Converts keys to bytes. Pass a function or a serde from ``raftlog.serde``. By
-      default, keys must already be bytes.
+      default, keys are bytes, strings or integers.
     - value_serializer = None: Converts values to bytes. Pass a function or a serde from ``raftlog.serde``. By
-      default, values must already be bytes.
+      default, strings are written as UTF-8, and dicts, lists and objects with fields as JSON.
     - transactional_id = None: Identifies a transactional producer across restarts. A new producer with the
       same id fences the old one.
     - transaction_timeout_ms = 60000: The coordinator aborts a transaction that stays open for longer than
@@ -276,7 +276,8 @@ class QueueSettings(TypedDict, Generic[ValueT], total=False):
       ``inspect`` names the group in ``assumed_group``. ``cancel`` raises ConfigError instead, as all four do
       if there are several other groups. If nothing else determines the value, it is 'workers'.
     - serde = None: Converts tasks and results to and from bytes. Pass a serde from ``raftlog.serde``, or an
-      object with ``serialize`` and ``deserialize``. By default, tasks and results are bytes.
+      object with ``serialize`` and ``deserialize``. By default, tasks and results are written as by a
+      producer, and read as bytes.
     - retries = ...: How many times a failed task is retried before it goes to the dead-letter topic. If
       nothing else determines the value, it is 3.
     - retry_delay = ...: The delay in seconds before a failed task is retried. It doubles with each retry, but

@@ -5,11 +5,13 @@ from __future__ import annotations
 import inspect
 import logging
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any, Final, TypeAlias
 
 import msgspec
 
+from raftlog import serde
 from raftlog.client.producer.headers import above_all_limits, check_headers, read_headers
 from raftlog.client.work.dead_letters import TIMER_HEADER
 from raftlog.client.work.retry_later import RetryLater
@@ -23,20 +25,20 @@ from raftlog.processing.output_check import (
     InvalidReturnValue,
     OutputCheck,
     ReturnedError,
+    encoded,
 )
 from raftlog.processing.private_copies import FreshValues, fixed_bytes
 from raftlog.processing.regroup_functions import CopyRecord
 from raftlog.processing.state.layout import WATERMARK_HEADER
 from raftlog.record.batch import BATCH_BYTES_LIMIT
+from raftlog.record.encoding import encode_key, encode_value, has_fields, is_data_frame
 from raftlog.record.mirror_notes import MIRROR_HEADER
-from raftlog.record.rows import as_bytes
 from raftlog.record.task_records import DUE_HEADER, ID_HEADER, ONLY_FOR_HEADER
 from raftlog.record.types import Record
 
 log = logging.getLogger("raftlog.client")
 
-Outputs: TypeAlias = "bytes | Output | Iterable[bytes | Output] | None"
-Function: TypeAlias = Callable[[Record], Outputs]
+Function: TypeAlias = Callable[[Record], Any]
 CallResult: TypeAlias = bytes | list[Output] | Raised
 """The bytes or outputs that the function returned for one record, or the reason why the record failed."""
 
@@ -48,36 +50,6 @@ _BYTES: Final = (bytes, bytearray, memoryview)
 _SCALARS: Final = (str, int, float)
 _FIXED: Final = frozenset({bytes, type(None)})
 _NO_HEADERS: Final = ()
-
-
-def outputs_of(made: Any, record: Record) -> list[Output]:
-    """Convert the function's return value to a list of outputs. Plain bytes inherit the input record's key.
-
-    Each output is copied before the next is requested, because the function may reuse its buffers.
-
-    Raises:
-        InvalidReturnValue: the value has an unsupported type.
-        FailedResult: an output has invalid headers.
-    """
-    if made is None:
-        return []
-    if isinstance(made, Output):
-        is_fixed = type(made.value) in _FIXED and type(made.key) in _FIXED and made.headers is _NO_HEADERS
-        return [made if is_fixed else _copy_of(made, made.value)]
-    if isinstance(made, _BYTES):
-        return [Output(as_bytes(made, "value"), record.key)]
-    if isinstance(made, list | tuple | Iterator):
-        return [output for each in made for output in outputs_of(each, record)]
-    if isinstance(made, Iterable) and not isinstance(made, str | Mapping):
-        try:
-            return outputs_of(iter(made), record)
-        except InvalidReturnValue:  # name the array or the pydantic object, and not one of its elements
-            pass
-    _reject_coroutine(made)
-    raise InvalidReturnValue(
-        f"a value of type {type(made).__name__}, but must return None, bytes, an Output or an iterable of "
-        "these: encode the value, or pass a value_serializer such as raftlog.serde.json"
-    )
 
 
 def _copy_of(output: Output, value: Any) -> Output:
@@ -93,8 +65,17 @@ def _copy_of(output: Output, value: Any) -> Output:
             raise FailedResult(error) from None
     key = output.key
     if type(value) is not bytes or type(key) not in _FIXED:
-        value, key = fixed_bytes(value), fixed_bytes(key)
+        value, key = fixed_bytes(value), encoded(key, encode_key)
     return Output(value, key, output.topic, headers, output.partition, output.timestamp_ms)
+
+
+def _is_one_value(made: object) -> bool:
+    """Return whether a returned object is one value. A class with its own ``__iter__`` stands for the outputs
+    that it yields, but the one that all pydantic models inherit does not count.
+    """
+    iterate = getattr(type(made), "__iter__", None)
+    is_container = iterate is not None and getattr(iterate, "__module__", None) != "pydantic.main"
+    return isinstance(made, (str, dict)) or (has_fields(made) and not is_container)
 
 
 def _reject_coroutine(made: object) -> None:
@@ -124,12 +105,14 @@ class Converter:
         self._last_readable: bytes | None = None
         self.rechecks: Final = config.retries if work.waits_out_outages else 0
         """How many times to retry a deserializer or a timestamp function immediately after it has raised."""
+        self._reads_json = config.value_deserializer is serde.json.deserialize
         self._serializer = config.value_serializer
         self._inherits = config.inherit_metadata
         self.keeps_bytes = self._serializer is None and not self._inherits
         """Whether plain bytes need no conversion, and stand for one output with the input's key."""
         self._has_seen_pair = False
-        self._may_mean_keys = work.group != work.pipeline and config.state is None
+        self._is_regroup = work.group != work.pipeline
+        self._may_mean_keys = self._is_regroup and config.state is None
         """Whether the user's function is the ``fn`` argument of a ``regroup``.
 
         Such a function must return outputs. Users sometimes return a key or a boolean by mistake, and get a
@@ -195,7 +178,7 @@ class Converter:
         """Convert the function's return value for a task, like :meth:`result_of`.
 
         Also replace ``task.result`` with an immutable copy, because the user's code could modify the original
-        buffer before the result is written.
+        before the result is written.
         """
         try:
             return self.result_of(made, task)
@@ -203,7 +186,8 @@ class Converter:
             # Copy ``task.result`` only after converting the return value. If the user's function is a
             # generator, its body runs during that conversion, and has not set ``task.result`` before.
             if task.result is not None:
-                task.result = fixed_bytes(task.result)
+                with suppress(InvalidRecord, SerializationError):  # raised again when the result is written
+                    task.result = encode_value(task.result)
 
     def outputs_of(self, made: Any, record: Record) -> list[Output]:
         """Convert the function's return value for one record to outputs, without checking them.
@@ -213,12 +197,12 @@ class Converter:
         """
         if isinstance(made, BaseException):
             raise ReturnedError(made)
-        if self._may_mean_keys and isinstance(made, _SCALARS):
-            self._warn_of_bare_value(made)
         if self._serializer is not None:
+            if self._may_mean_keys and isinstance(made, _SCALARS):
+                self._warn_of_bare_value(made)
             outputs = self._serialized(made, record, self._serializer)
         else:
-            outputs = outputs_of(made, record)
+            outputs = self._encoded(made, record)
             if type(made) is tuple and not self._has_seen_pair and [*map(type, made)] == [bytes, bytes]:
                 self._has_seen_pair = True
                 log.warning(
@@ -238,19 +222,76 @@ class Converter:
             *(self._group, type(made).__name__, "where" if isinstance(made, bool) else "key"),
         )
 
+    def _encoded(self, made: Any, record: Record, *, takes_objects: bool = True) -> list[Output]:
+        """Convert a return value without a serializer. A bare value inherits the input record's key.
+
+        Each output is copied before the next is requested, because the function may reuse its buffers.
+
+        Args:
+            takes_objects: whether a bare value may be something other than bytes.
+        """
+        if made is None:
+            return []
+        if isinstance(made, Output):
+            is_fixed = type(made.value) in _FIXED and type(made.key) in _FIXED and made.headers is _NO_HEADERS
+            return [made if is_fixed else _copy_of(made, encoded(made.value, encode_value))]
+        if isinstance(made, _BYTES):
+            return [Output(bytes(made), record.key)]
+        if isinstance(made, list | tuple | Iterator):
+            # A tuple could be meant as a key and a value, so it must not silently become two records.
+            inner = takes_objects and not isinstance(made, tuple)
+            return [output for each in made for output in self._encoded(each, record, takes_objects=inner)]
+        if takes_objects and isinstance(made, Record):
+            # A value that was read as JSON stays JSON, even if it is a string or a number.
+            if self._reads_json and not isinstance(made.value, _BYTES):
+                return self._serialized(made, record, serde.encode_with_models)
+            return self._encoded(Output(made.value, made.key), record)
+        if takes_objects and _is_one_value(made) and not (self._is_regroup and isinstance(made, str)):
+            return [Output(encoded(made, encode_value), record.key)]
+        if isinstance(made, Iterable) and not isinstance(made, str | Mapping):
+            # Accept only bytes and outputs here, because a DataFrame, for example, yields its column names.
+            # On an error, name the container and not one of its elements.
+            with suppress(InvalidReturnValue):
+                return self._encoded(iter(made), record, takes_objects=False)
+        _reject_coroutine(made)
+        if not takes_objects:
+            advice = "in a tuple: return raftlog.Output(value, key) for one record, or a list for several"
+        elif self._is_regroup and isinstance(made, _SCALARS):
+            advice = (
+                "which could be a key or a value: pass the function to regroup as key= or where=, or return "
+                "raftlog.Output(value, record.key)"
+            )
+        else:
+            advice = (
+                "but must return None, bytes, a string, a dict, an object with fields, its record, an Output "
+                "or a list of these: convert the value, or pass a value_serializer such as raftlog.serde.json"
+            )
+        raise InvalidReturnValue(f"a value of type {type(made).__name__}, {advice}")
+
     def _serialized(self, made: Any, record: Record, serializer: Callable[[Any], bytes]) -> list[Output]:
         """Convert a return value whose values are objects. A list is one value, and a generator several."""
         outputs = []
         for each in made if isinstance(made, Iterator) else (made,):
             _reject_coroutine(each)
-            if isinstance(each, list | tuple) and each and isinstance(each[0], Output):
+            first = each[0] if isinstance(each, list | tuple) and each else None
+            # A user's own serializer may be written for a list of records.
+            if isinstance(first, Output) or (
+                isinstance(first, Record) and serializer is serde.json.serialize
+            ):
                 raise InvalidReturnValue(
-                    f"a {type(each).__name__} of Outputs, but with a value_serializer a list is one value: "
-                    "yield the outputs, or return iter(outputs)"
+                    f"a {type(each).__name__} of {type(first).__name__}s, but with a value_serializer a list "
+                    "is one value: yield the outputs, or return iter(outputs)"
                 )
             if each is None:
                 continue
-            given = each if isinstance(each, Output) else Output(each, record.key)
+            if isinstance(each, Record):
+                given = Output(each.value, each.key)
+                # Bytes that a deserializer has returned, for example by decompressing, are serialized again.
+                if self._deserializer is None and isinstance(given.value, _BYTES):
+                    outputs.append(_copy_of(given, given.value))
+                    continue
+            else:
+                given = each if isinstance(each, Output) else Output(each, record.key)
             try:
                 value = None if given.value is None else serializer(given.value)
             except RetryLater:
@@ -262,7 +303,7 @@ class Converter:
                 # serializer.
                 failed.__cause__ = error
                 raise FailedResult(failed) from error
-            if given is each or type(value) is not bytes:
+            if given is each or type(value) is not bytes or given.key is not record.key:
                 outputs.append(_copy_of(given, value))
             else:
                 outputs.append(Output(value, record.key))
@@ -277,6 +318,8 @@ class Converter:
         expected = (
             f"but with batch_size it must return a list with one result for each of {len(records)} records"
         )
+        if is_data_frame(made):  # iterating over it would yield its column names
+            raise InvalidReturnValue(f"a DataFrame, {expected}, such as frame.to_dict('records')")
         if not isinstance(made, Iterable) or isinstance(made, (str, Mapping, *_BYTES)):
             _reject_coroutine(made)
             raise InvalidReturnValue(f"a value of type {type(made).__name__}, {expected}")

@@ -17,7 +17,7 @@ from typing import Any, Final
 from raftlog.client.admin.methods import CALL_TIMEOUT_S
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.metadata_cache import TopicView
-from raftlog.errors import ConfigError, InvalidRecord, RequestTimeout
+from raftlog.errors import ConfigError, RequestTimeout
 from raftlog.net.rpc import ProducePartition, ProduceRequest
 from raftlog.net.rpc_queues import FindTaskRequest, FindTaskResponse
 from raftlog.queues.task import TaskId
@@ -64,8 +64,6 @@ async def put_once(
             f"id must be a string of 1 to {ID_CHARS_MAX} printable characters, and must not have the "
             f"format of the ids that put() generates (partition-offset-timestamp), got {task_id!r:.300}"
         )
-    if key is not None and not isinstance(key, bytes):
-        raise InvalidRecord(f"a task's key must be bytes, got {type(key).__name__}")
     batch = BatchBuilder(1 << 20)
     batch.append(cluster.runtime.wall_ms(), key, value, (*headers, (ID_HEADER, task_id.encode())))
     clock = asyncio.get_running_loop().time

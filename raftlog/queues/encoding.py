@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from datetime import datetime
 from typing import Any, Final, TypeAlias
 
@@ -18,6 +18,7 @@ from raftlog.errors import (
 from raftlog.queues.context import QueueContext
 from raftlog.queues.task import TaskId
 from raftlog.record.batch import BATCH_BYTES_LIMIT
+from raftlog.record.encoding import check_is_list, encode_key, encode_value
 from raftlog.record.rows import as_bytes
 from raftlog.record.task_records import DUE_HEADER, ID_HEADER, ONLY_FOR_HEADER, PRIORITY_HEADER, PRIORITY_MAX
 from raftlog.record.types import BatchRange, GivenHeaders, RecordMetadata
@@ -67,7 +68,12 @@ class TaskEncoder:
         if priority:
             _check_priority(priority)
             pairs.append((PRIORITY_HEADER, b"%d" % priority))
-        return self._context.topic, self._serialize(value, "a task", self._serde), key, pairs or ()
+        return (
+            self._context.topic,
+            self._serialize(value, "a task", self._serde),
+            _encode_key(key),
+            pairs or (),
+        )
 
     def _due_ms(self, delay: Span | datetime) -> int:
         """Return the wall-clock time at which a task may start, or 0 if it may start now."""
@@ -91,11 +97,18 @@ class TaskEncoder:
         self, values: Iterable[Any], keys: Iterable[Any] | None, delay: Span | datetime, priority: int
     ) -> list[tuple[str, bytes | None, Any, Iterable[Header]]]:
         """Build the records for many tasks. See :meth:`record`."""
-        given = list(_check_is_list(values, "values"))
-        keyed = [None] * len(given) if keys is None else list(_check_is_list(keys, "keys"))
-        if len(keyed) != len(given):
-            raise InvalidRecord(f"expected one key per task, got {len(given)} tasks and {len(keyed)} keys")
-        return [self.record(value, key, delay, (), priority) for value, key in zip(given, keyed, strict=True)]
+        check_is_list(values, "values", "task")
+        check_is_list(keys, "keys", "task")
+        # Encode each value before reading the next, because a generator may change one dict and yield it
+        # again.
+        records = [self.record(value, None, delay, (), priority) for value in values]
+        if keys is None:
+            return records
+        if len(keyed := list(map(_encode_key, keys))) != len(records):
+            raise InvalidRecord(f"expected one key per task, got {len(records)} tasks and {len(keyed)} keys")
+        return [
+            (topic, value, key, pairs) for (topic, value, _, pairs), key in zip(records, keyed, strict=True)
+        ]
 
     def encode(self, values: Iterable[Any]) -> list[bytes | None]:
         """Serialise the values of many tasks.
@@ -103,7 +116,8 @@ class TaskEncoder:
         Raises:
             InvalidRecord, SerializationError: one of the values cannot be serialised.
         """
-        return [self._serialize(value, "a task", self._serde) for value in _check_is_list(values, "values")]
+        check_is_list(values, "values", "task")
+        return [self._serialize(value, "a task", self._serde) for value in values]
 
     def serialize_result(self, result: Any) -> bytes | None:
         """Serialise a task's result, and raise InvalidRecord or SerializationError if that is impossible."""
@@ -116,12 +130,7 @@ class TaskEncoder:
             InvalidRecord, SerializationError: the value cannot be serialised.
         """
         if serde is None:
-            if given is None or isinstance(given, (bytes, bytearray, memoryview)):
-                return None if given is None else bytes(given)
-            raise InvalidRecord(
-                f"{what} must be bytes, got {type(given).__name__}",
-                hint="pass bytes, or pass a serde such as raftlog.serde.json to log.queue",
-            )
+            return given if given is None or type(given) is bytes else encode_value(given, what)
         try:
             return as_bytes(serde.serialize(given), f"serialised {what}")
         except Exception as error:  # user code may raise anything
@@ -138,7 +147,8 @@ class TaskEncoder:
             return serde.deserialize(value)
         except Exception as error:  # user code may raise anything
             raise DeserializationError(
-                f"cannot deserialise the result of a task in queue {self._context.topic!r}: {error!r}"
+                f"cannot deserialise the result of a task in queue {self._context.topic!r}: {error!r}",
+                hint="open the queue with the serde that wrote the result",
             ) from error
 
 
@@ -156,6 +166,10 @@ def task_ids_of(written: Iterable[BatchRange], time_ms: int) -> list[str]:
     ]
 
 
+def _encode_key(key: Any) -> bytes | None:
+    return key if key is None or type(key) is bytes else encode_key(key, "a task's key")
+
+
 def _check_priority(priority: Any) -> None:
     if not isinstance(priority, int) or abs(priority) > PRIORITY_MAX:
         raise ConfigError(
@@ -169,12 +183,3 @@ def check_delay(delay: Span) -> float:
     if not isinstance(seconds, int | float) or not 0 <= seconds <= _DELAY_LIMIT_S:
         raise ConfigError(f"delay must be from 0 to {_DELAY_LIMIT_S} seconds (ten years), got {delay!r}")
     return seconds
-
-
-def _check_is_list(given: Iterable[Any], name: str) -> Iterable[Any]:
-    """Reject a single string or mapping, which would otherwise become one task per character or key."""
-    if isinstance(given, str | bytes | Mapping) and given:
-        raise InvalidRecord(
-            f"{name} must be a list with one item per task, got a single {type(given).__name__}"
-        )
-    return given

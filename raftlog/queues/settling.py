@@ -203,7 +203,7 @@ class Settler:
         try:
             msgspec.structs.force_setattr(task, "value", serde.deserialize(raw))
         except Exception as error:  # noqa: BLE001  user code may raise anything
-            self.fail(task, DeserializationError(f"cannot deserialise {task!r}: {error!r}"))
+            self.fail(task, DeserializationError(f"cannot deserialise {task!r}: {error!r}", hint=""))
             return False
         task._raw = raw
         return True

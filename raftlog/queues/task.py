@@ -218,9 +218,9 @@ class Task(Record[RecordT], frozen=False, eq=False, weakref=True, gc=True):  # t
         """Mark the task as done. This call does not block; use ``queue.flush()`` to wait for the commit.
 
         Args:
-            result: the value that ``queue.result`` returns for this task: bytes, or a value that the queue's
-                ``result_serde`` or ``serde`` can serialise. It is written atomically with the task's
-                completion.
+            result: the value that ``queue.result`` returns for this task. It is written by the queue's
+                ``result_serde`` or ``serde``, or else as a producer writes it. It commits atomically with the
+                task's completion.
         """
         self._owner.finish(self, self.result if result is None else result)
 

@@ -19,6 +19,7 @@ from raftlog.record.arrow import Bytes, Integers, Unsigned, np, pa
 from raftlog.record.arrow_murmur2 import Hashes, murmur2_of
 from raftlog.record.batch import BATCH_HEADER_BYTES, Compression, UnsealedBatch
 from raftlog.record.codec import check_timestamp, compressed
+from raftlog.record.encoding import encode_key, encode_value
 from raftlog.record.frame import Buffer
 from raftlog.record.layout import FIXED_FIELD_BYTES, NULL, OFFSET_DELTA_WIDTHS, RECORD_BYTES_MIN, varint
 from raftlog.record.partitioner import DefaultPartitioner, murmur2
@@ -283,15 +284,16 @@ def as_column(given: Any, what: str) -> pa.LargeBinaryArray:
     Raises:
         InvalidRecord: ``given`` is not a column, or has an unsupported type.
     """
-    if isinstance(given, np.ndarray) and given.dtype.kind == "O" and given.ndim == 1:
+    if isinstance(given, np.ndarray) and given.dtype.kind in "OU" and given.ndim == 1:
         given = given.tolist()  # Ray Data and pandas hand over bytes and strings in arrays of objects.
     if isinstance(given, np.ndarray):
         return _numpy_to_column(given, what)
     if isinstance(given, (list, tuple)):
         try:
             return pa.array(given, BINARY_TYPE)
-        except (pa.ArrowInvalid, pa.ArrowTypeError) as error:
-            raise InvalidRecord(f"a record's {what} must be bytes or None: {error}") from error
+        except (pa.ArrowInvalid, pa.ArrowTypeError, UnicodeError):
+            encode = encode_key if what == "key" else encode_value
+            return pa.array([None if each is None else encode(each) for each in given], BINARY_TYPE)
     if not isinstance(given, (pa.Array, pa.ChunkedArray)):
         raise InvalidRecord(
             f"{what}s must be a list, a numpy array or one Arrow column, not a {type(given).__name__}"

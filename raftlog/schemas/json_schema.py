@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
+import re
+from collections.abc import Collection, Sequence
 from dataclasses import replace
 from decimal import Decimal
 from typing import Any
@@ -38,6 +39,7 @@ class JsonSchema(ValueSchema):
         more_fields: Whether to allow unknown fields, which are dropped.
         made_from: A function and its arguments that recreate this schema when it is unpickled. With None,
             ``root`` itself is pickled.
+        other_keys: Further names of fields, which only ``decode_one`` understands.
     """
 
     def __init__(
@@ -46,6 +48,7 @@ class JsonSchema(ValueSchema):
         decode_one: Decode | None = None,
         more_fields: bool = True,
         made_from: tuple[Any, ...] | None = None,
+        other_keys: Collection[str] = (),
     ) -> None:
         self._root = replace(root, nullable=False)
         self._decode_one = decode_one or decode_with(root, more_fields)
@@ -55,6 +58,8 @@ class JsonSchema(ValueSchema):
                 self._root.parsed, more_fields, lambda some: _convert_to_column_type(some, root)
             )
         self._made_from = made_from or (JsonSchema, (root, None, more_fields))
+        spellings = {json.dumps(key, ensure_ascii=each) for key in other_keys for each in (False, True)}
+        self._other_keys_pattern = "|".join(rf"{re.escape(each)}\s*:" for each in spellings)
         self.kind = root.type
         fields = root.children
         self.required = frozenset(each.name for each in fields if not (each.nullable or each.may_default))
@@ -79,6 +84,10 @@ class JsonSchema(ValueSchema):
             return self._one_by_one(values, pa.nulls(len(values), self.kind), np.arange(len(values)))
         columns = _with_defaults(self._parser.parse(values), values, self._root)
         suspects = suspect_rows(columns, self._root)
+        if self._other_keys_pattern:  # pyarrow has taken the fields with these names for absent
+            found = pc.match_substring_regex(values, self._other_keys_pattern).to_numpy(zero_copy_only=False)
+            if found.any():
+                suspects = found if suspects is None else suspects | found
         return (
             Decoded(columns, {})
             if suspects is None

@@ -85,6 +85,7 @@ def schema_of_model(model: type[BaseModel]) -> JsonSchema:
         _decode_with(model, root),
         not reader.forbids_extra_fields,
         made_from=(schema_of_model, (model,)),
+        other_keys=reader.aliased_names,
     )
 
 
@@ -99,12 +100,12 @@ def _decode_with(model: type[BaseModel], root: Field) -> Decode:
             raise Unfit("the value is empty")
         value = value.removeprefix(BOM)
         try:
-            return plain(model.model_validate_json(value))  # type: ignore[no-any-return]
+            return plain(model.model_validate_json(value, by_name=True))  # type: ignore[no-any-return]
         except ValidationError as error:
             wrong = error.errors(include_url=False, include_context=False)
             if (nulled := _with_empty_cells_as_null(value, wrong)) is not None:
                 with suppress(ValidationError):
-                    return plain(model.model_validate_json(nulled))  # type: ignore[no-any-return]
+                    return plain(model.model_validate_json(nulled, by_name=True))  # type: ignore[no-any-return]
             raise Unfit(_reason(wrong)) from error
 
     return decode
@@ -142,6 +143,8 @@ class _Reader:
     def __init__(self) -> None:
         self.forbids_extra_fields = False
         """True if any model in the schema forbids unknown fields."""
+        self.aliased_names: set[str] = set()
+        """The names of the fields that have an alias. A value may use either."""
         self._definitions_by_ref: dict[str, Node] = {}
         self._enclosing_refs: list[str] = []
 
@@ -329,6 +332,8 @@ class _Reader:
             # The alias is a choice of names or a path, which only pydantic can resolve.
             if not isinstance(key, str):
                 key, parsed = name, False
+            if key != name:
+                self.aliased_names.add(name)
             fields.append(replace(self.field(each["schema"], f"{where}.{name}"), name=name, key=key))
         found = struct_of(fields)
         changed = [(each.name, each.plain) for each in fields if each.plain is not None]

@@ -18,7 +18,7 @@ from raftlog.processing.call_watch import CallWatch
 from raftlog.processing.caller import is_callable_class
 from raftlog.processing.item import Item
 from raftlog.processing.output import Converter
-from raftlog.processing.output_check import FailedResult, OutputCheck
+from raftlog.processing.output_check import FailedResult, OutputCheck, encoded
 from raftlog.processing.state.call import StateCall
 from raftlog.processing.state.early_results import early_items
 from raftlog.processing.state.partition import PartitionState
@@ -26,6 +26,7 @@ from raftlog.processing.state.step import Step
 from raftlog.processing.state.verdicts import Verdicts
 from raftlog.processing.state_table import StateFormat
 from raftlog.record.codec import check_timestamp
+from raftlog.record.encoding import encode_key, encode_value
 from raftlog.record.rows import as_bytes
 from raftlog.record.types import GivenHeaders, Record
 from raftlog.stateful import FOREVER, span_ms
@@ -35,12 +36,25 @@ from raftlog.windows import Window
 _GROUP: Final = "test"
 
 
+class _StateCopy(dict[Any, Any]):
+    """A dict whose keys are bytes, but can also be looked up as strings or integers, as in a table."""
+
+    def __getitem__(self, key: Any) -> Any:
+        return super().__getitem__(encoded(key, encode_key))
+
+    def __contains__(self, key: object) -> bool:
+        return super().__contains__(encoded(key, encode_key))
+
+    def get(self, key: Any, default: Any = None) -> Any:
+        return super().get(encoded(key, encode_key), default)
+
+
 class ProcessDriver:
     """Runs a function with state, a window or a join as a worker of ``log.process`` does, for one partition::
 
         driver = ProcessDriver(first_of_the_day, state=raftlog.State())
-        assert len(driver.send(b"/home", key=b"7")) == 1
-        assert driver.send(b"/home", key=b"7") == []
+        assert len(driver.send("/home", key=7)) == 1
+        assert driver.send("/home", key=7) == []
         driver.advance_clock("25h")
         assert driver.state == {}
 
@@ -105,17 +119,17 @@ class ProcessDriver:
         return self._part.watermark
 
     @property
-    def state(self) -> dict[bytes, Any]:
+    def state(self) -> dict[Any, Any]:
         """A copy of each key's value, or of its open windows, as :meth:`raftlog.Log.state` would show it."""
         self._format.check_identity(self._call.operator.identity)
         rows: dict[bytes, Any] = {}
         self._format.apply(rows, self._part.store.entries.items())
-        return {key: self._format.decode_value(key, row) for key, row in rows.items()}
+        return _StateCopy((key, self._format.decode_value(key, row)) for key, row in rows.items())
 
     def send(
         self,
-        value: bytes | None,
-        key: bytes | None = None,
+        value: Any,
+        key: bytes | str | int | None = None,
         *,
         topic: str | None = None,
         timestamp_ms: int | None = None,
@@ -124,7 +138,8 @@ class ProcessDriver:
         """Process a record, and return its outputs together with those of any timers that fire as a result.
 
         Args:
-            value: The value as the topic would hold it, before ``value_deserializer``.
+            value: The value as for a producer's ``send``. It is encoded before ``value_deserializer`` gets
+                it.
             key: The key. A record needs one to have state.
             topic: The record's source topic. It is only needed if there are several.
             timestamp_ms: The record's timestamp. The default is the time of the clock.
@@ -132,7 +147,7 @@ class ProcessDriver:
 
         Raises:
             ConfigError: ``topic`` is not one of the sources.
-            InvalidRecord: The record has no key or an invalid time, or a part of it is not bytes.
+            InvalidRecord: The record has no key or an invalid time, or a part of it has an unsupported type.
             StateMismatch: The driver has been drained.
         """
         sources = self._work.source
@@ -142,7 +157,10 @@ class ProcessDriver:
             raise ConfigError(f"topic must be one of {list(sources)}, got {topic!r}")
         if self._part.watermark == FOREVER:
             raise StateMismatch("the driver has been drained", hint="create a new driver for further records")
-        (given,) = _checked([Output(value, key, topic, headers, None, timestamp_ms)])
+        value = None if value is None else encode_value(value)
+        (given,) = _checked(
+            [Output(value, None if key is None else encode_key(key), topic, headers, None, timestamp_ms)]
+        )
         self._part.input_of(topic).receive([self._record_of(given, self._read)], self._now_ms)
         return self._run()
 

@@ -252,7 +252,7 @@ def test_invalid_columns_are_rejected_before_anything_is_sent(world: SimWorld) -
             (np.zeros((2, 100_000), np.uint8), None, RecordTooLarge),
             (pa.array([b"a"]), pa.array([b"k" * 100_000]), RecordTooLarge),
             (pa.array([1]), None, InvalidRecord),
-            (np.array(["text"]), None, InvalidRecord),
+            (np.array([0.5], dtype=object), None, InvalidRecord),
             (pa.array([b"a"]), [b"k", b"k"], InvalidRecord),
         ):
             with pytest.raises(kind):

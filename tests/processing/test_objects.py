@@ -74,7 +74,7 @@ def test_a_window_and_its_timestamp_function_receive_objects(world):
     assert [json.loads(each)["value"] for each in world.values()] == [1, 2]
 
 
-@pytest.mark.parametrize(("made", "name"), [(Order(amount=1), "Order"), (np.ones(2), "ndarray")])
+@pytest.mark.parametrize(("made", "name"), [({"text"}, "set"), (np.ones(2), "ndarray")])
 def test_the_error_for_an_object_names_its_own_type(world, made, name):
     with pytest.raises(InvalidRecord, match=f"a value of type {name},.*value_serializer"):
         world.process(lambda record: made)

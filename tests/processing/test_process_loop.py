@@ -667,7 +667,7 @@ def test_unusual_exceptions_make_dead_letters(error: BaseException) -> None:
 def test_an_invalid_result_stops_the_loop_without_losing_records(order: str) -> None:
     with ProcessWorld() as world:
         world.fill(12)
-        for made in ("text", {b"a": 1}, [b"fine", 7], Output("text"), Output(b"fine", key=7)):
+        for made in (7, ("key", b"value"), [b"fine", 7], Output(7), Output(b"fine", key=0.5)):
             with pytest.raises(InvalidRecord, match=r"offset 0, the function returned .* of type"):
                 world.process(lambda _, made=made: made, order=order)
         assert world.process(order=order).dead_letters == 0

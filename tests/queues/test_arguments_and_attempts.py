@@ -285,7 +285,7 @@ def test_a_result_that_cannot_be_written_does_not_repeat_the_work(world):
         return await queue.inspect(task_id)
 
     status = on_queue(world, use)
-    assert (status.state, "must be bytes, got bool" in status.note) == ("failed", True)
+    assert (status.state, "pydantic model, got bool" in status.note) == ("failed", True)
 
 
 @pytest.mark.slow

@@ -379,7 +379,7 @@ def test_values_and_results_are_objects_with_a_serde(world: QueueWorld) -> None:
 def test_batch_with_an_invalid_value_enqueues_nothing(world: QueueWorld) -> None:
     async def use() -> None:
         async with world.log("main") as log, log.queue(TOPIC) as queue:
-            with pytest.raises(InvalidRecord, match="a task must be bytes, got int"):
+            with pytest.raises(InvalidRecord, match=r"a task must be bytes, .* got int"):
                 await queue.put_many([b"first", 2])
             with pytest.raises(InvalidRecord, match="got 2 tasks and 1 keys"):
                 await queue.put_many([b"first", b"second"], keys=[b"k"])

@@ -260,7 +260,7 @@ def test_wrong_schedules_are_refused():
         *((ConfigError, {"every": 5, "missed": "all", "missed_max": each}) for each in (0, 1001, 2**70)),
         (ConfigError, {"every": 5, "headers": {"task.id": b"same"}}),
         *((InvalidRecord, {"every": 5, "headers": each}) for each in (5, {"a": 1}, ["ab"])),
-        (InvalidRecord, {"every": 5, "value": "text"}),
+        (InvalidRecord, {"every": 5, "value": 7}),
         (RecordTooLarge, {"every": 5, "value": bytes(5 << 20)}),
     ]
 

@@ -167,11 +167,11 @@ def test_a_column_that_is_not_bytes_is_rejected() -> None:
         (pa.array([1, 2]), "int64"),
         (pa.array([[b"a"]]), "list"),
         (pa.table({"v": [b"a"]}), "one Arrow column, not a Table"),
-        (np.array([b"a", 7], dtype=object), "must be bytes or None"),
+        (np.array([b"a", 7], dtype=object), "must be bytes, .* got int"),
         (np.array([[b"a"], [b"b"]], dtype=object), "object"),
         (np.array(5), "shape"),
-        (np.array(["text"]), "U4"),
-        (["text", 5], "bytes or None"),
+        (np.array([["text"]]), "U4"),
+        (["text", 5], "got int"),
         ({b"a"}, "not a set"),
     ):
         with pytest.raises(InvalidRecord, match=words):

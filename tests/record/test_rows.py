@@ -145,10 +145,10 @@ def test_no_records_produce_no_batches() -> None:
 
 
 def test_invalid_records_are_rejected() -> None:
-    with pytest.raises(InvalidRecord, match="value must be bytes or None, not str"):
-        ListRows(["text"], None, 17)  # type: ignore[list-item]
-    with pytest.raises(InvalidRecord, match="key must be bytes or None, not int"):
-        ListRows([b"v"], [5], 17)  # type: ignore[list-item]
+    with pytest.raises(InvalidRecord, match=r"value must be bytes, .* got int"):
+        ListRows([7], None, 17)
+    with pytest.raises(InvalidRecord, match=r"key must be bytes, .* got float"):
+        ListRows([b"v"], [0.5], 17)
     with pytest.raises(InvalidRecord, match="2 values and 1 keys"):
         ListRows([b"v", b"v"], [b"k"], 17)
     for timestamp in (-(2**63) - 1, 2**63, 1.5, None):

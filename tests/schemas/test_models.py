@@ -237,3 +237,29 @@ def test_rows_that_do_not_match_the_model_are_not_written() -> None:
 
 def test_tasks_get_the_same_model() -> None:
     assert decode(pickle.loads(pickle.dumps(ORDERS)), GOOD) == decode(ORDERS, GOOD)
+
+
+@pytest.mark.parametrize("extra", ["ignore", "forbid"])
+@pytest.mark.parametrize("by_alias", [False, True])
+def test_fields_are_read_by_name_and_by_alias(by_alias, extra):
+    class Inner(BaseModel):
+        größe: int | None = Field(None, alias="size")
+
+    class Click(BaseModel, extra=extra):
+        was_clicked: bool = Field(False, alias="wasClicked")
+        page_id: int | None = Field(None, alias="pageId")
+        inner: Inner | None = None
+
+    clicks = [Click(wasClicked=True), Click(pageId=7), Click(inner=Inner(size=1)), Click()]
+    texts = [each.model_dump_json(by_alias=by_alias, exclude_unset=True) for each in clicks]
+    texts += [json.dumps(json.loads(each)) for each in texts]
+    columns, reasons = schema_of_model(Click).decode(pa.array(texts).cast(pa.binary()))
+    assert (columns.to_pylist(), reasons) == ([each.model_dump() for each in clicks] * 2, {})
+
+
+def test_a_masked_secret_is_not_read_as_if_it_were_the_secret():
+    class Login(BaseModel):
+        password: pydantic.SecretStr
+
+    _, reasons = schema_of_model(Login).decode(pa.array([Login(password="a").model_dump_json().encode()]))
+    assert "password" in reasons[0]

@@ -49,9 +49,9 @@ def test_state_passes_through_its_serializer(state, value, restored):
         (keep(object()), b"k", TypeError),
         (keep("x" * (9 << 20)), b"k", RecordTooLarge),
         (keep(1), None, InvalidRecord),
-        (keep(1), "text", InvalidRecord),
-        (lambda record, state: keep(1)(record, state) or "text", b"k", TypeError),
-        (lambda record, state: keep(1)(record, state) or Output("text"), b"k", InvalidRecord),
+        (keep(1), 0.5, InvalidRecord),
+        (lambda record, state: keep(1)(record, state) or 7, b"k", TypeError),
+        (lambda record, state: keep(1)(record, state) or Output(7), b"k", InvalidRecord),
     ],
 )
 def test_what_a_worker_would_reject_raises_and_changes_nothing(function, key, error):

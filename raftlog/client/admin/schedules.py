@@ -32,6 +32,7 @@ from raftlog.net.rpc_schedules import (
     ScheduleRow,
     SetScheduleRequest,
 )
+from raftlog.record.encoding import encode_value
 from raftlog.record.schedule import PARTITION, Schedule
 from raftlog.record.types import GivenHeaders, Headers
 from raftlog.util.commands import for_cluster
@@ -92,7 +93,7 @@ class ScheduleMethods(ClusterMethods):
         self,
         topic: str,
         name: str,
-        value: bytes | None = b"",
+        value: Any = b"",
         *,
         cron: str | None = None,
         every: Span | None = None,
@@ -103,7 +104,7 @@ class ScheduleMethods(ClusterMethods):
     ) -> ScheduleDescription:
         """Make the brokers enqueue a recurring task in a topic, once each time that it is due::
 
-            log.set_schedule("reports", "daily", b"sales", cron="30 7 * * MON-FRI", timezone="Europe/Berlin")
+            log.set_schedule("reports", "daily", "sales", cron="30 7 * * MON-FRI", timezone="Europe/Berlin")
 
         The schedule replaces any schedule of the same name in the topic. Setting an identical schedule
         changes nothing, so a program can safely call this method on every start.
@@ -123,7 +124,8 @@ class ScheduleMethods(ClusterMethods):
         Args:
             topic: An existing topic. Deleting the topic also deletes its schedules.
             name: The schedule's name, 1 to 200 characters long. It is also the key of the tasks.
-            value: The value of the tasks. Value and headers together may take up to 64 KiB.
+            value: The value of the tasks, as for a producer's ``send``. Value and headers together may take
+                up to 64 KiB.
             cron: A cron expression as in Debian's crontab: minute, hour, day of the month, month and day of
                 the week. You can also pass "@hourly", "@daily", "@weekly", "@monthly" or "@yearly". In
                 addition, "L" is the last day of a month, "5L" its last Friday, and "MON#1" its first Monday.
@@ -281,8 +283,6 @@ def _missed_max(missed: object, given: object) -> int:
 
 def _record(value: object, headers: object) -> tuple[bytes | None, Headers]:
     """Validate a task's value and headers, and convert them to the types that the request uses."""
-    if not isinstance(value, bytes | bytearray | memoryview | None):
-        raise InvalidRecord(f"a task's value must be bytes, got {type(value).__name__}")
     pairs = headers.items() if isinstance(headers, Mapping) else () if headers is None else headers
     try:
         given = list(pairs) if isinstance(pairs, Iterable) else pairs
@@ -294,7 +294,7 @@ def _record(value: object, headers: object) -> tuple[bytes | None, Headers]:
             "headers must be a list of (name, value) pairs or a dict, where each name is a str and each "
             "value is bytes, a string or None"
         ) from error
-    return None if value is None else bytes(value), checked
+    return None if value is None else encode_value(value, "a task's value"), checked
 
 
 def _describe(topic: str, row: ScheduleRow) -> ScheduleDescription:

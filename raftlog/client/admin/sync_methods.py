@@ -477,7 +477,7 @@ class BlockingMethods(ABC):
         self,
         topic: str,
         name: str,
-        value: bytes | None = b"",
+        value: Any = b"",
         *,
         cron: str | None = None,
         every: Span | None = None,
@@ -488,7 +488,7 @@ class BlockingMethods(ABC):
     ) -> ScheduleDescription:
         """Make the brokers enqueue a recurring task in a topic, once each time that it is due::
 
-            log.set_schedule("reports", "daily", b"sales", cron="30 7 * * MON-FRI", timezone="Europe/Berlin")
+            log.set_schedule("reports", "daily", "sales", cron="30 7 * * MON-FRI", timezone="Europe/Berlin")
 
         The schedule replaces any schedule of the same name in the topic. Setting an identical schedule
         changes nothing, so a program can safely call this method on every start.
@@ -508,7 +508,8 @@ class BlockingMethods(ABC):
         Args:
             topic: An existing topic. Deleting the topic also deletes its schedules.
             name: The schedule's name, 1 to 200 characters long. It is also the key of the tasks.
-            value: The value of the tasks. Value and headers together may take up to 64 KiB.
+            value: The value of the tasks, as for a producer's ``send``. Value and headers together may take
+                up to 64 KiB.
             cron: A cron expression as in Debian's crontab: minute, hour, day of the month, month and day of
                 the week. You can also pass "@hourly", "@daily", "@weekly", "@monthly" or "@yearly". In
                 addition, "L" is the last day of a month, "5L" its last Friday, and "MON#1" its first Monday.

@@ -102,7 +102,7 @@ class Table(TableView):
     ) -> None:
         """Wait until the table contains all committed records, or one particular acknowledged record::
 
-            prices.catch_up(producer.send("prices", b"12", key=b"tea").result())
+            prices.catch_up(producer.send("prices", "12", key="tea").result())
 
         A transactional record becomes readable when its transaction commits. Without ``record``, the call
         waits for an open transaction that holds back committed records, until it is ten seconds old or three

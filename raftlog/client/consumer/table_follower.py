@@ -30,6 +30,7 @@ from raftlog.config import ConsumerConfig
 from raftlog.errors import (
     Closed,
     ConfigError,
+    CorruptBatch,
     LogTruncated,
     OffsetOutOfRange,
     RaftlogError,
@@ -112,7 +113,8 @@ class TableFollower:
                 try:
                     await self._read()
                 except (LogTruncated, MissedTombstones, OffsetOutOfRange) as error:
-                    log.warning("reloading table %r: %s", self._topic, error)
+                    # Leave out the error's hint, which is for consumers.
+                    log.warning("reloading table %r: %s", self._topic, getattr(error, "message", error))
                 except RaftlogError as error:
                     if isinstance(error, UnknownTopic) or not is_retriable(error):
                         raise
@@ -120,6 +122,9 @@ class TableFollower:
                     failures = failures + 1 if self._taken == taken else 1
                     await asyncio.sleep(BACKOFF.delay(failures, self._cluster.runtime.random))
         except RaftlogError as error:
+            if isinstance(error, CorruptBatch):  # its usual hint is for consumers
+                health = shell_command("raftlog health", cluster=self._cluster.name)
+                error.hint = f"a table cannot skip records: run {health}, and reopen the table after a repair"
             self.error = error
         finally:
             self.error = self.error or Closed(f"the table {self._topic!r} is closed")

@@ -12,7 +12,8 @@ from abc import abstractmethod
 from collections.abc import Callable, ItemsView, Iterator, Mapping, ValuesView
 from typing import Any
 
-from raftlog.errors import ConfigError, DeserializationError
+from raftlog.errors import ConfigError, DeserializationError, InvalidRecord
+from raftlog.record.encoding import encode_key
 from raftlog.record.types import Record
 from raftlog.serde import Deserializer, Serde, deserializer_of
 
@@ -64,7 +65,7 @@ class Format:
         topic: The topic's name, for error messages.
         value_deserializer: See ``raftlog.serde``. If it is None, values are bytes.
         key_serde: An object with ``serialize`` and ``deserialize``, such as ``raftlog.serde.string``. If it
-            is None, keys are bytes.
+            is None, keys are returned as bytes, and may be looked up as bytes, strings or integers.
 
     Raises:
         ConfigError: ``value_deserializer`` or ``key_serde`` is invalid.
@@ -93,15 +94,13 @@ class Format:
         return sys.getsizeof(value)
 
     def encode_key(self, key: Any) -> bytes:
-        """Serialize a key. Raise ConfigError if it is not bytes and there is no ``key_serde``."""
+        """Serialize a key. Raise ConfigError if its type needs a ``key_serde`` and there is none."""
         if self._key_serde is not None:
             return self._key_serde.serialize(key)
-        if type(key) is not bytes:
-            raise ConfigError(
-                f"keys of the table {self.topic!r} must be bytes, got {type(key).__name__}",
-                hint="pass bytes, or open the table with key_serde=raftlog.serde.string",
-            )
-        return key
+        try:
+            return key if type(key) is bytes else encode_key(key, f"a key of the table {self.topic!r}")
+        except InvalidRecord as error:
+            raise ConfigError(error.message, hint="convert it, or open the table with a key_serde") from None
 
     def decode_key(self, key: bytes) -> Any:
         """Deserialize a key. Raise DeserializationError if the key serde fails."""
@@ -119,6 +118,7 @@ class Format:
             raise DeserializationError(
                 f"cannot deserialise the {what} of key {key!r} in table {self.topic!r}: {error!r}",
                 topic=self.topic,
+                hint="open the table with a deserializer that reads it, or overwrite or delete the key",
             ) from error
 
 

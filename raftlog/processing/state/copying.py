@@ -15,8 +15,9 @@ from raftlog.client.producer.headers import HEADER_BYTES
 from raftlog.client.work.work import Work
 from raftlog.errors import ConfigError
 from raftlog.processing.item import OutputRun
-from raftlog.processing.regroup_functions import CopyRecord, encode_key
+from raftlog.processing.regroup_functions import CopyRecord
 from raftlog.processing.state.columns import ColumnParser, Columns
+from raftlog.record.encoding import encode_group_key
 from raftlog.record.types import Headers
 
 
@@ -61,13 +62,13 @@ class Copier:
 
 
 def _keys_of(fields: list[list[Any]]) -> list[bytes]:
-    """Return the new key of each record, by applying :func:`encode_key` to its fields."""
+    """Return the new key of each record, by applying :func:`encode_group_key` to its fields."""
     if len(fields) == 1:
         if (types := set(map(type, fields[0]))) == {str}:
             return list(map(str.encode, fields[0]))
         if types == {int}:
             return [b"%d" % each for each in fields[0]]
-    return list(map(encode_key, zip(*fields, strict=True)))
+    return list(map(encode_group_key, zip(*fields, strict=True)))
 
 
 def _bytes_max_of(headers: list[Headers]) -> int:

@@ -29,7 +29,7 @@ TYPED: Final = b"~"
 _SCALARS: Final = frozenset({type(None), bool, int, float, str})
 _ONLY_STRINGS: Final = frozenset({str})
 _MAPPINGS: Final[dict[type, str]] = {Counter: "Counter", OrderedDict: "OrderedDict"}
-_encode_json: Final = serdes.json.serialize
+_encode_json: Final = serdes.strict_json
 _encode_plain_json: Final = msgspec.json.Encoder().encode
 _decode_json: Final = msgspec.json.Decoder().decode
 

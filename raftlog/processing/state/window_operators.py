@@ -16,6 +16,7 @@ from raftlog import serde as serdes
 from raftlog.client.work.work import Output
 from raftlog.compat.former_paths import pickled_under_original_path, register_original_path
 from raftlog.errors import ConfigError
+from raftlog.processing.output_check import encoded
 from raftlog.processing.private_copies import IMMUTABLE, copy_of, fingerprint, fixed_bytes
 from raftlog.processing.state import values
 from raftlog.processing.state.layout import (
@@ -30,11 +31,12 @@ from raftlog.processing.state.operator import LATE, Operator, Scope, Update, ent
 from raftlog.processing.state.partition import PartitionState
 from raftlog.processing.state.window_blocks import BlockCodec, Rows, by_end, entry_start_of
 from raftlog.processing.state.window_bounds import bounds_at
+from raftlog.record.encoding import encode_key
 from raftlog.record.types import Record
 from raftlog.stateful import KeyState, State, check_serde
 
 Add: TypeAlias = Callable[[Any, Record], Any]
-Rekey: TypeAlias = Callable[[bytes, int, int], bytes | None]
+Rekey: TypeAlias = Callable[[bytes, int, int], bytes | str | int | None]
 Early: TypeAlias = bool | Literal["batch"]
 _Bounds: TypeAlias = list[tuple[int, int]]
 
@@ -119,7 +121,7 @@ class Window(ABC):
         return Output(value, self._output_key(key, start, end), timestamp_ms=end - 1)
 
     def _output_key(self, key: bytes, start: int, end: int) -> Any:
-        return key if self._key is None else fixed_bytes(self._key(key, start, end))
+        return key if self._key is None else encoded(self._key(key, start, end), encode_key)
 
     def _output_value(self, start: int, end: int, aggregate: Any, is_final: bool = True) -> bytes:
         result = {"start": start, "end": end, "value": self._result_of(aggregate)}

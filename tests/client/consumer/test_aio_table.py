@@ -181,15 +181,17 @@ def test_keys_and_values_are_deserialised_on_access(world: SimWorld) -> None:
         assert table["good"] == [1]
         assert next(iter(table.items())) == ("good", [1])
         assert next(iter(table.values())) == [1]
-        with pytest.raises(DeserializationError, match="the value of key"):
+        with pytest.raises(
+            DeserializationError, match=r"the value of key.*\(open the table with a [^()]*\)$"
+        ):
             table["schlecht \u00e4"]
         with pytest.raises(KeyError, match="missing"):
             table["missing"]
         async with log.table(TOPIC) as plain:
-            assert plain[b"good"] == b"[1]"
+            assert plain[b"good"] == plain["good"] == b"[1]"
             assert plain.memory_usage() > 100
-            with pytest.raises(ConfigError, match=r"must be bytes, got str .*key_serde"):
-                plain.get("good")
+            with pytest.raises(ConfigError, match=r"must be bytes, .* got float .*key_serde"):
+                plain.get(0.5)
 
     with_table(world, work, key_serde=raftlog.serde.string, value_deserializer=raftlog.serde.json)
 

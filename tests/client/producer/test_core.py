@@ -178,8 +178,8 @@ def test_send_batch_and_send_keep_their_order(world: SimWorld) -> None:
 @pytest.mark.parametrize(
     ("arguments", "error"),
     [
-        ({"value": "text"}, InvalidRecord),
-        ({"value": b"", "key": 5}, InvalidRecord),
+        ({"value": 7}, InvalidRecord),
+        ({"value": b"", "key": 0.5}, InvalidRecord),
         ({"value": b"", "headers": [("a", 1)]}, InvalidRecord),
         ({"value": b"", "headers": [(b"a", b"")]}, InvalidRecord),
         ({"value": b"", "headers": ["ab"]}, InvalidRecord),
@@ -275,7 +275,7 @@ def test_send_batch_refuses_before_anything_is_sent(world: SimWorld) -> None:
     async def work() -> None:
         async with world.log() as log, log.producer(batch_bytes=1024) as producer:
             for values, keys, error in [
-                ([b"a", "b"], None, InvalidRecord),
+                ([b"a", 7], None, InvalidRecord),
                 ([b"a", b"b"], [b"k"], InvalidRecord),
                 ([b"a"] * 500 + [b"x" * 20_000], None, RecordTooLarge),
             ]:

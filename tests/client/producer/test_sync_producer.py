@@ -90,7 +90,7 @@ def test_a_callback_sends_a_batch_to_a_topic_that_was_not_used_before(world: Rea
             values.clear()
             sent.append(producer.send_batch("other", iter([b"2"]), [b"k"]))
             sent.append(producer.send_batch("nosuch", [b"v"] * 3))
-            sent.append(producer.send_batch("other", ["no bytes"]))
+            sent.append(producer.send_batch("other", [0.5]))
             producer.send("other", b"3")
             sent[0].add_done_callback(told.append)
 
