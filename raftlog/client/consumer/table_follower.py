@@ -124,7 +124,7 @@ class TableFollower:
         except RaftlogError as error:
             if isinstance(error, CorruptBatch):  # its usual hint is for consumers
                 health = shell_command("raftlog health", cluster=self._cluster.name)
-                error.hint = f"a table cannot skip records: run {health}, and reopen the table after a repair"
+                error.hint = f"a table cannot skip records: see {health}, or copy the others to a new topic"
             self.error = error
         finally:
             self.error = self.error or Closed(f"the table {self._topic!r} is closed")

@@ -168,6 +168,7 @@ def test_table_is_reloaded_if_it_may_have_missed_changes(
     with caplog.at_level(logging.WARNING):
         with_table(world, work)
     assert "reloading table" in caplog.text
+    assert "seek" not in caplog.text
 
 
 def test_keys_and_values_are_deserialised_on_access(world: SimWorld) -> None:

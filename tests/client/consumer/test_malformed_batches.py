@@ -65,6 +65,16 @@ def test_poll_reports_a_malformed_batch_and_can_continue_after_it(
     consume(world_with_one, work)
 
 
+def test_a_table_does_not_advise_what_only_a_consumer_can_do(world_with_one: SimWorld) -> None:
+    async def work() -> None:
+        async with world_with_one.log() as log, log.table(TOPIC):
+            pass
+
+    with pytest.raises(CorruptBatch, match="a table cannot skip records") as caught:
+        world_with_one.run(work())
+    assert "seek" not in str(caught.value)
+
+
 def test_iteration_can_continue_after_a_malformed_batch(world_with_one: SimWorld) -> None:
     async def work(consumer: aio.Consumer) -> None:
         got = []
