@@ -68,7 +68,7 @@ class Model:
     """A stand-in for a language model that answers questions."""
 
     def __init__(self) -> None:
-        self.producer = raftlog.connect(CLUSTER).producer(value_serializer=raftlog.serde.json)
+        self.producer = raftlog.connect(CLUSTER).producer()
 
     @task_handler
     def answer(self, conversation: str, text: str) -> None:
@@ -81,9 +81,9 @@ class Model:
             f"You ask: {text} That takes some time to answer, so here it comes one word at a time.".split()
         )
         for number, word in enumerate(words):
-            self.producer.send(WORDS, [number, word], key=conversation.encode())
+            self.producer.send(WORDS, [number, word], key=conversation)
             time.sleep(PAUSE_S)
-        self.producer.send(WORDS, None, key=conversation.encode()).result()
+        self.producer.send(WORDS, None, key=conversation).result()
 
 
 @serve.deployment(ray_actor_options={"num_cpus": 0})
@@ -106,7 +106,7 @@ class Site:
         conversation = uuid.uuid4().hex
         # Write a first record to learn the partition and offset at which the answer will start.
         async with self.log.producer() as producer:
-            begin = await (await producer.send(WORDS, b'[0, ""]', key=conversation.encode()))
+            begin = await (await producer.send(WORDS, [0, ""], key=conversation))
         await self.questions.enqueue_task_async("answer", [conversation, text])
         return f"/answers/{conversation}/{begin.partition}/{begin.offset}"
 

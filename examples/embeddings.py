@@ -40,7 +40,7 @@ if __name__ == "__main__":
         log.create_topic(topic, partitions=4, exist_ok=True)
     with log.producer() as producer:
         for number, text in enumerate(TEXTS):
-            producer.send("texts", text.encode(), key=b"%d" % number)
+            producer.send("texts", text, key=number)
     # Without until="end", the pool follows the topic as it grows, and scales with its load.
     work = log.process(
         "texts", "vectors", "embed", Embed, (1, 2), "end", fn_constructor_args=[MODEL], batch_size=32

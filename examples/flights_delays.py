@@ -1,6 +1,5 @@
 """Computes the hourly departure delays of New York's airports in February 2013, and plots them."""
 
-import json
 from datetime import UTC, datetime
 
 import matplotlib.pyplot as plt
@@ -21,7 +20,7 @@ flights = read_flights().query("month == 2").dropna(subset="dep_delay")
 times = [each.timestamp_ms for each in to_records(flights)]
 with log.producer() as producer:
     for at, airport, delay in sorted(zip(times, flights["origin"], flights["dep_delay"], strict=True)):
-        producer.send("departures", b"%d" % delay, key=airport.encode(), timestamp_ms=at)
+        producer.send("departures", b"%d" % delay, key=airport, timestamp_ms=at)
 
 hourly = raftlog.windows.tumbling("1h", add, initial=[0, 0])
 event_time = raftlog.EventTime(lateness="10m")
@@ -30,7 +29,7 @@ print(
 )
 
 with log.consumer("hourly-delays") as consumer:
-    windows = [(record.key, json.loads(record.value)) for record in consumer.records(until="end")]
+    windows = [(record.key, record.json()) for record in consumer.records(until="end")]
 _, axes = plt.subplots(figsize=(12, 4), layout="constrained")
 for name in ("EWR", "JFK", "LGA"):
     rows = [window for key, window in windows if key == name.encode()]

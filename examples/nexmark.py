@@ -51,8 +51,8 @@ def generate(count: int) -> dict[str, list[Row]]:
 # -- the functions of the queries ----------------------------------------------------------------------------
 
 
-def by_end(_key: bytes, _start: int, end: int) -> bytes:
-    return b"%d" % end
+def by_end(_key: bytes, _start: int, end: int) -> int:
+    return end
 
 
 def count(total: int, _record: Event) -> int:
@@ -82,7 +82,7 @@ def winning_bids(field: str) -> raftlog.Regrouped:
             if prices := [
                 bid["price"] for bid in seen["bid"] if auction["at"] <= bid["at"] <= auction["expires"]
             ]:
-                yield Output(auction | {"price": max(prices)}, b"%d" % auction[field])
+                yield Output(auction | {"price": max(prices)}, auction[field])
 
     return regroup(["auction", "bid"], collect_bids, state=State(close))
 
@@ -255,9 +255,9 @@ def main(names: list[str]) -> int:
         for topic, rows in generate(3000).items():
             cluster.log.create_topic(topic, partitions=3)
             database.register(topic, pa.Table.from_pylist(rows))
-            with cluster.log.producer(value_serializer=serde.json) as producer:
+            with cluster.log.producer() as producer:
                 for row in rows:
-                    producer.send(topic, row, key=b"%d" % row[KEYS[topic]], timestamp_ms=row["at"])
+                    producer.send(topic, row, key=row[KEYS[topic]], timestamp_ms=row["at"])
         for name in names or QUERIES:
             query = QUERIES[name]
             found = run(cluster.log, name, query)

@@ -10,9 +10,9 @@ import raftlog
 @ray.remote
 def measure(log: raftlog.Log, upload: uuid.UUID, sensor: int) -> None:
     """Send 100 readings of one sensor in order, and only once even if Ray retries the task."""
-    with log.once(upload, value_serializer=raftlog.serde.json) as txn:
+    with log.once(upload) as txn:
         for number in range(100):
-            txn.send("temperatures", {"celsius": 20 + number % 5}, key=b"%d" % sensor)
+            txn.send("temperatures", {"celsius": 20 + number % 5}, key=sensor)
 
 
 class Reader:

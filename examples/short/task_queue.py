@@ -19,6 +19,6 @@ log = raftlog.start()
 log.create_topic("shouts", exist_ok=True)
 
 with log.queue("shouts") as queue:
-    task_ids = [queue.put(word) for word in (b"north", b"east", b"south", b"west")]
+    task_ids = [queue.put(word) for word in ("north", "east", "south", "west")]
     ray.get([work.remote(log, 2) for _ in range(2)])
     print([queue.result(task_id) for task_id in task_ids])

@@ -3,16 +3,16 @@
 import raftlog
 
 
-def to_fahrenheit(record: raftlog.Record) -> bytes:
+def to_fahrenheit(record: raftlog.Record) -> str:
     """Convert a temperature. A value that is not a number raises ValueError."""
-    return b"%.1f" % (float(record.value) * 1.8 + 32)
+    return f"{float(record.value) * 1.8 + 32:.1f}"
 
 
 log = raftlog.start()
 for topic in ("celsius", "fahrenheit"):
     log.create_topic(topic, exist_ok=True)
 with log.producer() as producer:
-    producer.send_batch("celsius", [b"0", b"warm", b"100"])
+    producer.send_batch("celsius", ["0", "warm", "100"])
 
 # Add workers=3 to run in Ray actors, and leave out until= to keep running.
 log.process("celsius", "fahrenheit", group="convert", fn=to_fahrenheit, until="end").wait()
