@@ -66,6 +66,7 @@ from raftlog.processing.arguments import warn_if_actor_options
 from raftlog.processing.mirror.arguments import plan_mirror
 from raftlog.processing.mirror.destination import prepare_destination
 from raftlog.processing.pipeline import AioPipelineProcessing
+from raftlog.processing.registry import register_processor, running_processors
 from raftlog.processing.sources.task_source import source_for
 from raftlog.processing.stages import PlannedStage, plan_stages
 from raftlog.processing.state_table import AioStateTable, StateFormat
@@ -334,7 +335,13 @@ class Log(
             start(stages[0]) if len(stages) == 1 else AioPipelineProcessing(self._connected(), stages, start)
         )
         self._loop_state().handles.append(processing)
+        register_processor(processing, self.cluster_id, stages, asyncio.get_running_loop())
         return processing
+
+    async def stop_processors(self, group: str) -> None:
+        """Stop a group's processors on the running event loop, like :meth:`raftlog.Log.stop_processors`."""
+        for processing in running_processors(self.cluster_id, group, asyncio.get_running_loop()):
+            await processing.close()
 
     async def mirror(
         self,

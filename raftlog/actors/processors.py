@@ -26,9 +26,10 @@ from raftlog.client.work.work import ProcessStats, Work
 from raftlog.errors import Closed, RequestTimeout
 from raftlog.net.network import ignore_exception
 from raftlog.processing.caller import Caller, NeedsMainThread
+from raftlog.processing.evidence import Findings
 from raftlog.processing.gating import check_before_start, gated_outcome
 from raftlog.processing.meter import Backlog, measure_backlog, renew_offsets, showing_progress
-from raftlog.processing.outcome import STOP_S, Processing
+from raftlog.processing.outcome import Processing
 from raftlog.processing.stages import PlannedStage
 from raftlog.processing.supervisor import LoadFailed, Report, Supervisor, WorkerLost
 from raftlog.processing.sync_processing import ThreadProcessing
@@ -97,6 +98,10 @@ class ProcessorHost:
                 break
         return processing.report()
 
+    def note_peers(self, peers: Findings) -> None:
+        """Note what the other workers have found."""
+        self._running().note_peers(peers)
+
     def last_error(self) -> str | None:
         """Return the worker's latest error."""
         return self._running().last_error()
@@ -127,10 +132,10 @@ class ActorWorker:
         self.resources = ", ".join(needed) or "a node that matches its options"
         self._actor: Actor = ProcessorActor.options(**options).remote(log, work, function)
 
-    async def _call(self, method: str) -> Any:
+    async def _call(self, method: str, *arguments: object) -> Any:
         _check_ray()
         try:
-            return await asyncio.wrap_future(getattr(self._actor, method).remote().future())
+            return await asyncio.wrap_future(getattr(self._actor, method).remote(*arguments).future())
         except RayTaskError as error:  # user code has raised, perhaps about an actor of its own
             if isinstance(error.cause, WorkerLost):
                 raise WorkerLost(str(error.cause)) from error
@@ -165,6 +170,10 @@ class ActorWorker:
         """Return the actor's next report."""
         report: Report = await self._call("report")
         return report
+
+    async def note_peers(self, peers: Findings) -> None:
+        """Tell the actor's loop what the other workers have found."""
+        await self._call("note_peers", peers)
 
     async def last_error(self) -> str | None:
         """Return the latest error of the actor's loop."""
@@ -306,14 +315,12 @@ class ActorProcessing(Processing):
         """Ask all workers to end after their current calls, without waiting for them."""
         self._call_soon(self._supervisor.stop)
 
-    def wait(self, timeout: float | None = None) -> ProcessStats:
-        """Wait until all workers have ended. See :class:`raftlog.Processing`."""
+    def _wait(self, timeout: float | None) -> ProcessStats:
         with showing_progress(self._work, self._supervisor.stats, self._supervisor.meter):
             concurrent.futures.wait([self._ended], timeout)
         return gated_outcome(self._supervisor.gated, self._run, timeout, expects_end=self._work.until_end)
 
-    def stop(self, timeout: float | None = STOP_S) -> ProcessStats:
-        """Stop all workers, and return their statistics. See :class:`raftlog.Processing`."""
+    def _stop(self, timeout: float | None) -> ProcessStats:
         self._call_soon(self._supervisor.stop)
         concurrent.futures.wait([self._ended], timeout)
         try:

@@ -5,7 +5,7 @@ records to ``calls``, which schedules the calls of the user's function. When a c
 decides what happens next, and uses ``evidence`` to tell a bad record from an outage. ``caller`` chooses the
 thread for each call, and ``raftlog.client.work.runner`` runs the call. The loop is run by ``sync_processing``
 for the blocking Log, and by ``aio_processing`` for ``raftlog.aio``. A ``supervisor`` manages several workers,
-which ``raftlog.actors.processors`` runs as Ray actors.
+which ``raftlog.actors.processors`` runs as Ray actors. ``registry`` remembers which groups this process runs.
 
 A program that uses ``regroup`` has several stages, each with its own loop. ``stages`` plans the stages, and
 ``pipeline`` combines them behind one handle. ``reshaping`` and ``internal_topics`` prepare their consumer

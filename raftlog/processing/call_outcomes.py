@@ -285,7 +285,11 @@ class CallOutcomes:
         for suspect in ruling.bad:
             self._report.make_dead_letter(suspect.item, suspect.error, suspect.item.attempts)
         if (first := ruling.misspelt_at) is not None:
-            raise self._report.no_valid_record_error(first.item.record, first.error) from first.error
+            why = "no record of that topic has been valid"
+            raise self._report.no_success_error(first.item.record, first.error, why) from first.error
+        if (last := ruling.never_worked_at) is not None:
+            why = f"the same code has failed for {self._policy.most_failing} records and succeeded for none"
+            raise self._report.no_success_error(last.item.record, last.error, why) from last.error
         if (last := ruling.broken_at) is not None:
             details = {"outage_s": OUTAGE_AT_END_S} if self._policy.has_given_up else {}
             raise self._report.broken_function_error(last.item.record, last.error, **details) from last.error

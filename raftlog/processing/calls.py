@@ -59,6 +59,7 @@ class Calls:
             Rules.of(work, has_windows=isinstance(caller.function, Window)), random
         )
         self.running: Final = RunningCalls(config, self._on_changed, self._stop_with)
+        self.policy.count_calls = partial(len, self.running)
         self.rate: Final = None if config.rate_limit is None else RateLimit(config.rate_limit)
         self.changed: Final = asyncio.Event()
         """Wakes the loop. It is set when items are done, and by the source when records arrive."""

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable
-from typing import Any, Final, Literal, NamedTuple, TypeAlias
+from typing import Any, Final, Literal, NamedTuple, TypeAlias, get_args
 
 from raftlog.client.work.runner import Raised, call_guarded
 from raftlog.errors import InvalidField
@@ -138,6 +138,19 @@ class Success(NamedTuple):
         return bool(self.with_outputs) if failure.code == "output" else failure.code in self.ran
 
 
+class Findings(NamedTuple):
+    """What one or more workers of a stage have found out about the user's code. A supervisor passes this
+    between its workers, because the records of a single worker may all be bad, or too few to judge by.
+    """
+
+    failing: int = 0
+    """The number of records that have failed since the failing code last succeeded."""
+    working: frozenset[Code] = frozenset()
+    """The parts of the user's code that have succeeded at least once."""
+    is_searching: bool = False
+    """Whether calls are still to come that may succeed."""
+
+
 class History:
     """Tracks the successes and failures of each part of the user's code since the worker started.
 
@@ -156,6 +169,7 @@ class History:
         A worker with event time replaces this default, because its stored state has the answer for each
         topic.
         """
+        self._ran: set[Code] = set()
         self._has_sink = has_sink
         self._began_at: float | None = None
         self._silent_lead: Counter[Code] = Counter()
@@ -172,6 +186,12 @@ class History:
         an outage. The count is reset when that part succeeds.
         """
 
+    @property
+    def working(self) -> frozenset[Code]:
+        """The parts of the user's code that have succeeded at least once since the worker started."""
+        so_far = Success(tuple(self._ran), tuple(self.with_outputs))
+        return frozenset(code for code in get_args(Code) if so_far.is_witness_for(Failure(code)))
+
     def weigh(self, success: Success, now: float, *, is_failing: bool) -> Success:
         """Record successful calls, and return the ``Success`` that the failure policy should use as evidence.
 
@@ -179,6 +199,7 @@ class History:
         outputs, such as a function that calls webhooks. After many successes of such code, the returned value
         claims an output, so that they together count as evidence.
         """
+        self._ran.update(success.ran)
         self.with_outputs.update(success.with_outputs)
         if self._began_at is None:
             self._began_at = now

@@ -43,13 +43,16 @@ These are the further rules, each with its reason:
 - A retried dead letter needs no witness, and neither does a call whose trial was judged to be bad. Both have
   been judged before, and many in a row would look like an outage.
 - With ``until``, the policy counts after 60 s without a success. The call must end.
+- With ``until``, code that has never succeeded in any worker of the stage gets no verdicts until all workers
+  have ended their search for a witness. If more than five records have failed by then, the worker stops
+  instead of counting. The code is probably being edited, and its corrected version needs those records.
 """
 
 from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from random import Random
@@ -58,7 +61,7 @@ from typing import Any, Final, NamedTuple
 from raftlog.client.cluster.retry import BACKOFF, Backoff
 from raftlog.client.work.counted_retries import retry_delay_s
 from raftlog.client.work.work import Work
-from raftlog.processing.evidence import LONE_RECORDS_MAX, NETWORK_WAIT_S, Failure, History, Success
+from raftlog.processing.evidence import LONE_RECORDS_MAX, NETWORK_WAIT_S, Failure, Findings, History, Success
 from raftlog.processing.item import Item
 
 PAUSE_MAX_S: Final = 5.0
@@ -228,6 +231,10 @@ class Ruling:
     """The record at which ``log.process(until=…)`` stops with an error because a field name seems to be
     misspelt. That happens if no record has had the fields that the program reads.
     """
+    never_worked_at: Suspect | None = None
+    """The record at which ``log.process(until=…)`` stops with an error, because the failing code has failed
+    for many records and succeeded for none.
+    """
 
 
 class Next(Enum):
@@ -255,6 +262,14 @@ class FailurePolicy:
         self.paused_until = -math.inf
         """The time before which the function has asked not to be called."""
         self.history: Final = History(has_sink=rules.has_sink, has_windows=rules.has_windows)
+        self.count_calls: Callable[[], int] = lambda: 0
+        """Returns the number of running calls, including slow ones and one that is reporting its outcome."""
+        self.peers = Findings()
+        """What the other workers of the stage have found, according to their supervisor."""
+        self.most_failing = 0
+        """The largest number of records that were failing at once in all workers, in code that had never
+        succeeded. A rebalance makes workers forget their suspects, which must not make the failures seem few.
+        """
         self._given_up_on: Failure | None = None
         """With ``until``, a worker waits only a limited time for an outage to end. Once it has stopped
         waiting, this is the failure at which it gave up. The value returns to None when the failing code
@@ -315,6 +330,25 @@ class FailurePolicy:
         """Return whether the worker has tried all available records without finding one that succeeds."""
         return now >= self._out_of_records_at + _LINGER_S and not self.is_counting
 
+    def findings(self, now: float, *, is_idle: bool) -> Findings:
+        """Return what the other workers of the stage need to know about this one."""
+        is_searching = not (is_idle or self._has_searched(now, self.count_calls()))
+        return Findings(self._streak, self.history.working, is_searching)
+
+    def _has_searched(self, now: float, running: int) -> bool:
+        """Return whether a run with ``until`` has ended its search for a witness, given the number of calls
+        whose outcome is unknown.
+        """
+        if now >= self._gives_up_at():
+            # A very slow function may have failed for only a few records so far. Counting would then make
+            # dead letters of all the others.
+            return self.most_failing > LONE_RECORDS_MAX or not self._has_new
+        if self._has_new or not self.has_tried_all(now):
+            return False
+        # Bad records often fail at once, while the calls for good ones take long.
+        are_all_retries = running <= sum(each.is_running for each in self.suspects.values())
+        return are_all_retries and not any(each.failure.is_network for each in self.suspects.values())
+
     def waiting_since(self, now: float) -> float | None:
         """Return since when failures have kept the worker from making progress, or None if they do not."""
         times = [] if self.failing_since is None else [self.failing_since]
@@ -367,6 +401,11 @@ class FailurePolicy:
             self._out_of_records_at = min(self._out_of_records_at, now)
         elif has_new and not self.has_tried_all(now):
             self._out_of_records_at = math.inf
+        is_overdue = now >= self._gives_up_at() and not self.is_counting
+        if is_overdue and has_new and 0 < self.most_failing <= LONE_RECORDS_MAX:
+            # The run only waits to see whether more records fail. If calls take longer than the backoff, a
+            # retry is always due, and would keep those records from being tried.
+            return Next.NEW
         choice = self._next_probe(now, running) if self._is_probing else self._next_retry(now, running)
         if isinstance(choice, Next):
             return choice
@@ -567,7 +606,15 @@ class FailurePolicy:
             self._round.backoff_s = 0.0
         oldest = next(iter(self.suspects.values()))
         is_misspelt = self.history.may_be_misspelt(oldest.failure, oldest.item.record)
-        if self._has_waited_in_vain(oldest.failure, is_misspelt, now):
+        may_judge = True
+        if not is_misspelt and self._has_never_worked(oldest.failure):
+            self.most_failing = max(self.most_failing, self._streak + self.peers.failing)
+            is_due = now >= min(self._lone_at(is_network=False), self._gives_up_at())
+            others = self.count_calls() - 1
+            may_judge = is_due and not self.peers.is_searching and self._has_searched(now, others)
+            if may_judge and self.most_failing > LONE_RECORDS_MAX:
+                return Ruling(never_worked_at=suspect)
+        if may_judge and self._has_waited_in_vain(oldest.failure, is_misspelt, now):
             if is_misspelt:
                 return Ruling(misspelt_at=oldest)
             self._given_up_on = failure
@@ -582,7 +629,13 @@ class FailurePolicy:
             self._confirm(suspect, suspect.witnessed, ticket, now)
         if not self._is_probing:
             suspect.due_at = min(suspect.due_at, self._next_deadline(now))
-        return Ruling(self._judge_lone(now))
+        return Ruling(self._judge_lone(now) if may_judge else [])
+
+    def _has_never_worked(self, failure: Failure) -> bool:
+        """Return whether a call with ``until`` waits for the first success of the failing code."""
+        if self.is_counting or not self.rules.has_end:
+            return False
+        return failure.code not in self.history.working | self.peers.working
 
     def _has_waited_in_vain(self, failure: Failure, is_misspelt: bool, now: float) -> bool:
         """Return whether ``log.process(until=…)`` should stop waiting for the failing code to succeed

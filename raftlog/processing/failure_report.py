@@ -10,7 +10,7 @@ from functools import lru_cache
 from typing import Any, Final
 
 from raftlog.client.work.dead_letters import dead_letter, dead_letter_topic_for, format_error
-from raftlog.client.work.work import Work
+from raftlog.client.work.work import ProcessStats, Work
 from raftlog.errors import InvalidField, InvalidRecord, ProcessingFailed
 from raftlog.processing.item import Item, place_of, stored_record
 from raftlog.record.types import Record
@@ -45,6 +45,19 @@ def _format_frames(places: tuple[tuple[str, int, str], ...]) -> str:
     # Unlike format_tb, this does not parse each line to underline the expression, which takes a millisecond.
     frames = traceback.format_list([traceback.FrameSummary(*each) for each in places])
     return redact_secrets("\n".join(["", *map(str.rstrip, frames)]))
+
+
+def warn_of_dead_letters(work: Work, stats: ProcessStats) -> None:
+    """Log how many dead letters the workers of a stage have written, if any, now that all have ended."""
+    if not (count := stats.dead_letters):
+        return
+    source = "" if work.config.dead_letters is None else f", source={work.config.dead_letters!r}"
+    calls = [f"log.retry_dead_letters({name!r}, 'all', group={work.group!r}{source})" for name in work.source]
+    log.warning(
+        "group %s: this run has written %d dead letter%s. To retry, fix the cause, call %s, and start the "
+        "processor again",
+        *(work.group, count, "" if count == 1 else "s", " and ".join(calls)),
+    )
 
 
 class FailureReport:
@@ -131,15 +144,13 @@ class FailureReport:
             **details,
         )
 
-    def no_valid_record_error(self, record: Record, error: BaseException) -> ProcessingFailed:
-        """Build the error that ends ``log.process(until=…)`` when every record lacks a valid value for a
-        field that the program reads.
-        """
+    def no_success_error(self, record: Record, error: BaseException, why: str) -> ProcessingFailed:
+        """Build the error that ends ``log.process(until=…)`` when the program seems to be broken."""
         return self.stop_error(
             record,
-            f"at {place_of(record)}, because no record of that topic has been valid: {format_error(error)}",
-            hint="correct the program and start it again, or pass failures_max=1_000_000 once to make dead "
-            "letters of these records",
+            f"at {place_of(record)}, because {why}: {format_error(error)}",
+            hint="the failed records are not consumed: correct the program and start it again, or pass "
+            "failures_max=1_000_000 once to make dead letters of these records",
         )
 
     def invalid_return_error(self, record: Record, returned: BaseException) -> InvalidRecord:

@@ -12,14 +12,16 @@ from types import TracebackType
 from typing import Final, Self
 
 from raftlog.client.cluster.handle import leaving
-from raftlog.client.work.work import ProcessStats
+from raftlog.client.work.work import ProcessStats, Work
 from raftlog.compat.former_paths import pickled_under_original_path, register_original_path
-from raftlog.errors import RequestTimeout
+from raftlog.errors import ProcessingFailed, RequestTimeout
 from raftlog.util.visible import redact_secrets
 
 log = logging.getLogger("raftlog.client")
 
 STOP_S: Final = 30.0
+INTERRUPTED_STOP_S: Final = 5.0
+"""How long the workers may take to stop after Ctrl-C, before they are cancelled."""
 
 
 @pickled_under_original_path
@@ -27,6 +29,11 @@ class Processing(ABC):
     """A handle for the background workers of ``log.process``, which run in this process or in Ray actors.
     Leaving its ``with`` block stops them.
     """
+
+    _work: Work
+    _was_interrupted = False
+    _was_cancelled = False
+    """Whether the workers were cancelled after Ctrl-C. That was logged, so later calls do not raise it."""
 
     @property
     @abstractmethod
@@ -37,11 +44,14 @@ class Processing(ABC):
     def done(self) -> bool:
         """Return whether all workers have ended."""
 
-    @abstractmethod
     def wait(self, timeout: float | None = None) -> ProcessStats:
         """Block until all workers have ended.
 
         With ``until``, a terminal shows a progress bar.
+
+        Ctrl-C stops all workers, and is then raised again. Workers that have not stopped after five seconds,
+        or at a second Ctrl-C, are cancelled. A timeout stops nothing, and neither does the cancellation of an
+        asyncio task.
 
         Actors that die are replaced. If a worker and 10 + ``retries`` replacements in a row die within two
         minutes each, without a successful record, this method raises ProcessingFailed. If workers exit
@@ -57,10 +67,38 @@ class Processing(ABC):
 
         Raises:
             RequestTimeout: the workers have not ended in time. They keep running.
+            ProcessingFailed: Ctrl-C has stopped a call with ``until`` during an earlier ``wait``.
             RaftlogError: the error that ended a worker.
         """
+        try:
+            stats = self.stats if self._was_cancelled else self._wait(timeout)
+        except KeyboardInterrupt:
+            # In a notebook, the process outlives the interrupt, and the caller often has no handle. The
+            # workers would keep their share of the records when the edited function starts.
+            if not self.done():
+                self._stop_after_interrupt()
+            raise
+        if self._was_interrupted and self._work.until_end:
+            raise ProcessingFailed(
+                f"group {self._work.pipeline} was stopped by Ctrl-C before the end of its input",
+                hint="start it again: it resumes from the group's committed offsets",
+                topic=None,
+                partition=None,
+                offset=None,
+            )
+        return stats
 
-    @abstractmethod
+    def _stop_after_interrupt(self) -> None:
+        self._was_interrupted = True
+        try:
+            self._stop(INTERRUPTED_STOP_S)
+        except (RequestTimeout, KeyboardInterrupt):
+            self._was_cancelled = True
+            self._end()
+            log.warning("group %s: cancelled the workers that had not stopped yet", self._work.pipeline)
+        except Exception as failure:  # noqa: BLE001  it must not replace the KeyboardInterrupt
+            log_failure(failure)
+
     def stop(self, timeout: float | None = STOP_S) -> ProcessStats:
         """Stop each worker after it finishes its current batch.
 
@@ -72,6 +110,19 @@ class Processing(ABC):
             RequestTimeout: the workers did not stop in time and were cancelled.
             RaftlogError: the error that ended a worker.
         """
+        return self.stats if self._was_cancelled else self._stop(timeout)
+
+    @abstractmethod
+    def _wait(self, timeout: float | None) -> ProcessStats:
+        """Implement :meth:`wait`, apart from Ctrl-C."""
+
+    @abstractmethod
+    def _stop(self, timeout: float | None) -> ProcessStats:
+        """Implement :meth:`stop`."""
+
+    @abstractmethod
+    def _end(self) -> None:
+        """Cancel all workers immediately. See :class:`raftlog.client.cluster.process_client.Closable`."""
 
     def close(self) -> None:
         """Stop the workers, and log any error instead of raising it. Closing the Log calls this method."""

@@ -89,6 +89,7 @@ class PipelineProcessing(Processing):
         start: Callable[[PlannedStage], StageHandle],
     ) -> None:
         self._client = client
+        self._work = stages[-1].work
         self._catch_up_s = CATCH_UP_S
         self._stages = stages
         self._start = start
@@ -161,14 +162,12 @@ class PipelineProcessing(Processing):
         """Return whether all stages have ended."""
         return self._ended.is_set()
 
-    def wait(self, timeout: float | None = None) -> ProcessStats:
-        """Block until all stages have ended. See :meth:`Processing.wait`."""
+    def _wait(self, timeout: float | None) -> ProcessStats:
         if not self._ended.wait(timeout):
             raise not_ended(timeout)
         return self._outcome(lambda each: each.wait(0))
 
-    def stop(self, timeout: float | None = STOP_S) -> ProcessStats:
-        """Stop all stages, one after the other. See :meth:`Processing.stop`."""
+    def _stop(self, timeout: float | None) -> ProcessStats:
         self._catch_up_s = _catch_up_s(timeout)
         self._stopping.set()
         if self._stages[0].work.until_end:

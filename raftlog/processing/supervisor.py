@@ -20,6 +20,8 @@ from raftlog.client.work.work import COUNTERS, ProcessStats, Work
 from raftlog.compat.former_paths import pickled_under_original_path, register_original_path
 from raftlog.errors import ProcessingFailed, RaftlogError
 from raftlog.processing.autoscaler import Autoscaler, Sample
+from raftlog.processing.evidence import Code, Findings
+from raftlog.processing.failure_report import warn_of_dead_letters
 from raftlog.processing.gating import join_gate
 from raftlog.processing.group_reader import advice_for_more_partitions
 from raftlog.processing.meter import SAMPLE_S, Backlog, Meter
@@ -74,6 +76,9 @@ class Worker(Protocol):
 
     async def report(self) -> Report:
         """Return a report within a second, and promptly after the first successful record or the end."""
+
+    async def note_peers(self, peers: Findings) -> None:
+        """Tell a worker that has begun what the other workers have found."""
 
     async def last_error(self) -> str | None:
         """Return the latest error of a worker that has begun."""
@@ -149,6 +154,8 @@ class Supervisor:
         self._last_error: str | None = None
         """In a deployment, why no record has succeeded yet."""
         self._has_placed = False
+        self._working: frozenset[Code] = frozenset()
+        """The parts of the user's code that have succeeded in any worker, including those that have ended."""
 
     def join_gate(
         self, stop: Callable[[], object], check: Callable[[GatedLoop | None], Awaitable[None]]
@@ -203,6 +210,7 @@ class Supervisor:
             for task in (*helpers, *(slot.task for slot in self._slots.values())):
                 task.cancel()
             self.stats.workers = 0
+            warn_of_dead_letters(self._work, self.stats)
         if self._error is not None:
             raise self._error
         await self.meter.finish(has_reached_end=not self._is_stopping)
@@ -410,6 +418,8 @@ class Supervisor:
                 added = getattr(slot.report.stats, name) - getattr(before.stats, name)
                 setattr(self.stats, name, getattr(self.stats, name) + added)
             self.stats.moving = max(each.report.stats.moving for each in self._slots.values())
+            if self._work.until_end:
+                await self._share_findings(slot)
             if self.gated is not None:
                 await self._update_last_error(slot)
             # A worker also reports partitions that it has given up, but watermarks never move back.
@@ -417,6 +427,19 @@ class Supervisor:
             self.stats.watermarks = dict(
                 sorted(marks, key=lambda each: (each[0], each[1] is not None, each[1] or 0))
             )
+
+    async def _share_findings(self, slot: _Slot) -> None:
+        """Tell a worker whose records are failing what the other workers have found."""
+        own = Findings(*slot.report.stats.findings)
+        self._working |= own.working
+        if own.failing:
+            others = [each for each in self._slots.values() if each is not slot]
+            found = [Findings(*each.report.stats.findings) for each in others]
+            # A worker that is loading is about to take over records that this one would then not try.
+            is_loading = any(each.phase == "loading" and not each.failed_loads for each in others)
+            is_searching = is_loading or any(each.is_searching for each in found)
+            peers = Findings(sum(each.failing for each in found), self._working, is_searching)
+            await slot.worker.note_peers(peers)
 
     async def _update_last_error(self, slot: _Slot) -> None:
         if self.stats.succeeded:

@@ -14,9 +14,10 @@ from raftlog.client.work.gate import GatedLoop
 from raftlog.client.work.work import ProcessStats, Work
 from raftlog.errors import RequestTimeout
 from raftlog.processing.caller import Caller
+from raftlog.processing.evidence import Findings
 from raftlog.processing.gating import gated_outcome
 from raftlog.processing.meter import showing_progress
-from raftlog.processing.outcome import STOP_S, Processing
+from raftlog.processing.outcome import Processing
 from raftlog.processing.process_loop import ProcessLoop
 from raftlog.processing.source import MakeSource
 from raftlog.processing.stages import PlannedStage
@@ -54,7 +55,7 @@ class ThreadProcessing(Processing):
         self._owner = owner
         self._io = client.io
         self._work = work
-        self._loop = ProcessLoop(client.cluster, work, make_source, caller, measures_lag=not is_in_pool)
+        self._loop = ProcessLoop(client.cluster, work, make_source, caller, is_in_pool=is_in_pool)
         if not is_in_pool:
             self._loop.join_gate(self.request_stop, checked)
         self._run = asyncio.run_coroutine_threadsafe(self._loop.run(), client.io.loop)
@@ -70,8 +71,7 @@ class ThreadProcessing(Processing):
         """Return whether the worker has ended."""
         return self._run.done()
 
-    def wait(self, timeout: float | None = None) -> ProcessStats:
-        """Block until the worker has ended. See :meth:`Processing.wait`."""
+    def _wait(self, timeout: float | None) -> ProcessStats:
         with showing_progress(self._work, self._loop.stats, self._loop.meter):
             self.has_ended(timeout)
         return gated_outcome(self._loop.gated, self._run, timeout, expects_end=self._work.until_end)
@@ -99,9 +99,16 @@ class ThreadProcessing(Processing):
         """Return a consistent snapshot of the worker's progress, for its supervisor."""
 
         async def snapshot() -> Report:
-            return Report(replace(self._loop.stats), self._loop.busy_s(), self._run.done())
+            # The supervisor may run an older release, which ignores unknown fields of the counters, but could
+            # not unpickle a Findings or a longer Report.
+            stats = replace(self._loop.stats, findings=tuple(self._loop.findings()))
+            return Report(stats, self._loop.busy_s(), self._run.done())
 
         return self._io.call(snapshot())
+
+    def note_peers(self, peers: Findings) -> None:
+        """Note what the supervisor's other workers have found."""
+        self._loop.note_peers(peers)
 
     def last_error(self) -> str | None:
         """Return the worker's latest error, for its supervisor."""
@@ -118,8 +125,7 @@ class ThreadProcessing(Processing):
         """
         self._run.cancel()
 
-    def stop(self, timeout: float | None = STOP_S) -> ProcessStats:
-        """Stop the worker after its current batch. See :meth:`Processing.stop`."""
+    def _stop(self, timeout: float | None) -> ProcessStats:
         self.request_stop()
         self.has_ended(timeout)
         try:

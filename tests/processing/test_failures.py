@@ -250,10 +250,10 @@ def test_a_few_bad_records_at_the_end_delay_it_by_seconds(mode, kind):
 
 @pytest.mark.slow
 @cases(("raises", "returns an exception", "rejected output"))
-def test_a_run_with_an_end_waits_a_minute_for_a_failing_function(mode, kind):
+def test_a_run_with_an_end_waits_a_minute_for_a_function_that_has_worked(mode, kind):
     with Pipeline(mode, kind) as pipeline:
-        pipeline.is_down = lambda: True
-        pipeline.feed(30)
+        pipeline.bad = set(range(1, 31))
+        pipeline.feed(31)
         began = pipeline.loop.time()
         if MODES[mode].keys() & {"batch_size", "threads", "state"}:
             with pytest.raises(ProcessingFailed, match="10 consecutive records") as caught:
