@@ -63,6 +63,10 @@ UNACKNOWLEDGED_METADATA_AGE_S: Final = 1.0
 """The metadata refresh interval with acks=0. It is shorter than usual because no response reports a leader
 change.
 """
+FAILURE_WARNING_DELAY_S: Final = 1.0
+"""How long the program has to check a failed record's result, before the failure is logged."""
+FAILURE_WARNING_INTERVAL_S: Final = 60.0
+"""The shortest time between two warnings of a producer about failed records."""
 
 
 FindSuccessorQueue: TypeAlias = Callable[[PartitionQueue], PartitionQueue | None]
@@ -120,6 +124,9 @@ class Sender:
             loop, buffer_bytes=buffer_bytes, batch_bytes=batch_bytes, wake=lambda: call_soon(self._run_turn)
         )
         self.failed = FailedBatches()
+        self._unlogged: list[ProducerBatch] = []
+        """The batches that have failed since the last warning."""
+        self._next_warning_at = 0.0
         self._active: dict[PartitionQueue, None] = {}
         self._by_view: dict[PartitionView, PartitionQueue] = {}
         self._load_topic = load_topic
@@ -686,9 +693,28 @@ class Sender:
         if not self._transactional:
             batch.error = error  # set early: a flushing thread may read self.failed at any time
             self.failed.add(batch)
+            if not (self._unlogged or self.stopped):
+                due_at = max(self._loop.time() + FAILURE_WARNING_DELAY_S, self._next_warning_at)
+                self._loop.call_at(due_at, self._log_failures)
+            self._unlogged.append(batch)
         self._resolve(batch, NO_OFFSET, error)
         if self._identities is not None:
             self._identities.failed(error)
+
+    def _log_failures(self) -> None:
+        """Warn of failed records that the program has not noticed. A producer that stays open, as in a
+        server, may never be flushed.
+        """
+        batches, self._unlogged = self._unlogged, []
+        unnoticed = [batch for batch in batches if batch.unobserved_failures()]
+        if unnoticed and self.failed.has_unreported():
+            self._next_warning_at = self._loop.time() + FAILURE_WARNING_INTERVAL_S
+            count, last = sum(batch.unobserved_failures() for batch in unnoticed), unnoticed[-1]
+            log.warning(
+                "a producer has failed to deliver %d of its records, and does not send them again. The last "
+                "failed at %s[%d]: %s: %s",
+                *(count, last.topic, last.partition, type(last.error).__name__, last.error),
+            )
 
     def _fail_queue(self, queue: PartitionQueue, error: BaseException) -> None:
         sent = queue.window.unresolved()

@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+import re
 from typing import Any
 
 import pytest
@@ -13,6 +14,7 @@ import pytest
 from raftlog.errors import (
     BufferFull,
     CorruptBatch,
+    DeliveryFailed,
     DeliveryTimeout,
     LeadershipLost,
     OutOfOrderSequence,
@@ -212,6 +214,38 @@ def test_outage_of_all_brokers_only_delays_delivery(world: SimWorld) -> None:
 
 
 # -- timeouts and permanent failures -------------------------------------------------------------------------
+
+
+def test_a_producer_that_stays_open_logs_unnoticed_failures_once_a_minute(
+    world: SimWorld, caplog: pytest.LogCaptureFixture
+) -> None:
+    world.cluster.create(TOPIC)
+    world.cluster.every_fault = ignore
+
+    def logged_counts() -> list[int]:
+        return [int(each) for each in re.findall(r"failed to deliver (\d+) of its records", caplog.text)]
+
+    async def work() -> None:
+        async with world.log() as log, log.producer(delivery_timeout_ms=2000) as producer:
+            with pytest.raises(DeliveryTimeout):
+                await (await producer.send(TOPIC, b"checked"))
+            await asyncio.sleep(5)
+            await producer.send(TOPIC, b"flushed")
+            with pytest.raises(DeliveryFailed):
+                await producer.flush()
+            await asyncio.sleep(5)
+            assert logged_counts() == []
+            for _ in range(50):
+                await producer.send(TOPIC, b"lost")
+                await asyncio.sleep(1)
+            assert len(logged_counts()) == 1
+            await asyncio.sleep(20)
+            assert (len(logged_counts()), sum(logged_counts())) == (2, 50)
+            with pytest.raises(DeliveryFailed, match="50 of the records"):
+                await producer.flush()
+
+    world.run(work())
+    assert "DeliveryTimeout" in caplog.text
 
 
 def test_delivery_timeout_says_whether_it_may_have_been_written(world: SimWorld) -> None:
