@@ -114,7 +114,7 @@ def _parts_of(value: object) -> Iterable[object]:
     if isinstance(value, partial | MethodType | staticmethod | classmethod):
         return gc.get_referents(value)
     if isinstance(value, type):
-        return [each for each in vars(value).values() if callable(each)]
+        return *value.__bases__, *filter(callable, vars(value).values())
     is_operator_part = type(value).__module__.startswith("raftlog.processing.")  # such as an aggregate
     if callable(value) or is_dataclass(value) or is_operator_part:
         return type(value), object.__getstate__(value)

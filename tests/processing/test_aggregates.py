@@ -288,7 +288,17 @@ def test_a_timestamp_function_that_returns_seconds_causes_one_warning(caplog):
     assert caplog.text.count("1700000000 looks like seconds") == 1
 
 
-@pytest.mark.parametrize("count", [1, pytest.param(8, marks=pytest.mark.slow)])
+@pytest.mark.slow
+def test_a_later_run_without_any_valid_record_consumes_no_more_than_five(world):
+    world.write(rows([1]))
+    world.process(SUM, event_time=TIME)
+    world.write(rows(["bad"] * 8))
+    with pytest.raises(ProcessingFailed, match="8 records and succeeded for none"):
+        world.process(SUM, event_time=TIME)
+    assert world.process(SUM, event_time=TIME, failures_max=1_000_000).dead_letters == 8
+
+
+@pytest.mark.parametrize("count", [1, pytest.param(5, marks=pytest.mark.slow)])
 def test_a_later_run_knows_that_the_names_are_right(world, count):
     world.write(rows([1]))
     world.process(SUM, event_time=TIME)

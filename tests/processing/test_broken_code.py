@@ -8,7 +8,7 @@ import traceback
 
 import pytest
 
-from raftlog import RetryLater
+from raftlog import RetryLater, regroup
 from raftlog.errors import ProcessingFailed
 from raftlog.processing.evidence import Findings
 from tests.processing.test_failures import MODES, Pipeline, cases
@@ -217,3 +217,48 @@ def test_a_run_that_stops_with_an_error_also_counts_its_dead_letters(caplog):
         with pytest.raises(ProcessingFailed):
             pipeline.to_end(failures_max=4)
     assert "this run has written 3 dead letters" in caplog.text
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("typo_in", ["key", "function"])
+def test_a_typo_in_either_stage_of_a_pipeline_consumes_nothing(typo_in):
+    def key_of(record):
+        return record.valeu if typo_in == "key" else record.value
+
+    def copy(record):
+        return record.valeu if typo_in == "function" else record.value
+
+    async def work():
+        async with pipeline.log() as log:
+            await log.process(regroup("in", key=key_of), "out", "g", copy, until="end").wait()
+
+    with broken("plain") as pipeline:
+        with pytest.raises(ProcessingFailed, match=r"30 records and succeeded for none.*valeu"):
+            pipeline.run(work(), seconds=20)
+        typo_in = None
+        pipeline.run(work())
+        assert sorted(map(int, pipeline.values())) == list(range(30))
+
+
+@pytest.mark.slow
+def test_the_advice_retries_the_dead_letters_of_a_later_stage_and_of_several_sources(caplog):
+    async def work(source):
+        async with pipeline.log() as log:
+            await log.create_topic("quiet", exist_ok=True)
+            await log.process(source, "out", "g", pipeline.result, until="end").wait()
+
+    async def follow_advice():
+        async with pipeline.log() as log:
+            for call in re.findall(r"log\.retry_dead_letters\(.*?\)", caplog.text):
+                await eval(call, {"log": log})
+        caplog.clear()
+
+    for source in (regroup("in", key=lambda record: record.value), ["quiet", "in"]):
+        with Pipeline("plain") as pipeline:
+            pipeline.bad = {3}
+            pipeline.feed(10)
+            pipeline.run(work(source))
+            pipeline.run(follow_advice())
+            pipeline.bad = set()
+            pipeline.run(work(source))
+            assert sorted(map(int, (each.split()[0] for each in pipeline.values()))) == list(range(10))

@@ -149,11 +149,13 @@ def test_a_broken_function_stops_the_worker(world: ProcessWorld, settings: dict[
     async def broken(_: Any) -> None:
         raise RuntimeError("out of memory")
 
+    is_counting = "failures_max" in settings
+    reason = "10 consecutive records failed" if is_counting else "succeeded for none"
     world.fill(100)
-    with pytest.raises(ProcessingFailed, match=r"10 consecutive records failed.*out of memory"):
+    with pytest.raises(ProcessingFailed, match=rf"{reason}.*out of memory"):
         world.process(broken, **settings)
     stats = world.process()
-    assert stats.records_out >= 91
+    assert stats.records_out == (91 if is_counting else 100)
 
 
 @pytest.mark.slow

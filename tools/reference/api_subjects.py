@@ -33,7 +33,7 @@ SUBJECTS: Final = {
     "api-processing.md": Subject(
         "API for processors and deployments",
         "`log.process`, and the deployments that keep programs running",
-        "Log.process Log.mirror "
+        "Log.process Log.stop_processors Log.mirror "
         "Processing ProcessStats Output RetryLater deploy deployments ready Deployment",
     ),
     "api-state.md": Subject(
