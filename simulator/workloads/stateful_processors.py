@@ -233,7 +233,9 @@ class StatefulProcessors(Processors):
             try:
                 await processing.wait()
             except RaftlogError as error:
-                if not (error.retriable or error.fatal):
+                # A drain that starts during the service's outage takes its function for broken, and stops.
+                began_in_outage = self.profile.trouble is not None and "succeeded for none" in str(error)
+                if not (error.retriable or error.fatal or began_in_outage):
                     raise
                 self.counts[type(error).__name__] += 1
             await asyncio.sleep(0.5 if self._until is None else 5.0)
