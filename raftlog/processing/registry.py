@@ -80,7 +80,9 @@ def running_processors(
 def _running(key: tuple[int, str, str]) -> dict[Any, _Entry]:
     # Unlike iterating over the dictionary, keyrefs() is safe while another thread adds an entry.
     handles = filter(None, (ref() for ref in _entries.keyrefs()))
-    return {each: _entries[each] for each in handles if _entries[each].key == key and not each.done()}
+    found = {each: _entries[each] for each in handles if _entries[each].key == key and not each.done()}
+    # The task of a processor never ends if its event loop was closed without cancelling it.
+    return {handle: each for handle, each in found.items() if each.loop is None or not each.loop.is_closed()}
 
 
 def _fingerprint(roots: Iterable[object]) -> list[object]:

@@ -174,6 +174,17 @@ def test_an_asyncio_processor_survives_a_cancelled_wait_and_is_reported_too(capl
         world.run(work())
 
 
+def test_a_processor_whose_event_loop_was_closed_is_not_running(caplog):
+    async def start(function):
+        return world.log().process(TOPIC, OTHER, GROUP, function)
+
+    handles = []
+    for function in (upper, lambda record: b"new"):
+        with ProcessWorld() as world:
+            handles.append(world.run(start(function)))
+    assert WARNING not in caplog.text
+
+
 CELLS = {
     "body": "def fn(record): return record.value * 7",
     "default": "def fn(record, times=7): return record.value * times",

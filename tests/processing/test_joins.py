@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from raftlog import EventTime, Output, Record, joins, serde, windows
-from raftlog.errors import ConfigError, DeserializationError, NeedsUpgrade, StateMismatch
+from raftlog.errors import ConfigError, DeserializationError, NeedsUpgrade, ProcessingFailed, StateMismatch
 from raftlog.state.metadata import MetadataState
 from raftlog.testing import ProcessDriver
 from tests.processing.test_state import StateWorld
@@ -265,15 +265,15 @@ def test_only_the_record_for_which_the_function_fails_is_a_dead_letter(world: St
 
 @pytest.mark.slow_cases("as_of")
 @each_kind
-def test_the_worker_waits_while_the_function_is_broken(world: StateWorld, make: Any) -> None:
+def test_a_broken_function_consumes_nothing(world: StateWorld, make: Any) -> None:
     """Calls that only buffer a record succeed. They must not count as evidence that the function works, or
     the failing records would be dead-lettered.
     """
     for topic in ("in", "right"):
         world.write(((b"%d" % key, b"1", at) for at in (0, 100, 200) for key in range(10)), topic)
-    works_from = world.loop.time() + 15
-    join = make(lambda left, right: pair(left, right) if world.loop.time() > works_from else 1 // 0)
-    stats = world.process(join, "drain", NAMES, event_time=EventTime(0))
+    with pytest.raises(ProcessingFailed, match="succeeded for none"):
+        world.process(make(lambda left, right: 1 // 0), "drain", NAMES, event_time=EventTime(0))
+    stats = world.process(make(pair), "drain", NAMES, event_time=EventTime(0))
     assert (world.values(), stats.dead_letters) == (["1+1"] * 30, 0)
 
 
