@@ -421,6 +421,10 @@ class FailurePolicy:
         for suspect in self.suspects.values():
             if suspect.is_running:
                 continue
+            if self._has_new and suspect.needs_witness and not self.is_counting and suspect.due_at <= now:
+                # Only a new record can be the witness. If calls take longer than the backoff, some retry is
+                # always due, and would keep new records from ever being tried.
+                continue
             if suspect.due_at <= now:
                 if suspect.is_ready_to_confirm(now):
                     self._due.extend(each for each in self.suspects.values() if each.is_ready_to_confirm(now))

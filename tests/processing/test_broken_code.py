@@ -262,3 +262,22 @@ def test_the_advice_retries_the_dead_letters_of_a_later_stage_and_of_several_sou
             pipeline.bad = set()
             pipeline.run(work(source))
             assert sorted(map(int, (each.split()[0] for each in pipeline.values()))) == list(range(10))
+
+
+def test_two_bad_records_do_not_block_a_function_that_is_slower_than_the_backoff():
+    with Pipeline("plain") as pipeline:
+        pipeline.bad = {0, 1}
+        pipeline.feed(8)
+
+        async def slow(record):
+            await asyncio.sleep(8)
+            return pipeline.result(record)
+
+        async def work():
+            async with pipeline.log() as log:
+                processing = log.process("in", "out", "g", slow)
+                await asyncio.sleep(200)
+                return processing.stats
+
+        stats = pipeline.run(work(), seconds=600)
+    assert (stats.records_in, stats.dead_letters) == (8, 2)
