@@ -51,6 +51,7 @@ from raftlog.kafka.share_queues import reject_if_share_group
 from raftlog.net.rpc import JOIN_EPOCH, LEAVE_EPOCH, GroupHeartbeatRequest, GroupHeartbeatResponse
 from raftlog.security.acls import Operation, Resource
 from raftlog.state.groups import Assignment, Member
+from raftlog.util.futures import settle
 
 SESSION_TIMEOUT_MS: Final = 45_000
 """The session timeout, which clients cannot choose. This is Kafka's default for
@@ -144,15 +145,7 @@ async def _heartbeat(
         request.server_assignor or "uniform",
     )
     answered: asyncio.Future[GroupHeartbeatResponse] = asyncio.get_running_loop().create_future()
-
-    def done(answer: Any, error: RaftlogError | None) -> None:
-        if answered.done():
-            return  # The client has disconnected.
-        if error is not None:
-            answered.set_exception(error)
-        else:
-            answered.set_result(answer)
-
+    done = partial(settle, answered)
     replica.heartbeat(heartbeat, session.host, None, done, _owned_partitions(request), request.instance_id)
     assert replica.staged is not None, "the replica has just handled a heartbeat, so it is the leader"
     decided = replica.staged.groups.get(group_id)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable, Mapping
 from datetime import timedelta
+from functools import partial
 from typing import Any, Final, NamedTuple, TypeAlias
 from uuid import UUID
 
@@ -43,6 +44,7 @@ from raftlog.kafka.share_sessions import (
 )
 from raftlog.record.runs import OFFSET_MAX, Runs
 from raftlog.security.acls import Operation, Resource
+from raftlog.util.futures import settle
 
 _GAP, _ACCEPT, _RELEASE, _REJECT, _RENEW = range(5)
 _RENEW_VERSION: Final = 2
@@ -235,18 +237,9 @@ def _settle(
             "the group"
         )
     answered: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
-
-    def done(refused: Any, error: RaftlogError | None) -> None:
-        if answered.done():
-            return  # The client has disconnected.
-        if error is not None:
-            answered.set_exception(error)
-        else:
-            answered.set_result(refused)
-
     sets = acknowledged.done, acknowledged.released, acknowledged.renewed
     try:
-        queue.acknowledge(share.member_id, *sets, limit_ms, done)
+        queue.acknowledge(share.member_id, *sets, limit_ms, partial(settle, answered))
     except TaskLost as error:
         if acknowledged.named.end > queue.delivered_end_offset:
             raise refusal(

@@ -15,6 +15,7 @@ import asyncio
 import struct
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence
+from functools import partial
 from typing import Any, Final, NamedTuple
 
 from kio.schema.errors import ErrorCode
@@ -55,6 +56,7 @@ from raftlog.record.batch import BatchHeader
 from raftlog.record.frame import Buffer
 from raftlog.security.client_quotas import FETCHED
 from raftlog.state.queues import OpenQueue
+from raftlog.util.futures import settle
 
 _ERROR_BACKOFF_S: Final = 0.1
 """The backoff before a waiting request checks its partitions again, if some of them had errors."""
@@ -246,23 +248,14 @@ class _Acquisition:
         queue.waiters[self] = None
         if group_id not in replica.machine.queues.by_group:
             start = await self._find_start(replica)
-            opened: asyncio.Future[None] = self._loop.create_future()
-
-            def done(_: Any, error: RaftlogError | None) -> None:
-                if opened.done():
-                    return  # The client has disconnected.
-                if error is None:
-                    opened.set_result(None)
-                else:
-                    opened.set_exception(error)
-
+            opened: asyncio.Future[object] = self._loop.create_future()
             QueueRights(session.access, session.client).check_room(replica)
             # With these flags, ``OpenQueue`` creates a missing queue and leaves an existing one unchanged.
             command = OpenQueue(group_id, start, keeps=False, moves=False)
             refusal = replica.check_leading().check_command(command)
             if refusal is not None:
                 raise refusal
-            replica.queue_command(command, done)
+            replica.queue_command(command, partial(settle, opened))
             await opened
         found = session.queues.deliveries(replica, group_id)
         if found is None:

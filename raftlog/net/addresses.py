@@ -55,7 +55,7 @@ async def connect_to_name(host: str, port: int) -> socket.socket:
     finally:
         for attempt in attempts:
             attempt.cancel()
-            attempt.add_done_callback(_close_unused)
+            attempt.add_done_callback(close_unused)
     # "Connection refused" says more than the error of an address family that this machine lacks.
     errors.sort(key=lambda error: not isinstance(error, ConnectionRefusedError))
     raise errors[0] if errors else OSError(f"{host!r} has no address")
@@ -79,7 +79,7 @@ async def _connect(family: int, address: Any) -> socket.socket:
     return opened
 
 
-def _close_unused(attempt: asyncio.Task[socket.socket]) -> None:
-    """Close the socket of an attempt that succeeded at the same time as the chosen one."""
+def close_unused(attempt: asyncio.Future[socket.socket]) -> None:
+    """Close the socket of a connection attempt that succeeded although it was no longer needed."""
     if not attempt.cancelled() and attempt.exception() is None:
         attempt.result().close()

@@ -17,6 +17,7 @@ from contextlib import suppress
 from threading import RLock
 from typing import Any
 
+from raftlog.net.addresses import close_unused
 from raftlog.net.network import RealNetwork, StreamProtocol, connecting
 from raftlog.net.tls import ClientTls
 from raftlog.util.shielding import shield
@@ -152,7 +153,7 @@ class DirectNetwork(RealNetwork):
                 try:
                     connected = await shield(dial)
                 except asyncio.CancelledError:
-                    dial.add_done_callback(_close_abandoned_socket)
+                    dial.add_done_callback(close_unused)
                     raise
         protocol = protocol_factory()
         assert isinstance(protocol, asyncio.BufferedProtocol)
@@ -165,8 +166,3 @@ def _dial(host: str, port: int, timeout: float, tls: dict[str, Any]) -> socket.s
         connected = tls["ssl"].wrap_socket(connected, server_hostname=tls["server_hostname"])
     connected.setblocking(False)
     return connected
-
-
-def _close_abandoned_socket(dial: asyncio.Future[socket.socket]) -> None:
-    if not dial.cancelled() and dial.exception() is None:
-        dial.result().close()

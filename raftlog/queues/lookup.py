@@ -7,7 +7,7 @@ import math
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -60,6 +60,7 @@ from raftlog.queues.task import NoSuchId, TaskDescription, TaskId, TaskStatus
 from raftlog.record.runs import Runs
 from raftlog.record.task_records import CANCELLED
 from raftlog.util.commands import errors_for_cluster
+from raftlog.util.futures import resolve
 
 MIN_LOOKUP_TIMEOUT_S: Final = 2.0
 """The brokers get at least this long to say whether a task has ended, even if the caller will not wait for
@@ -361,9 +362,7 @@ class TaskLookup:
         ended: asyncio.Future[RaftlogError | None] = asyncio.get_running_loop().create_future()
         tasks = {task.partition: Runs.of((task.offset,))}
         self._cancel_finisher.add(
-            TaskCompletion(
-                tasks, {task.partition: -1}, outputs, fix_rejected, partial(_set_result_if_pending, ended)
-            )
+            TaskCompletion(tasks, {task.partition: -1}, outputs, fix_rejected, partial(resolve, ended))
         )
         error = await ended
         if error is None:
@@ -386,8 +385,3 @@ def _now() -> float:
 
 def _scope_of(queue: QueueRow) -> QueueScope:
     return QueueScope.of(queue.group_id, queue.life)
-
-
-def _set_result_if_pending(future: asyncio.Future[Any], value: Any) -> None:
-    if not future.done():
-        future.set_result(value)

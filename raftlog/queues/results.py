@@ -48,6 +48,7 @@ from raftlog.record.task_records import (
     result_label,
 )
 from raftlog.record.types import Record, TopicPartition
+from raftlog.util.futures import resolve
 from raftlog.util.names import name_with_suffix
 
 EXPIRED: Final = b"expired"
@@ -296,8 +297,7 @@ class _Reader:
             if not found.done():
                 found.set_exception(error)
         else:
-            if not found.done():
-                found.set_result(result)
+            resolve(found, result)
 
     async def _view(self) -> PartitionView:
         index = self._topic_partition.partition
@@ -406,8 +406,7 @@ class _Reader:
             self._offsets.popitem(last=False)
             self._has_evicted_offsets = True
         for each in self._waiters_by_key.pop(record.key, ()):
-            if not each.done():
-                each.set_result(result)
+            resolve(each, result)
 
     async def close(self) -> None:
         if self._run_task is not None:

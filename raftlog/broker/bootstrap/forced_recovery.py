@@ -20,6 +20,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
+from functools import partial
 from typing import Final
 
 import msgspec
@@ -62,6 +63,7 @@ from raftlog.storage.replica_log import ReplicaLog
 from raftlog.storage.store import BrokerStore
 from raftlog.util.commands import shell_command
 from raftlog.util.ensure import ensure
+from raftlog.util.futures import settle
 
 Report = Callable[[str], None]
 _PROBE_TIMEOUT_S: Final = 2.0
@@ -319,15 +321,8 @@ class _TimelineWriter:
     ) -> None:
         """Append entries and wait until they are synced."""
         durable: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-
-        def done(error: BaseException | None) -> None:
-            if error is None:
-                durable.set_result(None)
-            else:
-                durable.set_exception(error)
-
         store = self._stores[broker_id]
-        store.append(log, Append(1, state, entries), done)
+        store.append(log, Append(1, state, entries), partial(settle, durable, None))
         store.start_write()
         await durable
 

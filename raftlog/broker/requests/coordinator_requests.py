@@ -23,6 +23,7 @@ from raftlog.errors import InvalidTopic
 from raftlog.net import rpc
 from raftlog.net import rpc_transactions as txn
 from raftlog.net.server import Reply, ServerConnection
+from raftlog.util.futures import settle
 
 C = TypeVar("C", bound=CoordinatorReplica[Any])
 Handler = Callable[[Any, memoryview, Reply], None]
@@ -182,14 +183,5 @@ async def _describe_transactions(
 async def _abort(replica: TransactionReplica, request: txn.AbortTransactionRequest) -> rpc.Struct:
     """Abort a transaction at an operator's request, and wait for the result."""
     done: asyncio.Future[rpc.Struct] = asyncio.get_running_loop().create_future()
-
-    def on_result(result: Any, error: Exception | None) -> None:
-        if done.done():
-            return
-        if error is not None:
-            done.set_exception(error)
-        else:
-            done.set_result(result)
-
-    await replica.abort(request, on_result)
+    await replica.abort(request, partial(settle, done))
     return await done

@@ -15,6 +15,7 @@ from functools import partial
 from typing import TypeAlias
 
 from raftlog.client.cluster.inbox import acquire_within
+from raftlog.util.futures import resolve
 
 Call: TypeAlias = Callable[[], object]
 Register: TypeAlias = Callable[[Call], Call]
@@ -71,7 +72,7 @@ def block_until(register: Register, timeout: float | None) -> bool:
 async def wait_until(register: Register, timeout: float | None) -> bool:
     """Wait like :func:`block_until`, but in a task. The callback must be called on the running loop."""
     arrived: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-    unregister = register(partial(_resolve, arrived))
+    unregister = register(partial(resolve, arrived))
     try:
         if timeout is None:
             await arrived
@@ -84,11 +85,6 @@ async def wait_until(register: Register, timeout: float | None) -> bool:
         if not arrived.done() or arrived.cancelled():
             unregister()
     return True
-
-
-def _resolve(future: asyncio.Future[None]) -> None:
-    if not future.done():
-        future.set_result(None)
 
 
 class Deadline:

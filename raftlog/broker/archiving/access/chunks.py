@@ -13,6 +13,7 @@ from typing import Final, TypeAlias
 
 from raftlog.archive.bucket import Bucket
 from raftlog.errors import DamagedData
+from raftlog.net.network import ignore_exception
 from raftlog.record.frame import Buffer
 from raftlog.util.shielding import shield
 
@@ -68,7 +69,8 @@ class ChunkCache:
         task = self._in_flight.get(chunk)
         if task is None:
             task = self._in_flight[chunk] = asyncio.get_running_loop().create_task(self._fetch(chunk))
-            task.add_done_callback(_consume_exception)
+            # A download may fail while it has no waiters. The next reader of the chunk retries it.
+            task.add_done_callback(ignore_exception)
         return task
 
     def fetch_ahead(self, chunk: Chunk) -> None:
@@ -108,14 +110,6 @@ class ChunkCache:
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
-
-
-def _consume_exception(task: asyncio.Task[memoryview]) -> None:
-    """Retrieve a failed download's exception so that asyncio does not log it. The download may have no
-    waiters, and the next reader of the chunk retries it.
-    """
-    if not task.cancelled():
-        task.exception()
 
 
 class ArchivedFile:

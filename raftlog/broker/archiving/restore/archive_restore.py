@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from functools import partial
 from typing import Final
 
 import msgspec
@@ -51,6 +52,7 @@ from raftlog.storage.volumes.transfer import has_volume
 from raftlog.storage.volumes.volume_file import UNFINISHED_SUFFIX, is_volume_name
 from raftlog.storage.volumes.volume_list import store_volume_list
 from raftlog.util.ensure import ensure
+from raftlog.util.futures import settle
 
 _CACHE_BYTES: Final = 16 << 20
 _ENTRIES_PER_APPEND: Final = 1000
@@ -215,16 +217,7 @@ async def _append(
 ) -> None:
     """Append entries and wait until they are synced."""
     durable: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-
-    def done(error: BaseException | None) -> None:
-        if durable.cancelled():  # The wait was cancelled because restoring another group failed.
-            return
-        if error is None:
-            durable.set_result(None)
-        else:
-            durable.set_exception(error)
-
-    store.append(log, Append(1, state, tuple(entries)), done)
+    store.append(log, Append(1, state, tuple(entries)), partial(settle, durable, None))
     store.start_write()
     await durable
 
