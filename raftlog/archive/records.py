@@ -12,10 +12,10 @@ from raftlog.archive.bucket import Bucket
 from raftlog.archive.topics import DAMAGE_HINT, PART_BYTES, ArchivedPartition, read_range
 from raftlog.archive.volumes import ArchivedVolume
 from raftlog.errors import DamagedData
-from raftlog.record.batch import BatchHeader
+from raftlog.record.batch import BatchHeader, iter_batches
 from raftlog.record.codec import decode_batch
 from raftlog.record.control import AbortedByProducer
-from raftlog.record.frame import BATCH, FRAME_HEADER_BYTES, Buffer, iter_frames
+from raftlog.record.frame import Buffer
 from raftlog.record.subset import keep_records
 from raftlog.record.types import Record
 
@@ -59,12 +59,7 @@ async def read_batches(
     start, end = max(start, partition.start), partition.end if end is None else min(end, partition.end)
     aborted = AbortedByProducer(() if partition.newest is None else partition.newest.aborted)
     async for frames, first in _read_frames(bucket, partition, start, end):
-        view = memoryview(frames)
-        for frame, at in iter_frames(view, check=False):
-            if frame.kind != BATCH:
-                continue
-            data = view[at + FRAME_HEADER_BYTES : at + frame.length]
-            header = BatchHeader.parse(data)
+        for _, header, data in iter_batches(frames, check=False):
             if header.is_control or header.base_offset >= end:
                 continue
             if aborted.hides(header):

@@ -12,10 +12,9 @@ from raftlog.archive.cuts import Cut, CutIndex, ObjectRange, newest_cut
 from raftlog.archive.volumes import unbundle_all
 from raftlog.errors import CorruptFrame, DamagedData, DataNotFound, IncompatibleVersion, UnknownTopic
 from raftlog.raft.types import Entry
-from raftlog.record.batch import BatchHeader
+from raftlog.record.batch import iter_batches
 from raftlog.record.consents import ACCEPTED, ranges_of
 from raftlog.record.frame import (
-    BATCH,
     FRAME_BYTES_MAX,
     FRAME_HEADER_BYTES,
     Buffer,
@@ -254,11 +253,9 @@ class ArchivedTopics:
         start = end = state.last_stable_offset
         for place in self._pieces.entry_places(topic_id, index):
             async for frames in read_range(self._bucket, place):
-                for frame, at in iter_frames(frames, check=False):
-                    if frame.kind == BATCH:
-                        header = BatchHeader.parse(frames, at + FRAME_HEADER_BYTES)
-                        if header.next_offset > end and state.is_committed(header):
-                            end = header.next_offset
+                for _, header, _ in iter_batches(frames, check=False):
+                    if header.next_offset > end and state.is_committed(header):
+                        end = header.next_offset
         return range(start, end)
 
     async def _aborted_in(

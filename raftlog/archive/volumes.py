@@ -20,10 +20,10 @@ from typing import Final, NamedTuple, TypeAlias
 
 from raftlog.archive.bucket import Bucket
 from raftlog.errors import CorruptBatch, DamagedData
-from raftlog.record.batch import BatchHeader
+from raftlog.record.batch import iter_batches
 from raftlog.record.control import is_aborted
 from raftlog.record.find_time import find_time
-from raftlog.record.frame import BATCH, FRAME_HEADER_BYTES, Buffer, iter_frames
+from raftlog.record.frame import Buffer
 from raftlog.record.volume import Volume
 from raftlog.storage.volumes.bundles import decode_bundle, position_of
 from raftlog.storage.volumes.reader import damaged_frames
@@ -266,12 +266,7 @@ def find_time_in(
     ``timestamp_ms``. Return its offset, or None if there is none. Batches of aborted transactions are
     skipped.
     """
-    data = memoryview(frames)
-    for frame, at in iter_frames(data, check=False):
-        if frame.kind != BATCH:
-            continue
-        batch = data[at + FRAME_HEADER_BYTES : at + frame.length]
-        header = BatchHeader.parse(batch)
+    for _, header, batch in iter_batches(frames, check=False):
         if header.max_timestamp < timestamp_ms or header.next_offset <= start or header.is_control:
             continue
         if is_aborted(header, aborted):

@@ -15,8 +15,8 @@ from dataclasses import replace
 from typing import Final, TypeAlias
 
 from raftlog.data.spans import Span
-from raftlog.record.batch import BatchHeader
-from raftlog.record.frame import FRAME_HEADER_BYTES, Buffer, FrameKind, iter_frames
+from raftlog.record.batch import iter_batches
+from raftlog.record.frame import Buffer
 from raftlog.record.gap import GAP_OFFSETS
 
 ReadFrames: TypeAlias = Callable[[int], Awaitable[Buffer]]
@@ -68,12 +68,10 @@ async def _next_record(read: ReadFrames, offset: int, end: int) -> int:
     """
     while offset < end:
         before, frames = offset, memoryview(await read(offset))
-        for frame, at in iter_frames(frames, check=False):
-            if frame.kind == FrameKind.BATCH:
-                header = BatchHeader.parse(frames, at + FRAME_HEADER_BYTES)
-                if header.next_offset > offset and header.record_count:
-                    return min(max(header.base_offset, offset), end)
-                offset = max(header.next_offset, offset)
+        for _, header, _ in iter_batches(frames, check=False):
+            if header.next_offset > offset and header.record_count:
+                return min(max(header.base_offset, offset), end)
+            offset = max(header.next_offset, offset)
         if offset == before:
             break
     return end

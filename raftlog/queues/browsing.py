@@ -26,9 +26,8 @@ from raftlog.net.rpc_queues import (
     TaskRow,
 )
 from raftlog.queues.task import TaskId
-from raftlog.record.batch import TRANSACTIONAL, BatchHeader
+from raftlog.record.batch import TRANSACTIONAL, iter_batches
 from raftlog.record.codec import decode_batch
-from raftlog.record.frame import FRAME_HEADER_BYTES, FrameKind, iter_frames
 from raftlog.record.runs import Runs
 from raftlog.record.task_records import ID_HEADER, is_for_another_group
 from raftlog.record.types import Record
@@ -89,11 +88,7 @@ async def _read(
     frames, aborted = await OffsetFinder(cluster).read_at(view, offset, bytes_max)
     records: list[Record] = []
     end = offset
-    for frame, at in iter_frames(frames):
-        if frame.kind != FrameKind.BATCH:
-            continue
-        batch = frames[at + FRAME_HEADER_BYTES : at + frame.length]
-        header = BatchHeader.parse(batch)
+    for _, header, batch in iter_batches(frames):
         end = max(end, header.next_offset)
         is_aborted = header.attributes & TRANSACTIONAL and any(
             producer == header.producer_id and first <= header.base_offset < marker

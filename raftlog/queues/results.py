@@ -33,8 +33,8 @@ from raftlog.errors import OffsetOutOfRange, RaftlogError, TaskCancelled, TaskFa
 from raftlog.net.rpc import OFFSET_EARLIEST, OFFSET_LATEST, READ_UNCOMMITTED
 from raftlog.net.rpc_queues import FINISHED, NO_LIFE, TaskRow
 from raftlog.queues.task import TaskId
+from raftlog.record.batch import iter_batches
 from raftlog.record.codec import decode_batch
-from raftlog.record.frame import FRAME_HEADER_BYTES, FrameKind, iter_frames
 from raftlog.record.task_records import (
     CANCELLED,
     DONE,
@@ -287,12 +287,10 @@ class _Reader:
         try:
             with suppress(OffsetOutOfRange):
                 frames, _ = await OffsetFinder(self._cluster).read_at(await self._view(), offset, 1)
-            for header, at in iter_frames(frames):
-                if header.kind == FrameKind.BATCH:
-                    batch = frames[at + FRAME_HEADER_BYTES : at + header.length]
-                    for record in decode_batch(batch, *self._topic_partition):
-                        if record.offset == offset:
-                            result = self._topic.read(record, self._scope) or result
+            for _, _, batch in iter_batches(frames):
+                for record in decode_batch(batch, *self._topic_partition):
+                    if record.offset == offset:
+                        result = self._topic.read(record, self._scope) or result
         except RaftlogError as error:
             if not found.done():
                 found.set_exception(error)

@@ -15,8 +15,8 @@ from raftlog.errors import CorruptBatch, OffsetOutOfRange, PermissionDenied
 from raftlog.net.rpc import READ_UNCOMMITTED
 from raftlog.queues.results import unknown_task
 from raftlog.queues.task import TaskId
+from raftlog.record.batch import iter_batches
 from raftlog.record.codec import decode_batch
-from raftlog.record.frame import FRAME_HEADER_BYTES, FrameKind, iter_frames
 
 
 class TaskIds:
@@ -62,12 +62,10 @@ class TaskIds:
         view = partition_of(self._topic, task.partition)
         try:
             frames, _ = await self._finder.read_at(view, task.offset, 1)
-            for header, at in iter_frames(frames):
-                if header.kind == FrameKind.BATCH:
-                    batch = frames[at + FRAME_HEADER_BYTES : at + header.length]
-                    for record in decode_batch(batch, view.topic, view.index):
-                        if record.offset == task.offset:
-                            return record.timestamp_ms
+            for _, _, batch in iter_batches(frames):
+                for record in decode_batch(batch, view.topic, view.index):
+                    if record.offset == task.offset:
+                        return record.timestamp_ms
         except (OffsetOutOfRange, CorruptBatch, PermissionDenied):
             return None
         return None

@@ -18,6 +18,7 @@ Kafka's documentation, "Record Batch"; KIP-98.
 from __future__ import annotations
 
 import struct
+from collections.abc import Iterator
 from enum import IntEnum
 from typing import Final
 
@@ -25,7 +26,7 @@ import msgspec
 from crc32c import crc32c
 
 from raftlog.errors import ConfigError, CorruptBatch, RecordTooLarge
-from raftlog.record.frame import Buffer
+from raftlog.record.frame import BATCH, FRAME_HEADER_BYTES, Buffer, FrameHeader, iter_frames
 
 _HEADER = struct.Struct(">qiibIhiqqqhii")
 _OFFSET_LENGTH_EPOCH = struct.Struct(">qii")
@@ -175,6 +176,42 @@ class BatchHeader(msgspec.Struct, frozen=True, gc=False):
         if self.base_sequence < 0:
             return NO_SEQUENCE
         return (self.base_sequence + self.last_offset_delta) % SEQUENCE_MODULUS
+
+
+def iter_batches(
+    frames: Buffer, *, check: bool = True
+) -> Iterator[tuple[FrameHeader, BatchHeader, memoryview]]:
+    """Yield (frame header, batch header, batch) for each log frame that holds a record batch.
+
+    Args:
+        frames: a contiguous range of log frames. Those of other kinds, such as commands, are skipped.
+        check: whether to verify the CRC of each frame.
+
+    Raises:
+        CorruptFrame, CorruptBatch: at the first frame that is truncated or corrupt.
+    """
+    view = memoryview(frames)
+    for frame, at in iter_frames(view, check=check):
+        if frame.kind == BATCH:
+            batch = view[at + FRAME_HEADER_BYTES : at + frame.length]
+            yield frame, BatchHeader.parse(batch), batch
+
+
+def parse_whole_batch(buffer: Buffer, *, check: bool) -> BatchHeader:
+    """Return the header of the batch that fills ``buffer``. The CRC is verified only if ``check`` is True.
+
+    Raises:
+        CorruptBatch: the buffer is not exactly one batch of the supported format, or the CRC is wrong.
+    """
+    header = BatchHeader.parse(buffer)
+    if header.magic != MAGIC or header.size != len(buffer):
+        raise CorruptBatch(
+            f"invalid record batch: expected one batch of {len(buffer)} bytes with magic {MAGIC} (the "
+            f"format version), but its header says {header.size} bytes and magic {header.magic}"
+        )
+    if check:
+        check_crc(buffer, header)
+    return header
 
 
 def check_crc(batch: Buffer, header: BatchHeader) -> None:

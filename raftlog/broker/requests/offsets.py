@@ -15,9 +15,8 @@ from raftlog.broker.requests.read_committed import readable_end
 from raftlog.errors import CorruptBatch, RaftlogError
 from raftlog.net import rpc
 from raftlog.net.network import Runtime
-from raftlog.record.batch import BatchHeader
+from raftlog.record.batch import iter_batches
 from raftlog.record.find_time import find_time
-from raftlog.record.frame import FRAME_HEADER_BYTES, FrameKind, iter_frames
 
 _READ_BYTES: Final = 256 << 10
 
@@ -111,14 +110,10 @@ async def find_record(host: OffsetHost, replica: PartitionReplica, timestamp_ms:
     offset, bytes_max = max(found, machine.log_start), 1
     while buffers := await log.read(offset, limit, bytes_max):
         for buffer in buffers:
-            for frame, at in iter_frames(buffer, check=False):
-                if frame.kind != FrameKind.BATCH:
-                    continue
-                header = BatchHeader.parse(buffer, at + FRAME_HEADER_BYTES)
+            for frame, header, batch in iter_batches(buffer, check=False):
                 offset = header.next_offset
                 if header.max_timestamp < timestamp_ms or header.is_control:
                     continue
-                batch = memoryview(buffer)[at + FRAME_HEADER_BYTES : at + frame.length]
                 search = partial(find_time, batch, timestamp_ms, machine.log_start)
                 try:
                     record: tuple[int, int] | None = await host.runtime.compute(search)

@@ -78,8 +78,7 @@ from raftlog.net.rpc import (
     PointWanted,
     Request,
 )
-from raftlog.record.batch import BatchHeader
-from raftlog.record.frame import FRAME_HEADER_BYTES, FrameKind, iter_frames
+from raftlog.record.batch import iter_batches
 from raftlog.record.gap import offsets_between
 from raftlog.record.pipeline_layout import PipelineLayout, internal_topic_of, state_topic_of
 from raftlog.record.table_findings import TABLES_PREFIX, TABLES_RESET
@@ -255,10 +254,7 @@ class GroupMethods(ClusterMethods):
             chunk, aborted = await OffsetFinder(self._cluster).read_at(view, start)
         except RaftlogError:  # the offset has been deleted, or no broker responds
             return False
-        for header, at in iter_frames(chunk):
-            if header.kind != FrameKind.BATCH:
-                continue
-            batch = BatchHeader.parse(chunk, at + FRAME_HEADER_BYTES)
+        for _, batch, _ in iter_batches(chunk):
             if batch.record_count and not (batch.is_control or is_hidden(batch, aborted)):
                 return False
             start = batch.next_offset

@@ -22,8 +22,7 @@ from raftlog.client.cluster.metadata_cache import PartitionView
 from raftlog.client.consumer.offsets import OffsetFinder
 from raftlog.errors import ConfigError, PermissionDenied, UnknownGroup, UnknownTopic
 from raftlog.net.rpc import OFFSET_EARLIEST, OFFSET_LATEST, READ_UNCOMMITTED, TopicRow
-from raftlog.record.batch import BatchHeader
-from raftlog.record.frame import FRAME_HEADER_BYTES, FrameKind, iter_frames
+from raftlog.record.batch import iter_batches
 from raftlog.record.pipeline_layout import group_of_state
 from raftlog.record.state_records import NO_STATE, PROGRESS_KEY
 from raftlog.record.table_findings import has_upserts
@@ -151,13 +150,10 @@ async def _recent_progress(cluster: ClusterClient, view: PartitionView, timeout:
     offset = max(await finder.find(view, OFFSET_EARLIEST), end - _TAIL_OFFSETS)
     while offset < end:
         frames, before = (await finder.read_at(view, offset))[0], offset
-        for frame, at in iter_frames(frames):
-            if frame.kind == FrameKind.BATCH:
-                batch = frames[at + FRAME_HEADER_BYTES : at + frame.length]
-                header = BatchHeader.parse(batch)
-                offset = max(offset, header.next_offset)
-                for record in () if header.is_control else decode_batch(batch, view.topic, view.index):
-                    found = record.value if record.key == PROGRESS_KEY else found
+        for _, header, batch in iter_batches(frames):
+            offset = max(offset, header.next_offset)
+            for record in () if header.is_control else decode_batch(batch, view.topic, view.index):
+                found = record.value if record.key == PROGRESS_KEY else found
         if offset == before:
             break
     try:

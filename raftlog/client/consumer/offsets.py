@@ -29,8 +29,7 @@ from raftlog.net.rpc import (
     OffsetAnswer,
     OffsetQuery,
 )
-from raftlog.record.batch import BatchHeader
-from raftlog.record.frame import FRAME_HEADER_BYTES, FrameKind, iter_frames
+from raftlog.record.batch import iter_batches
 from raftlog.record.types import TopicPartition
 from raftlog.util.units import LIKELY_MS_MIN, timestamp_unit_warning
 
@@ -174,11 +173,7 @@ class OffsetFinder:
         while True:
             chunk, _ = await self.read_at(view, offset)
             end = offset
-            for header, at in iter_frames(chunk):
-                if header.kind != FrameKind.BATCH:
-                    continue
-                batch = chunk[at + FRAME_HEADER_BYTES : at + header.length]
-                parsed = BatchHeader.parse(batch)
+            for _, parsed, batch in iter_batches(chunk):
                 end = max(end, parsed.next_offset)
                 if parsed.is_control or parsed.max_timestamp < timestamp_ms:
                     continue
