@@ -9,7 +9,7 @@ from random import uniform
 from time import monotonic, sleep
 from typing import Final, TypeVar
 
-from raftlog.errors import RaftlogError
+from raftlog.errors import Busy, CommitInDoubt, ConnectionLost, RaftlogError
 from raftlog.util.visible import redact_error
 
 T = TypeVar("T")
@@ -31,6 +31,32 @@ class GaveUp(Exception):
     The last error is normally chained as the cause. It is left out if its message contains a URL with
     credentials or query parameters.
     """
+
+    def unreachable_error(self, target: object, service: str) -> ConnectionLost:
+        """Return the error for a table or folder whose ``service`` ("store" or "catalog") did not respond."""
+        return ConnectionLost(
+            f"the {service} of {target} does not respond ({self}): check that it is reachable, and run "
+            "the pipeline again"
+        )
+
+    def commit_error(self, target: object, kind: str, service: str, in_doubt: bool) -> CommitInDoubt | Busy:
+        """Return the error for a commit that no attempt has confirmed.
+
+        Args:
+            target: The table or folder that the rows were written to.
+            kind: What to call the target: "table" or "folder".
+            service: What the commit was sent to: "store" or "catalog".
+            in_doubt: Whether one of the attempts may have committed the rows.
+        """
+        if in_doubt:
+            return CommitInDoubt(
+                f"the outcome of the write to {target} is unknown: the {service} did not confirm whether "
+                f"the rows were committed ({self})",
+                hint=f"run the pipeline again: it resumes from the {kind}'s offsets",
+            )
+        return Busy(
+            f"cannot write to {target}: nothing could be committed before the retries timed out ({self})"
+        )
 
 
 @dataclass(frozen=True, slots=True)

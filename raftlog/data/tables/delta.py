@@ -36,7 +36,7 @@ from raftlog.data.tables.creation import Creation, check_partitioning, partition
 from raftlog.data.tables.durability import check_durable
 from raftlog.data.tables.fitting import additional_fields, with_columns
 from raftlog.data.tables.positions import Place, Positions, Step
-from raftlog.errors import Busy, CommitInDoubt, ConfigError, ConnectionLost, RaftlogError, TransactionAborted
+from raftlog.errors import ConfigError, RaftlogError, TransactionAborted
 from raftlog.schemas.table_rules import TableRules
 from raftlog.util.visible import has_password, redact_address, redact_error
 
@@ -182,10 +182,7 @@ class DeltaLog:
         try:
             return self._attempts.repeat(attempt, what, seconds, _PERMANENT_ERRORS)
         except GaveUp as gave_up:
-            raise ConnectionLost(
-                f"the store of {self} does not respond ({gave_up}): check that it is reachable, and run "
-                "the pipeline again"
-            ) from gave_up
+            raise gave_up.unreachable_error(self, "store") from gave_up
 
     def _load(self) -> DeltaTable:
         if (table := self._find()) is None:
@@ -368,15 +365,7 @@ class DeltaLog:
         try:
             self._attempts.repeat(attempt, f"commit to {self}", COMMIT_TIMEOUT_S, _PERMANENT_ERRORS)
         except GaveUp as gave_up:
-            if in_doubt:
-                raise CommitInDoubt(
-                    f"the outcome of the write to {self} is unknown: the store did not confirm whether "
-                    f"the rows were committed ({gave_up})",
-                    hint="run the pipeline again: it resumes from the table's offsets",
-                ) from gave_up
-            raise Busy(
-                f"cannot write to {self}: nothing could be committed before the retries timed out ({gave_up})"
-            ) from gave_up
+            raise gave_up.commit_error(self, "table", "store", in_doubt) from gave_up
         if is_upkeep_due and self._keep_history_s is not None:
             try:
                 maintain(self._load(), self._keep_history_s)

@@ -26,7 +26,7 @@ from raftlog.data.tables.creation import Creation, check_partitioning, partition
 from raftlog.data.tables.durability import check_durable
 from raftlog.data.tables.fitting import additional_fields
 from raftlog.data.tables.positions import Positions, Step
-from raftlog.errors import Busy, CommitInDoubt, ConfigError, ConnectionLost, TransactionAborted
+from raftlog.errors import ConfigError, TransactionAborted
 from raftlog.schemas.table_rules import TableRules
 from raftlog.util.visible import redact_error
 
@@ -197,10 +197,7 @@ class IcebergTable:
         try:
             return self._attempts.repeat(attempt, what, seconds, PERMANENT_ERRORS)
         except GaveUp as gave_up:
-            raise ConnectionLost(
-                f"the catalog of {self} does not respond ({gave_up}): check that it is reachable, and "
-                "run the pipeline again"
-            ) from gave_up
+            raise gave_up.unreachable_error(self, "catalog") from gave_up
 
     def _load(self) -> Table:
         if (table := self._find()) is None:
@@ -297,15 +294,7 @@ class IcebergTable:
         try:
             self._attempts.repeat(attempt, f"commit to {self}", COMMIT_TIMEOUT_S, PERMANENT_ERRORS)
         except GaveUp as gave_up:
-            if in_doubt:
-                raise CommitInDoubt(
-                    f"the outcome of the write to {self} is unknown: the catalog did not confirm whether "
-                    f"the rows were committed ({gave_up})",
-                    hint="run the pipeline again: it resumes from the table's offsets",
-                ) from gave_up
-            raise Busy(
-                f"cannot write to {self}: nothing could be committed before the retries timed out ({gave_up})"
-            ) from gave_up
+            raise gave_up.commit_error(self, "table", "catalog", in_doubt) from gave_up
         if self._keep_history_s is not None:
             self._expire_snapshots(self._keep_history_s)
 

@@ -39,7 +39,7 @@ from raftlog.archive.open_bucket import open_bucket
 from raftlog.data.tables.attempts import ATTEMPTS, COMMIT_TIMEOUT_S, LOAD_TIMEOUT_S, Attempts, GaveUp
 from raftlog.data.tables.durability import check_durable
 from raftlog.data.tables.positions import Positions, Step
-from raftlog.errors import ArchiveUnavailable, Busy, CommitInDoubt, ConnectionLost, RaftlogError
+from raftlog.errors import ArchiveUnavailable, RaftlogError
 from raftlog.record.frame import Buffer
 
 logger = logging.getLogger("raftlog.data")
@@ -201,15 +201,7 @@ class ParquetFolder:
         try:
             self._attempts.repeat(attempt, f"commit to {self}", COMMIT_TIMEOUT_S, (ValueError,))
         except GaveUp as gave_up:
-            if in_doubt:
-                raise CommitInDoubt(
-                    f"the outcome of the write to {self} is unknown: the store did not confirm whether "
-                    f"the rows were committed ({gave_up})",
-                    hint="run the pipeline again: it resumes from the folder's offsets",
-                ) from gave_up
-            raise Busy(
-                f"cannot write to {self}: nothing could be committed before the retries timed out ({gave_up})"
-            ) from gave_up
+            raise gave_up.commit_error(self, "folder", "store", in_doubt) from gave_up
         is_first = _committed.pop((self.url, folder), None) is None
         _committed[self.url, folder] = tried[-1]
         for key in list(_committed)[:-_KNOWN_FOLDERS_MAX]:
@@ -277,10 +269,7 @@ class ParquetFolder:
         try:
             return self._attempts.repeat(question, f"read {self}", LOAD_TIMEOUT_S, (ValueError,))
         except GaveUp as gave_up:
-            raise ConnectionLost(
-                f"the store of {self} does not respond ({gave_up}): check that it is reachable, and run "
-                "the pipeline again"
-            ) from gave_up
+            raise gave_up.unreachable_error(self, "store") from gave_up
 
     def _read_newest_manifest(self, folder: str) -> tuple[int, Positions]:
         """Return the number of the newest manifest (0 if there is none), and the offsets that it records."""
