@@ -21,7 +21,6 @@ import asyncio
 from datetime import timedelta
 from functools import partial
 from typing import Any, Final
-from uuid import UUID
 
 from kio.schema.errors import ErrorCode
 
@@ -40,10 +39,10 @@ from raftlog.broker.coordinators.topic_patterns import (
     pattern_of,
     restrict,
 )
-from raftlog.errors import ConfigError, GroupNotEmpty, PermissionDenied, RaftlogError, StaleMember
+from raftlog.errors import ConfigError, GroupNotEmpty, RaftlogError, StaleMember
 from raftlog.kafka.coordinators import find_group, group_error
 from raftlog.kafka.entities import response_to
-from raftlog.kafka.groups import state_of
+from raftlog.kafka.groups import assignment_rows, describe_assignment, state_of
 from raftlog.kafka.items import serve_distinct
 from raftlog.kafka.permissions import authorized_operations
 from raftlog.kafka.session import Session
@@ -94,7 +93,7 @@ async def consumer_group_heartbeat(session: Session, request: Any) -> Any:
         member_id=member_id,
         member_epoch=request.member_epoch if request.member_epoch < 0 else answer.member_epoch,
         heartbeat_interval=timedelta(milliseconds=min(answer.heartbeat_ms, HEARTBEAT_MS)),
-        assignment=None if assigned is None else {"topic_partitions": _rows(assigned)},
+        assignment=None if assigned is None else {"topic_partitions": assignment_rows(assigned)},
     )
 
 
@@ -213,13 +212,6 @@ def _heartbeat_error(error: RaftlogError) -> ErrorCode:
     return group_error(error)
 
 
-def _rows(assignment: Assignment) -> list[dict[str, Any]]:
-    return [
-        {"topic_id": UUID(bytes=topic_id), "partitions": partitions}
-        for topic_id, partitions in assignment.items()
-    ]
-
-
 # -- descriptions --------------------------------------------------------------------------------------------
 
 
@@ -249,14 +241,6 @@ async def _describe(session: Session, group_id: str) -> dict[str, Any]:
         message = f"there is no group {group_id!r} that uses the consumer protocol"
         return {"error_code": ErrorCode.group_id_not_found, "error_message": message}
 
-    def describe(assignment: Assignment) -> dict[str, Any]:
-        found = ((row, session.image.topic_by_id(row["topic_id"].bytes)) for row in _rows(assignment))
-        rows = [{**row, "topic_name": topic.name} for row, topic in found if topic is not None]
-        if not all(session.allows(Operation.DESCRIBE, Resource.TOPIC, row["topic_name"]) for row in rows):
-            message = "the group's members read topics that the client may not describe"
-            raise PermissionDenied(message, resource=Resource.TOPIC.name)
-        return {"topic_partitions": rows}
-
     instances = {
         each.member_id: (instance_id, each.is_away)
         for instance_id, each in replica.machine.static.get(group_id, {}).items()
@@ -274,8 +258,8 @@ async def _describe(session: Session, group_id: str) -> dict[str, Any]:
             "client_host": f"/{member.host}",
             "subscribed_topic_names": [topic for topic in member.topics if not is_pattern(topic)],
             "subscribed_topic_regex": next(map(expression_of, filter(is_pattern, member.topics)), None),
-            "assignment": describe(member.assigned),
-            "target_assignment": describe(member.target),
+            "assignment": describe_assignment(session, member.assigned),
+            "target_assignment": describe_assignment(session, member.target),
             "member_type": _CLASSIC_MEMBER if member.member_id in classic_members else _CONSUMER_MEMBER,
         }
 

@@ -9,6 +9,7 @@ import logging
 from collections.abc import Iterable
 from datetime import timedelta
 from typing import Any
+from uuid import UUID
 
 from kio.schema.errors import ErrorCode
 
@@ -20,7 +21,7 @@ from raftlog.broker.coordinators.classic_group_coordinator import (
 )
 from raftlog.broker.coordinators.group_coordinator import has_reached_target
 from raftlog.broker.coordinators.group_replica import GroupReplica
-from raftlog.errors import ConfigError, NeedsUpgrade, RaftlogError, UnknownGroup
+from raftlog.errors import ConfigError, NeedsUpgrade, PermissionDenied, RaftlogError, UnknownGroup
 from raftlog.kafka.coordinators import cancel_on_disconnect, find_group, group_error
 from raftlog.kafka.entities import response_to
 from raftlog.kafka.items import serve_distinct
@@ -35,7 +36,7 @@ from raftlog.kafka.share_queues import (
 )
 from raftlog.net.rpc import DeleteGroupRequest
 from raftlog.security.acls import Operation, Resource
-from raftlog.state.groups import Group
+from raftlog.state.groups import Assignment, Group
 
 logger = logging.getLogger("raftlog.kafka")
 
@@ -220,6 +221,28 @@ def state_of(group: Group) -> str:
         return "Empty"
     is_stable = all(has_reached_target(member, group.epoch) for member in group.members.values())
     return "Stable" if is_stable else "Reconciling"
+
+
+def assignment_rows(assignment: Assignment) -> list[dict[str, Any]]:
+    """Return a member's assignment as the heartbeat responses of consumer and share groups list it."""
+    return [
+        {"topic_id": UUID(bytes=topic_id), "partitions": partitions}
+        for topic_id, partitions in assignment.items()
+    ]
+
+
+def describe_assignment(session: Session, assignment: Assignment) -> dict[str, Any]:
+    """Describe a member's assignment with the names of its topics. Deleted topics are left out.
+
+    Raises:
+        PermissionDenied: The client may not describe one of the topics.
+    """
+    found = ((row, session.image.topic_by_id(row["topic_id"].bytes)) for row in assignment_rows(assignment))
+    rows = [{**row, "topic_name": topic.name} for row, topic in found if topic is not None]
+    if not all(session.allows(Operation.DESCRIBE, Resource.TOPIC, row["topic_name"]) for row in rows):
+        message = "the group's members read topics that the client may not describe"
+        raise PermissionDenied(message, resource=Resource.TOPIC.name)
+    return {"topic_partitions": rows}
 
 
 async def describe_groups(session: Session, request: Any) -> Any:

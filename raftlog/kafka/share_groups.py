@@ -18,11 +18,12 @@ from kio.schema.errors import ErrorCode
 
 from raftlog.broker.coordinators.group_offsets import refusal
 from raftlog.broker.coordinators.share_groups import ShareGroup, ShareHeartbeat
-from raftlog.errors import ConfigError, PermissionDenied, ProtocolError, RaftlogError, UnknownPartition
+from raftlog.errors import ConfigError, ProtocolError, RaftlogError, UnknownPartition
 from raftlog.kafka.coordinators import group_error
 from raftlog.kafka.entities import response_to
 from raftlog.kafka.errors import error_code
 from raftlog.kafka.group_settings import GroupSettings
+from raftlog.kafka.groups import assignment_rows, describe_assignment
 from raftlog.kafka.items import serve_distinct
 from raftlog.kafka.permissions import authorized_operations
 from raftlog.kafka.session import Session
@@ -31,7 +32,6 @@ from raftlog.kafka.share_sessions import check_level, check_member
 from raftlog.net.rpc import JOIN_EPOCH, LEAVE_EPOCH, POINT_IF_POSSIBLE
 from raftlog.net.rpc_queues import MOVE, AlterQueueRequest, QueueRow
 from raftlog.security.acls import Operation, Resource
-from raftlog.state.groups import Assignment
 from raftlog.state.image import Topic
 
 _ASSIGNOR: Final = "simple"
@@ -75,15 +75,8 @@ async def share_group_heartbeat(session: Session, request: Any) -> Any:
         member_id=request.member_id,
         member_epoch=epoch,
         heartbeat_interval=timedelta(milliseconds=interval_ms),
-        assignment=None if assigned is None else {"topic_partitions": _rows(assigned)},
+        assignment=None if assigned is None else {"topic_partitions": assignment_rows(assigned)},
     )
-
-
-def _rows(assignment: Assignment) -> list[dict[str, Any]]:
-    return [
-        {"topic_id": UUID(bytes=topic_id), "partitions": partitions}
-        for topic_id, partitions in assignment.items()
-    ]
 
 
 async def share_group_describe(session: Session, request: Any) -> Any:
@@ -121,24 +114,18 @@ async def _find(session: Session, group_id: str) -> ShareGroup:
 
 
 def _describe(session: Session, group: ShareGroup) -> dict[str, Any]:
-    members = []
-    for member in group.members.values():
-        found = ((row, session.image.topic_by_id(row["topic_id"].bytes)) for row in _rows(member.assigned))
-        rows = [{**row, "topic_name": topic.name} for row, topic in found if topic is not None]
-        if not all(session.allows(Operation.DESCRIBE, Resource.TOPIC, row["topic_name"]) for row in rows):
-            message = "the group's members read topics that the client may not describe"
-            raise PermissionDenied(message, resource=Resource.TOPIC.name)
-        members.append(
-            {
-                "member_id": member.member_id,
-                "rack_id": member.rack,
-                "member_epoch": member.epoch,
-                "client_id": member.client_id,
-                "client_host": f"/{member.host}",
-                "subscribed_topic_names": member.topics,
-                "assignment": {"topic_partitions": rows},
-            }
-        )
+    members = [
+        {
+            "member_id": member.member_id,
+            "rack_id": member.rack,
+            "member_epoch": member.epoch,
+            "client_id": member.client_id,
+            "client_host": f"/{member.host}",
+            "subscribed_topic_names": member.topics,
+            "assignment": describe_assignment(session, member.assigned),
+        }
+        for member in group.members.values()
+    ]
     return {
         "group_state": "Stable" if members else "Empty",
         "group_epoch": group.epoch,

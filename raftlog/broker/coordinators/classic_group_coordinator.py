@@ -253,11 +253,7 @@ class _Group:
             or not is_known
             or (others and request.protocol_type != self.protocol_type)
         ):
-            raise refusal(
-                "inconsistent_group_protocol",
-                f"cannot join group {self.group_id!r}: its members do not support protocol type "
-                f"{request.protocol_type!r} with {', '.join(request.protocols) or 'no protocol'}",
-            )
+            raise unsupported_protocols(request)
 
     def check_size(self, request: JoinRequest) -> None:
         """Raise GroupRefusal if the group is full."""
@@ -265,12 +261,7 @@ class _Group:
         others = [each for each in self.members.values() if each.member_id != name]
         size = sum(each.size for each in others) + sum(map(len, request.protocols.values()))
         count = len(others) + len(self.pending_member_ids.keys() - {name})
-        if count >= MEMBERS_MAX or size > GROUP_BYTES_MAX:
-            raise refusal(
-                "group_max_size_reached",
-                f"cannot join group {self.group_id!r}: it has {count} members and {size} bytes of "
-                f"subscriptions, and the limits are {MEMBERS_MAX} members and {GROUP_BYTES_MAX} bytes",
-            )
+        check_group_size(self.group_id, count, size)
 
     def choose_protocol(self) -> str:
         """Return the protocol that most members prefer, among those that all of them support."""
@@ -384,11 +375,7 @@ class ClassicGroupCoordinator:
         if not name.member_id and name.instance_id is None and request.expects_member_id_first:
             group.pending_member_ids[member_id] = now_ms + request.session_timeout_ms
             heappush(self._timers, (group.pending_member_ids[member_id], group.group_id, member_id))
-            raise refusal(
-                "member_id_required",
-                f"a new member needs a member id: join again as {member_id!r}",
-                member_id=member_id,
-            )
+            raise member_id_required(member_id)
         group.pending_member_ids.pop(member_id, None)
         self._add(step, member_id, request, waiter)
         return step.outcome()
@@ -852,6 +839,21 @@ def check_join(request: JoinRequest) -> None:
         )
 
 
+def check_group_size(group_id: str, count: int, size: int) -> None:
+    """Raise GroupRefusal if a group has no room for a joining member.
+
+    Args:
+        count: The number of other members.
+        size: The size of all subscriptions in bytes, including those of the joining member.
+    """
+    if count >= MEMBERS_MAX or size > GROUP_BYTES_MAX:
+        raise refusal(
+            "group_max_size_reached",
+            f"cannot join group {group_id!r}: it has {count} members and {size} bytes of subscriptions, "
+            f"and the limits are {MEMBERS_MAX} members and {GROUP_BYTES_MAX} bytes",
+        )
+
+
 def _new_member(member_id: str, request: JoinRequest, waiter: Waiter | None) -> _Member:
     return _Member(
         member_id,
@@ -910,6 +912,24 @@ def fenced(group_id: str, instance_id: str) -> GroupRefusal:
 def rebalancing(group_id: str) -> GroupRefusal:
     """Create the error that tells a member to rejoin the group."""
     return refusal("rebalance_in_progress", f"group {group_id!r} is rebalancing: join again")
+
+
+def member_id_required(member_id: str) -> GroupRefusal:
+    """Return the error that gives a new member its id, with which it has to join again."""
+    return refusal(
+        "member_id_required",
+        f"a new member needs a member id: join again as {member_id!r}",
+        member_id=member_id,
+    )
+
+
+def unsupported_protocols(request: JoinRequest) -> GroupRefusal:
+    """Return the error for a joining member that has no protocol in common with its group."""
+    return refusal(
+        "inconsistent_group_protocol",
+        f"cannot join group {request.group_id!r}: its members do not support protocol type "
+        f"{request.protocol_type!r} with {', '.join(request.protocols) or 'no protocol'}",
+    )
 
 
 def _non_classic_members_error(group_id: str) -> GroupRefusal:

@@ -31,20 +31,21 @@ from collections.abc import Callable, Container, Sequence
 from typing import Final
 
 from raftlog.broker.coordinators.classic_group_coordinator import (
-    GROUP_BYTES_MAX,
     Joined,
     JoinRequest,
     MemberName,
     Synced,
     SyncRequest,
+    check_group_size,
     check_join,
     fenced,
+    member_id_required,
     rebalancing,
     unknown_member,
+    unsupported_protocols,
 )
 from raftlog.broker.coordinators.consumer_protocol import CONSUMER, read_subscription, write_assignment
 from raftlog.broker.coordinators.group_coordinator import (
-    MEMBERS_MAX,
     REBALANCE_TIMEOUT_MAX_MS,
     GroupCoordinator,
     OwnedPartitions,
@@ -92,11 +93,7 @@ class MixedGroupCoordinator:
                 raise fenced(group_id, name.instance_id)
         member_id = name.member_id or f"{name.instance_id or request.client_id}-{self._new_suffix()}"
         if not name.member_id and name.instance_id is None and request.expects_member_id_first:
-            raise refusal(
-                "member_id_required",
-                f"a new member needs a member id: join again as {member_id!r}",
-                member_id=member_id,
-            )
+            raise member_id_required(member_id)
         found = {topic: view.find(topic) for topic in subscription.owned}
         owned = frozenset(
             (topic[0], partition)
@@ -271,16 +268,7 @@ def _check_protocols(staged: GroupsState, request: JoinRequest) -> None:
     if request.protocol_type != CONSUMER or not any(
         all(protocol in each for each in others) for protocol in request.protocols
     ):
-        raise refusal(
-            "inconsistent_group_protocol",
-            f"cannot join group {group_id!r}: its members do not support protocol type "
-            f"{request.protocol_type!r} with {', '.join(request.protocols) or 'no protocol'}",
-        )
+        raise unsupported_protocols(request)
     size = sum(len(data) for each in (*others, request.protocols) for data in each.values())
     count = len(staged.groups[group_id].members.keys() - own)
-    if count >= MEMBERS_MAX or size > GROUP_BYTES_MAX:
-        raise refusal(
-            "group_max_size_reached",
-            f"cannot join group {group_id!r}: it has {count} members and {size} bytes of subscriptions, "
-            f"and the limits are {MEMBERS_MAX} members and {GROUP_BYTES_MAX} bytes",
-        )
+    check_group_size(group_id, count, size)
