@@ -100,13 +100,6 @@ async def _read_frames(
         ) from error
 
 
-async def read_records(bucket: Bucket, partition: ArchivedPartition, start: int = 0) -> AsyncIterator[Record]:
-    """Yield the committed records from offset ``start``. Raises the same errors as :func:`read_batches`."""
-    async for batch in read_batches(bucket, partition, start):
-        for record in decode_batch(batch.data, partition.topic, partition.index):
-            yield record
-
-
 async def last_record_with(bucket: Bucket, partition: ArchivedPartition, key: bytes) -> Record | None:
     """Return the last committed record with this key, or None if there is none.
 

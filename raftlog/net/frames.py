@@ -25,7 +25,6 @@ import msgspec
 
 from raftlog.errors import ProtocolError
 from raftlog.util.buffers import uninitialized_buffer
-from raftlog.util.ensure import ensure
 
 Buffer: TypeAlias = bytes | bytearray | memoryview
 
@@ -75,7 +74,6 @@ A buffer that is already larger than this doubles in size instead.
 """
 
 _KINDS: Final = frozenset(int(kind) for kind in Kind)
-_UNCONSUMED: Final = "the frames of the previous chunk were not consumed"
 
 Frame: TypeAlias = tuple[int, int, int, int, memoryview, memoryview]
 """A parsed frame: (kind, api, version, correlation, header, payload). This is a plain tuple for speed,
@@ -123,8 +121,8 @@ def thread_inbox() -> memoryview:
 class FrameParser:
     """Splits a byte stream into frames.
 
-    Either receive bytes into ``buffer()`` and pass their count to ``filled``, or pass a chunk to ``feed``.
-    Then call ``next`` until it returns None.
+    Receive bytes into ``buffer()``, and pass their count to ``filled``. Then call ``next`` until it returns
+    None.
 
     The parser holds at most the chunk and one frame. It allocates memory as bytes arrive, not according to
     what a length field claims. A frame's buffer has at most twice the bytes received so far, or GROWTH_BYTES
@@ -185,16 +183,10 @@ class FrameParser:
         """
         if self._is_direct:
             self._bytes_received += count
-        elif self._position == len(self._chunk):  # This is feed(), inlined because it runs for every read.
+        elif self._position == len(self._chunk):
             self._chunk, self._position = self._inbox[:count].tobytes(), 0
         else:
-            raise AssertionError(_UNCONSUMED)
-
-    def feed(self, chunk: bytes) -> None:
-        """Add the next chunk of the stream. ``next`` must have returned None before this call."""
-        ensure(self._position == len(self._chunk), _UNCONSUMED)
-        self._chunk = chunk
-        self._position = 0
+            raise AssertionError("the frames of the previous chunk were not consumed")
 
     def next(self) -> Frame | None:
         """Return the next complete frame, or None if more bytes are needed.

@@ -174,7 +174,7 @@ class Handshake:
         version: The RPC version for this connection, once the handshake is complete.
     """
 
-    __slots__ = ("_local_identity", "_own_hello", "_secret", "_theirs", "hello", "peer", "version")
+    __slots__ = ("_own_hello", "_secret", "_theirs", "hello", "peer", "version")
 
     def __init__(
         self,
@@ -184,7 +184,6 @@ class Handshake:
         rng: random.Random,
         user: str | None = None,
     ) -> None:
-        self._local_identity = local
         self._secret = secret
         self.hello = Hello(
             local.cluster_id,

@@ -20,7 +20,6 @@ from collections import deque
 from collections.abc import Callable, Container, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from hashlib import sha256
 from operator import attrgetter
 from typing import TYPE_CHECKING, Final, TypeAlias
 
@@ -905,15 +904,6 @@ class ReplicaLog:
     def evict_below(self, index: int) -> None:
         """Evict the entries below ``index`` from memory, because their segments were removed."""
         self.evict(index - 1)
-
-    async def checksum(self, lo: int, hi: int) -> bytes:
-        """Return the SHA-256 of the encoded entries [lo, hi), for comparing running replicas."""
-        digest = sha256()
-        while lo < hi:
-            for entry in await self.entries(lo, hi, 1 << 20):
-                digest.update(entry.frame)
-                lo = entry.index + 1
-        return digest.digest()
 
 
 def _is_view_of(frame: Buffer, buffer: object) -> bool:

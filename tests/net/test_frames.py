@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import random
 import time
-from collections.abc import Callable
 from itertools import pairwise
 
 import msgspec
@@ -31,17 +30,8 @@ def encode(kind: int, header: object, payload: bytes, api: int = 10, correlation
     return encode_head(kind, api, 1, correlation, header, len(payload)) + payload
 
 
-def parse(parser: FrameParser, chunks: list[bytes]) -> list[Frame]:
-    frames = []
-    for chunk in chunks:
-        parser.feed(chunk)
-        while (frame := parser.next()) is not None:
-            frames.append(frame)
-    return frames
-
-
 def receive(parser: FrameParser, chunks: list[bytes]) -> list[Frame]:
-    """Like ``parse``, but write the chunks into the parser's own buffers, as much at a time as fits."""
+    """Write the chunks into the parser's buffers, as much at a time as fits, and return the frames."""
     frames = []
     for chunk in chunks:
         while chunk:
@@ -75,12 +65,11 @@ def test_any_chunking_gives_the_same_frames(
     stream = b"".join(encode(kind, header, payload) for kind, header, payload in messages)
     edges = sorted({min(cut, len(stream)) for cut in cuts} | {0, len(stream)})
     chunks = [stream[a:b] for a, b in pairwise(edges)]
-    for take in parse, receive:
-        parser = FrameParser()
-        frames = take(parser, chunks)
-        assert parser.is_between_frames
-        assert [(f[0], msgspec.msgpack.decode(f[4]), bytes(f[5])) for f in frames] == messages
-        assert all(frame[1:4] == (10, 1, 5) for frame in frames)
+    parser = FrameParser()
+    frames = receive(parser, chunks)
+    assert parser.is_between_frames
+    assert [(f[0], msgspec.msgpack.decode(f[4]), bytes(f[5])) for f in frames] == messages
+    assert all(frame[1:4] == (10, 1, 5) for frame in frames)
 
 
 @settings(deadline=None, max_examples=examples(60))
@@ -89,18 +78,14 @@ def test_any_chunking_gives_the_same_frames(
         st.sampled_from([0, 100, INBOX_BYTES, INBOX_BYTES + 1, 200_000, 1_000_000, 2_500_000]), max_size=5
     ),
     cuts=st.lists(st.integers(1, 900_000), max_size=12),
-    feeds=st.booleans(),
 )
-def test_long_frames_are_received_directly_into_their_final_buffer(
-    sizes: list[int], cuts: list[int], feeds: bool
-) -> None:
+def test_long_frames_are_received_directly_into_their_final_buffer(sizes: list[int], cuts: list[int]) -> None:
     payloads = [bytes([index + 1]) * size for index, size in enumerate(sizes)]
     left = b"".join(encode(Kind.REQUEST, [], payload) for payload in payloads)
     parser, frames = FrameParser(), []
-    for index, cut in enumerate([*cuts, len(left)]):
+    for cut in [*cuts, len(left)]:
         chunk, left = left[:cut], left[cut:]
-        take = parse if feeds and index % 2 else receive
-        frames += take(parser, [chunk])
+        frames += receive(parser, [chunk])
     assert parser.is_between_frames
     assert [bytes(frame[5]) for frame in frames] == payloads
     assert all(frame[5].readonly for frame in frames)
@@ -120,7 +105,7 @@ def test_the_rest_of_a_long_frame_is_received_into_its_buffer() -> None:
 def test_garbage_is_either_rejected_or_treated_as_incomplete(chunks: list[bytes]) -> None:
     parser = FrameParser(1000)
     try:
-        parse(parser, chunks)
+        receive(parser, chunks)
     except ProtocolError:
         return
     assert parser._partial is None or len(parser._partial) <= 1000
@@ -135,16 +120,17 @@ def test_a_frame_is_byte_for_byte_as_documented() -> None:
 
 def test_frames_within_a_chunk_are_views_of_it_and_read_only() -> None:
     chunk = encode(Kind.REQUEST, [], b"abc")
-    (frame,) = parse(FrameParser(), [chunk])
-    assert frame[5].obj is chunk
-    assert frame[5].readonly
+    first, second = receive(FrameParser(), [chunk + chunk])
+    assert first[5].obj is second[5].obj
+    assert first[5].obj == chunk + chunk
+    assert first[5].readonly
 
 
 def test_a_frame_that_spans_chunks_gets_its_own_buffer() -> None:
     first, second = encode(Kind.REQUEST, [], b"a" * 1000), encode(Kind.REQUEST, [], b"b" * 1000)
     stream = first + second
     parser = FrameParser()
-    frames = parse(parser, [stream[:500], stream[500:1100], stream[1100:]])
+    frames = receive(parser, [stream[:500], stream[500:1100], stream[1100:]])
     assert [bytes(frame[5]) for frame in frames] == [b"a" * 1000, b"b" * 1000]
     assert frames[0][5].obj is not frames[1][5].obj
     assert frames[0][5].readonly
@@ -168,19 +154,19 @@ def test_impossible_length_prefixes_are_rejected_immediately(prefix: bytes, spli
     parser = FrameParser(1000)
     chunks = [prefix[:3], prefix[3:]] if split else [prefix]
     with pytest.raises(ProtocolError):
-        parse(parser, chunks)
+        receive(parser, chunks)
 
 
 def test_the_frame_size_limit_is_exact() -> None:
     frame = encode(Kind.REQUEST, [], bytes(100))
-    assert len(parse(FrameParser(len(frame)), [frame])) == 1
+    assert len(receive(FrameParser(len(frame)), [frame])) == 1
     with pytest.raises(ProtocolError, match="above the limit"):
-        parse(FrameParser(len(frame) - 1), [frame])
+        receive(FrameParser(len(frame) - 1), [frame])
 
 
 def test_memory_use_follows_the_received_bytes_and_not_the_announced_length() -> None:
     parser = FrameParser()
-    parse(parser, [PREFIX.pack(60 << 20, Kind.REQUEST, 1, 1, 0, 0, 0) + b"x"])
+    receive(parser, [PREFIX.pack(60 << 20, Kind.REQUEST, 1, 1, 0, 0, 0) + b"x"])
     assert parser._partial is not None
     assert len(parser._partial) == PREFIX_BYTES + 1
     assert len(parser.buffer()) == GROWTH_BYTES, (
@@ -189,15 +175,12 @@ def test_memory_use_follows_the_received_bytes_and_not_the_announced_length() ->
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("take", [parse, receive])
-def test_collecting_a_big_frame_is_not_quadratic(
-    take: Callable[[FrameParser, list[bytes]], list[Frame]],
-) -> None:
+def test_collecting_a_big_frame_is_not_quadratic() -> None:
     def seconds(size: int) -> float:
         frame = encode(Kind.REQUEST, [], bytes(size))
         chunks = [frame[i : i + 1024] for i in range(0, len(frame), 1024)]
         start = time.process_time()
-        assert len(take(FrameParser(), chunks)) == 1
+        assert len(receive(FrameParser(), chunks)) == 1
         return time.process_time() - start
 
     small = min(seconds(1 << 20) for _ in range(3))

@@ -39,7 +39,6 @@ class VolumeWriter:
     ) -> None:
         self._disk = disk
         self._path = path
-        self._spec = spec
         self._layout = VolumeLayout(base_offset, granule_bytes)
         self._file: DiskFile | None = None
         head = encode_header(spec.topic_id, spec.partition)

@@ -19,10 +19,11 @@ from raftlog import aio
 from raftlog.archive import point_expiry
 from raftlog.archive.cuts import cut_name
 from raftlog.archive.points import resolve_point
-from raftlog.archive.records import read_records
+from raftlog.archive.records import read_batches
 from raftlog.archive.topics import ArchivedTopics
 from raftlog.broker.archiving.restore.point_check import verify_point
 from raftlog.errors import RaftlogError
+from raftlog.record.codec import decode_batch
 from simulator.environment.short_intervals import KEPT_S, UPKEEP, hurried
 from tests.broker.archiving.archive_kit import Site, close_clusters  # noqa: F401
 
@@ -93,7 +94,11 @@ async def read_archive(bucket, number):
     archived, found = await ArchivedTopics.read(bucket, (await resolve_point(bucket, number, 0))[1]), {}
     for topic in TOPICS:
         partition = await archived.partition(archived.topic(topic), 0, "read_committed")
-        found[topic] = [row_of(record) async for record in read_records(bucket, partition)]
+        found[topic] = [
+            row_of(record)
+            async for batch in read_batches(bucket, partition)
+            for record in decode_batch(batch.data, topic, 0)
+        ]
     return found
 
 

@@ -13,12 +13,23 @@ from raftlog.broker.hosting import housekeeping
 from raftlog.broker.replication import snapshot_transfer
 from raftlog.client.producer.core import ProducerCore
 from raftlog.config import ProducerConfig
+from raftlog.storage.replica_log import ReplicaLog
 from simulator.environment.sim_cluster import broker_name
 from tests.broker.host_kit import SEGMENT_BYTES, TOPIC, Host
 
 pytestmark = pytest.mark.slow
 
 VALUES = 500
+
+
+async def frames_of(log: ReplicaLog, start: int, end: int) -> bytes:
+    """Return the encoded entries from index ``start`` to just before ``end``."""
+    frames = bytearray()
+    while start < end:
+        for entry in await log.entries(start, end, 1 << 20):
+            frames += entry.frame
+            start = entry.index + 1
+    return bytes(frames)
 
 
 class Chaos:
@@ -117,8 +128,8 @@ class Chaos:
         replicas = [host.replica(broker_id) for broker_id in sorted(host.cluster.brokers)]
         first = max(replica.log.first_index for replica in replicas)
         end = replicas[0].log.last_index + 1
-        sums = [host.cluster.run(replica.log.checksum(first, end)) for replica in replicas]
-        assert len(set(sums)) == 1
+        logs = [host.cluster.run(frames_of(replica.log, first, end)) for replica in replicas]
+        assert len(set(logs)) == 1
         for replica in replicas:
             assert replica.fault is None
             assert replica.log.start_offset <= start, (

@@ -35,12 +35,10 @@ class ChunkCache:
         bytes_max: The maximum size of the cache.
 
     Attributes:
-        requests: The number of chunks requested from the store.
         bytes_read: The number of bytes received from the store.
     """
 
     def __init__(self, bucket: Bucket, bytes_max: int) -> None:
-        self.requests = 0
         self.bytes_read = 0
         self._bucket = bucket
         self._bytes_max = bytes_max
@@ -93,7 +91,6 @@ class ChunkCache:
     async def _fetch(self, chunk: Chunk) -> memoryview:
         name, number = chunk
         try:
-            self.requests += 1
             data = memoryview(await self._bucket.read(name, number * CHUNK_BYTES, CHUNK_BYTES))
         finally:
             del self._in_flight[chunk]
