@@ -18,6 +18,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Sequence
 from typing import NamedTuple, Protocol
 
+from raftlog.errors import DamagedData
 from raftlog.record.frame import Buffer
 
 
@@ -76,3 +77,8 @@ class Bucket(Protocol):
 
     async def remove(self, names: Sequence[str]) -> None:
         """Remove these objects, ignoring any that do not exist."""
+
+
+def missing_object_error(error: FileNotFoundError, path: str) -> DamagedData:
+    """Return the error for an object that does not exist although the archive refers to it."""
+    return DamagedData(f"the archive is damaged: its object {error} is missing", path=path, position=0)

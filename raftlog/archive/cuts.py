@@ -32,7 +32,7 @@ from typing import Final, NamedTuple, TypeAlias
 
 import msgspec
 
-from raftlog.archive.bucket import Bucket, ListedObject
+from raftlog.archive.bucket import Bucket, ListedObject, missing_object_error
 from raftlog.errors import ArchiveUnavailable, CorruptFrame, DamagedData
 from raftlog.raft.types import Entry
 from raftlog.record.frame import Buffer
@@ -435,9 +435,7 @@ async def _read(bucket: Bucket, tail: Tail, start: int, size: int | None) -> Buf
     try:
         return await bucket.read(tail.name, start, size)
     except FileNotFoundError as error:
-        raise DamagedData(
-            f"the archive is damaged: its object {error} is missing", path=tail.name, position=0
-        ) from error
+        raise missing_object_error(error, tail.name) from error
 
 
 class ObjectRange(NamedTuple):

@@ -18,8 +18,8 @@ from collections.abc import Iterator, Sequence
 from hashlib import sha256
 from typing import Final, NamedTuple, TypeAlias
 
-from raftlog.archive.bucket import Bucket
-from raftlog.errors import CorruptBatch, DamagedData
+from raftlog.archive.bucket import Bucket, missing_object_error
+from raftlog.errors import CorruptBatch
 from raftlog.record.batch import iter_batches
 from raftlog.record.control import is_aborted
 from raftlog.record.find_time import find_time
@@ -90,9 +90,7 @@ async def read_bundle(bucket: Bucket, topic_id: bytes, partition: int, bundle: V
     try:
         return decode_bundle(bundle, await bucket.read(name), f"{bucket.url}/{name}")
     except FileNotFoundError as error:
-        raise DamagedData(
-            f"the archive is damaged: its object {error} is missing", path=name, position=0
-        ) from error
+        raise missing_object_error(error, name) from error
 
 
 async def unbundle_all(

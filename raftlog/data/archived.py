@@ -19,7 +19,7 @@ from time import monotonic
 from typing import Any, Final, NamedTuple, TypeVar
 
 from raftlog.api.extension import Backoff, io_thread, retry
-from raftlog.archive.bucket import Bucket
+from raftlog.archive.bucket import Bucket, missing_object_error
 from raftlog.archive.cuts import ObjectRange
 from raftlog.archive.open_bucket import open_bucket
 from raftlog.archive.topics import ArchivedPartition, ArchivedTopics
@@ -108,9 +108,7 @@ def read_without_brokers(span: Span, isolation: str) -> Iterator[Frames]:
             found = io_thread().call(_reload_partition(replace(span, start=offset), isolation))
             renewed = replace(span, volumes=found.volumes).between(offset, span.end)
             if renewed.volumes == span.between(offset, span.end).volumes:
-                raise DamagedData(
-                    f"the archive is damaged: its object {error} is missing", path=str(error), position=0
-                ) from error
+                raise missing_object_error(error, str(error)) from error
             span = renewed
 
 
@@ -147,9 +145,7 @@ def read_newest(span: Span, isolation: str) -> Iterator[NewestFrames]:
     except FileNotFoundError as error:
         found = io_thread().call(_reload_partition(span, isolation))
         if found.newest == newest:
-            raise DamagedData(
-                f"the archive is damaged: its object {error} is missing", path=str(error), position=0
-            ) from error
+            raise missing_object_error(error, str(error)) from error
         again = replace(span, volumes=found.volumes, newest=found.newest)
         for frames in read_without_brokers(again, isolation) if again.start < again.archived_end else ():
             yield NewestFrames(frames.data, [], again.start)

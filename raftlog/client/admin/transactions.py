@@ -93,19 +93,13 @@ class TransactionMethods(ClusterMethods):
         Raises:
             UnknownTransactionalId, ConnectionLost, RequestTimeout.
         """
-        if await self._topic() is None:
-            raise for_cluster(
-                UnknownTransactionalId(f"there is no transactional id {transactional_id!r}"),
-                self._cluster.name,
-            )
-        view = await self._coordinator_of(transactional_id)
-        rows = await self._rows(view, [transactional_id])
-        if not rows:
-            raise for_cluster(
-                UnknownTransactionalId(f"there is no transactional id {transactional_id!r}"),
-                self._cluster.name,
-            )
-        return _describe(rows[0], view, await self._names())
+        if await self._topic() is not None:
+            view = await self._coordinator_of(transactional_id)
+            if rows := await self._rows(view, [transactional_id]):
+                return _describe(rows[0], view, await self._names())
+        raise for_cluster(
+            UnknownTransactionalId(f"there is no transactional id {transactional_id!r}"), self._cluster.name
+        )
 
     async def abort_transaction(self, transactional_id: str, timeout: float = CALL_TIMEOUT_S) -> None:
         """Abort the open transaction of a transactional id. Its producer gets TransactionAborted.

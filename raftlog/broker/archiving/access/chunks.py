@@ -11,8 +11,7 @@ import asyncio
 from collections import OrderedDict
 from typing import Final, TypeAlias
 
-from raftlog.archive.bucket import Bucket
-from raftlog.errors import DamagedData
+from raftlog.archive.bucket import Bucket, missing_object_error
 from raftlog.net.network import ignore_exception
 from raftlog.record.frame import Buffer
 from raftlog.util.shielding import shield
@@ -143,9 +142,7 @@ class ArchivedFile:
         try:
             parts = await asyncio.gather(*loads)
         except FileNotFoundError as error:
-            raise DamagedData(
-                f"the archive is damaged: its object {error} is missing", path=self.path, position=0
-            ) from error
+            raise missing_object_error(error, self.path) from error
         self._read_ahead(position + size)
         return _slice_chunks(parts, position, size)
 

@@ -439,18 +439,13 @@ async def _has_entry(replica: Replica[Any], index: int, crc: int) -> bool:
 
 
 async def _read_entries(replica: Replica[Any], start: int, end: int) -> list[Entry]:
-    if start < replica.log.first_index:
-        raise Busy(
-            f"{replica.name} dropped entries from its log while a restore point was being taken, before "
-            "they could be archived"
-        )
-    try:
-        return await replica.log.entries(start, end, _READ_BYTES)
-    except FileNotFoundError:
-        raise Busy(
-            f"{replica.name} dropped entries from its log while a restore point was being taken, before "
-            "they could be archived"
-        ) from None
+    if start >= replica.log.first_index:
+        with suppress(FileNotFoundError):  # The entries may also be dropped during the read.
+            return await replica.log.entries(start, end, _READ_BYTES)
+    raise Busy(
+        f"{replica.name} dropped entries from its log while a restore point was being taken, before they "
+        "could be archived"
+    )
 
 
 async def _read_snapshot(replica: Replica[Any], index: int) -> LogSnapshot:
