@@ -57,9 +57,8 @@ The replica that uses this module follows these rules:
 - ``group_offsets`` makes the decisions about offsets. Its ``fetch``, like ``describe`` here, only reads. Both
   get the applied state, after ``confirm_leadership()``.
 - If a heartbeat's decision has no ``has_update``, the response may be delayed for ``wait_ms``. The heartbeat
-  is decided again when the topics change, or when a ChangeGroup of the group is applied and
-  :meth:`GroupCoordinator.is_up_to_date` is false for the member. The delayed response is sent when the time
-  is up or the member sends a newer request.
+  is decided again when the topics change, or when a change of the group is applied. The delayed response is
+  sent when the time is up or the member sends a newer request.
 - On becoming leader, the replica creates a new coordinator and calls ``restart_sessions``. That gives every
   member a full session timeout, so a coordinator failure removes no members. The replica calls ``expire`` at
   ``due_ms``, and ``connection_lost`` when a connection breaks.
@@ -387,15 +386,6 @@ class GroupCoordinator:
         update.reconcile_absent_member(member_id)
         self.renew_session(update.group.group_id, update.members[member_id], now_ms)
         return Decision(update.commands(), _LEAVE_RESPONSE)
-
-    def is_up_to_date(self, staged: GroupsState, group_id: str, member_id: str) -> bool:
-        """Return True if the member already owns all the partitions that the coordinator intends it to have.
-
-        There is then nothing to tell the member, so the response to its heartbeat can be delayed further.
-        """
-        group = staged.groups.get(group_id)
-        member = group.members.get(member_id) if group is not None else None
-        return group is not None and member is not None and has_reached_target(member, group.epoch)
 
     # -- timers ----------------------------------------------------------------------------------------------
 

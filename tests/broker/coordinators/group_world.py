@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from raftlog.broker.coordinators.group_coordinator import GroupCoordinator
+from raftlog.broker.coordinators.group_coordinator import GroupCoordinator, has_reached_target
 from raftlog.broker.coordinators.group_offsets import Decision
 from raftlog.broker.coordinators.group_update import TopicView
 from raftlog.errors import StaleMember
@@ -182,10 +182,16 @@ class World:
         self.now_ms = end
         self.commit()
 
+    def is_up_to_date(self, member_id: str) -> bool:
+        """Return whether the member already owns all the partitions that the coordinator intends for it."""
+        group = self.staged.groups.get(GROUP)
+        member = None if group is None else group.members.get(member_id)
+        return group is not None and member is not None and has_reached_target(member, group.epoch)
+
     def settle(self, *consumers: Consumer) -> int:
         """Send rounds of heartbeats until every member is up to date, and return the number of rounds."""
         for rounds in range(20):
-            if all(self.coordinator.is_up_to_date(self.staged, GROUP, each.member_id) for each in consumers):
+            if all(self.is_up_to_date(each.member_id) for each in consumers):
                 return rounds
             for consumer in consumers:
                 assert self.heartbeat(consumer)

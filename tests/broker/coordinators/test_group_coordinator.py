@@ -506,21 +506,16 @@ def test_a_member_waiting_for_a_partition_heartbeats_more_often() -> None:
     assert not decision.answer.in_place
 
 
-def test_is_up_to_date_identifies_parked_heartbeats_that_need_a_new_decision() -> None:
+def test_a_join_keeps_all_members_from_their_targets_until_the_group_settles() -> None:
     world = World(t=2)
     a = world.join("a", "t")
-
-    def settled(name: str) -> bool:
-        return world.coordinator.is_up_to_date(world.staged, GROUP, name)
-
-    assert settled("a")
-    assert not settled("b"), "an unknown member should not count as up to date"
+    assert world.is_up_to_date("a")
     b = world.join("b", "t")
-    assert not settled("a")
-    assert not settled("b")
+    assert not world.is_up_to_date("a")
+    assert not world.is_up_to_date("b")
     world.settle(a, b)
-    assert settled("a")
-    assert settled("b")
+    assert world.is_up_to_date("a")
+    assert world.is_up_to_date("b")
 
 
 def test_heartbeats_survive_encoding_and_decoding() -> None:

@@ -180,8 +180,8 @@ def test_an_absent_static_member_does_not_block_a_rebalance() -> None:
         for member in (two, three):
             member.beat()
             member.reconcile()
-    assert world.coordinator.is_up_to_date(world.staged, GROUP, "two")
-    assert world.coordinator.is_up_to_date(world.staged, GROUP, "three")
+    assert world.is_up_to_date("two")
+    assert world.is_up_to_date("three")
     one.beat()
     one.reconcile()
     assert len(one.reads | two.reads | three.reads) == 4
