@@ -18,12 +18,12 @@ from collections.abc import Iterator, Sequence
 from hashlib import sha256
 from typing import Final, NamedTuple, TypeAlias
 
-from raftlog.archive.bucket import Bucket
-from raftlog.errors import CorruptBatch, DamagedData
-from raftlog.record.batch import BatchHeader
+from raftlog.archive.bucket import Bucket, missing_object_error
+from raftlog.errors import CorruptBatch
+from raftlog.record.batch import iter_batches
 from raftlog.record.control import is_aborted
 from raftlog.record.find_time import find_time
-from raftlog.record.frame import BATCH, FRAME_HEADER_BYTES, Buffer, iter_frames
+from raftlog.record.frame import Buffer
 from raftlog.record.volume import Volume
 from raftlog.storage.volumes.bundles import decode_bundle, position_of
 from raftlog.storage.volumes.reader import damaged_frames
@@ -90,9 +90,7 @@ async def read_bundle(bucket: Bucket, topic_id: bytes, partition: int, bundle: V
     try:
         return decode_bundle(bundle, await bucket.read(name), f"{bucket.url}/{name}")
     except FileNotFoundError as error:
-        raise DamagedData(
-            f"the archive is damaged: its object {error} is missing", path=name, position=0
-        ) from error
+        raise missing_object_error(error, name) from error
 
 
 async def unbundle_all(
@@ -266,12 +264,7 @@ def find_time_in(
     ``timestamp_ms``. Return its offset, or None if there is none. Batches of aborted transactions are
     skipped.
     """
-    data = memoryview(frames)
-    for frame, at in iter_frames(data, check=False):
-        if frame.kind != BATCH:
-            continue
-        batch = data[at + FRAME_HEADER_BYTES : at + frame.length]
-        header = BatchHeader.parse(batch)
+    for _, header, batch in iter_batches(frames, check=False):
         if header.max_timestamp < timestamp_ms or header.next_offset <= start or header.is_control:
             continue
         if is_aborted(header, aborted):

@@ -33,8 +33,8 @@ from raftlog.errors import OffsetOutOfRange, RaftlogError, TaskCancelled, TaskFa
 from raftlog.net.rpc import OFFSET_EARLIEST, OFFSET_LATEST, READ_UNCOMMITTED
 from raftlog.net.rpc_queues import FINISHED, NO_LIFE, TaskRow
 from raftlog.queues.task import TaskId
+from raftlog.record.batch import iter_batches
 from raftlog.record.codec import decode_batch
-from raftlog.record.frame import FRAME_HEADER_BYTES, FrameKind, iter_frames
 from raftlog.record.task_records import (
     CANCELLED,
     DONE,
@@ -48,6 +48,7 @@ from raftlog.record.task_records import (
     result_label,
 )
 from raftlog.record.types import Record, TopicPartition
+from raftlog.util.futures import resolve
 from raftlog.util.names import name_with_suffix
 
 EXPIRED: Final = b"expired"
@@ -286,18 +287,15 @@ class _Reader:
         try:
             with suppress(OffsetOutOfRange):
                 frames, _ = await OffsetFinder(self._cluster).read_at(await self._view(), offset, 1)
-            for header, at in iter_frames(frames):
-                if header.kind == FrameKind.BATCH:
-                    batch = frames[at + FRAME_HEADER_BYTES : at + header.length]
-                    for record in decode_batch(batch, *self._topic_partition):
-                        if record.offset == offset:
-                            result = self._topic.read(record, self._scope) or result
+            for _, _, batch in iter_batches(frames):
+                for record in decode_batch(batch, *self._topic_partition):
+                    if record.offset == offset:
+                        result = self._topic.read(record, self._scope) or result
         except RaftlogError as error:
             if not found.done():
                 found.set_exception(error)
         else:
-            if not found.done():
-                found.set_result(result)
+            resolve(found, result)
 
     async def _view(self) -> PartitionView:
         index = self._topic_partition.partition
@@ -406,8 +404,7 @@ class _Reader:
             self._offsets.popitem(last=False)
             self._has_evicted_offsets = True
         for each in self._waiters_by_key.pop(record.key, ()):
-            if not each.done():
-                each.set_result(result)
+            resolve(each, result)
 
     async def close(self) -> None:
         if self._run_task is not None:

@@ -11,8 +11,8 @@ import asyncio
 from collections import OrderedDict
 from typing import Final, TypeAlias
 
-from raftlog.archive.bucket import Bucket
-from raftlog.errors import DamagedData
+from raftlog.archive.bucket import Bucket, missing_object_error
+from raftlog.net.network import ignore_exception
 from raftlog.record.frame import Buffer
 from raftlog.util.shielding import shield
 
@@ -34,12 +34,10 @@ class ChunkCache:
         bytes_max: The maximum size of the cache.
 
     Attributes:
-        requests: The number of chunks requested from the store.
         bytes_read: The number of bytes received from the store.
     """
 
     def __init__(self, bucket: Bucket, bytes_max: int) -> None:
-        self.requests = 0
         self.bytes_read = 0
         self._bucket = bucket
         self._bytes_max = bytes_max
@@ -68,7 +66,8 @@ class ChunkCache:
         task = self._in_flight.get(chunk)
         if task is None:
             task = self._in_flight[chunk] = asyncio.get_running_loop().create_task(self._fetch(chunk))
-            task.add_done_callback(_consume_exception)
+            # A download may fail while it has no waiters. The next reader of the chunk retries it.
+            task.add_done_callback(ignore_exception)
         return task
 
     def fetch_ahead(self, chunk: Chunk) -> None:
@@ -91,7 +90,6 @@ class ChunkCache:
     async def _fetch(self, chunk: Chunk) -> memoryview:
         name, number = chunk
         try:
-            self.requests += 1
             data = memoryview(await self._bucket.read(name, number * CHUNK_BYTES, CHUNK_BYTES))
         finally:
             del self._in_flight[chunk]
@@ -108,14 +106,6 @@ class ChunkCache:
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
-
-
-def _consume_exception(task: asyncio.Task[memoryview]) -> None:
-    """Retrieve a failed download's exception so that asyncio does not log it. The download may have no
-    waiters, and the next reader of the chunk retries it.
-    """
-    if not task.cancelled():
-        task.exception()
 
 
 class ArchivedFile:
@@ -152,9 +142,7 @@ class ArchivedFile:
         try:
             parts = await asyncio.gather(*loads)
         except FileNotFoundError as error:
-            raise DamagedData(
-                f"the archive is damaged: its object {error} is missing", path=self.path, position=0
-            ) from error
+            raise missing_object_error(error, self.path) from error
         self._read_ahead(position + size)
         return _slice_chunks(parts, position, size)
 
