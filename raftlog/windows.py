@@ -128,7 +128,7 @@ def session(
     """Return session windows, which end ``gap`` after their last record. See :func:`tumbling`.
 
     A record that arrives out of order can connect two sessions. ``merge`` is then called with the earlier and
-    the later aggregate, and returns their combination. Named aggregates need no ``merge``.
+    the later aggregate, and returns their combination. The aggregates of ``raftlog.agg`` need no ``merge``.
 
     ``early`` cannot be "batch", because a session's start and end change, so its results would not replace
     each other in a table.

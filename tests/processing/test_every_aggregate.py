@@ -3,10 +3,12 @@
 import inspect
 import json
 import random
+import sys
 
 import pytest
 
 from raftlog import EventTime, Record, agg, windows
+from raftlog.errors import ConfigError
 from raftlog.processing.state.aggregate_set import AggregateSet
 from raftlog.processing.state.aggregates import BUILT_IN, result_of
 from raftlog.processing.state.panes import stored_window
@@ -53,6 +55,20 @@ def test_a_merge_equals_adding_all_values_and_changes_neither_part(name):
 
 
 @each_aggregate
+@pytest.mark.parametrize("signs", [(1, 1), (1, -1)], ids=str)
+def test_merging_values_of_the_safe_magnitude_never_overflows(name, signs):
+    aggregates = AggregateSet(EVERY[name])
+    largest = EVERY[name]._safe_magnitude or sys.float_info.max
+    if float not in EVERY[name]._types:
+        largest = int(largest)
+    assert not aggregates.may_overflow([[largest]])
+    total = aggregates.merge(*(added(aggregates, [(0, sign * largest)]) for sign in signs))
+    for _ in range(60):
+        total = aggregates.merge(total, total)
+    assert abs(result_of(total)) <= sys.float_info.max
+
+
+@each_aggregate
 def test_a_fold_equals_adding_the_values_one_at_a_time(name):
     aggregates, rows = AggregateSet(EVERY[name]), random_rows(random.Random(1), 40)
     times, values = zip(*rows[10:], strict=True)
@@ -76,11 +92,26 @@ def test_a_built_in_aggregate_must_define_its_name_and_its_merge(options, member
         type("New", (agg.Aggregate,), {"__module__": agg.__name__, **members}, **options)
 
 
-def test_a_subclass_in_a_program_needs_neither_and_is_never_merged_in_hopping_windows():
-    class Squares(agg.Aggregate):
-        def _add(self, stored, value, at):
-            return (stored or 0) + value**2
+class Squares(agg.Aggregate):
+    def _add(self, stored, value, at):
+        return (stored or 0) + value**2
 
+
+def test_a_session_rejects_a_subclass_until_it_defines_its_merge():
+    class MergedSquares(Squares):
+        def _merge(self, earlier, later):
+            return earlier + later
+
+    for given in (Squares("x", False), {"n": agg.count(), "squares": Squares("x", False)}):
+        with pytest.raises(ConfigError, match="Squares does not define _merge"):
+            windows.session("1s", given)
+    driver = ProcessDriver(windows.session("1s", MergedSquares("x", False)), event_time=EventTime("1m"))
+    for at in (0, 2000, 1000):
+        driver.send(b'{"x": 3}', b"k", timestamp_ms=at)
+    assert [json.loads(each.value)["value"] for each in driver.drain()] == [27]
+
+
+def test_a_subclass_in_a_program_needs_neither_and_is_never_merged_in_hopping_windows():
     squares = Squares("x", False)
     assert repr(squares) == 'squares("x")'
     driver = ProcessDriver(windows.hopping("40s", "1s", squares), event_time=EventTime(0))

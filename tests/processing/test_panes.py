@@ -2,6 +2,7 @@
 
 import json
 import random
+from dataclasses import replace
 
 import pytest
 
@@ -59,6 +60,11 @@ def restarted(old, window, version):
     return engine
 
 
+def rounded(data):
+    """Parse JSON without the last digits of its floats, which depend on the order of merging."""
+    return json.loads(data, parse_float=lambda text: round(float(text), 9))
+
+
 def visible(engine, records, rng):
     """Commit the records, and return all that a user can see of that."""
     written, rows = engine.commit(records, rng), {}
@@ -68,7 +74,8 @@ def visible(engine, records, rng):
     state = {key: table.decode_value(key, row) for key, row in rows.items()}
     dead = sorted((each.key or b"", each.offset, each.timestamp_ms) for each, _ in written["dead"])
     outputs = sorted(written["outputs"], key=lambda each: (each.key or b"", each.timestamp_ms))
-    return outputs, dead, written["kinds"], state
+    outputs = [each if each.topic else replace(each, value=rounded(each.value)) for each in outputs]
+    return outputs, dead, written["kinds"], {key: rounded(json.dumps(state[key])) for key in state}
 
 
 @pytest.mark.parametrize("seed", seeds(1, 18))

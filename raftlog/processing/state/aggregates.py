@@ -41,6 +41,8 @@ positive bucket number.
 
 BUILT_IN: Final[dict[str, type[Aggregate]]] = {}
 """The aggregates of ``raftlog.agg``, by their stored names."""
+_RESULTS: Final[dict[str, Callable[..., Any]]] = {UNKNOWN[0]: lambda: None, held_sets.HELD: held_sets.count}
+"""For each tag, the function that computes the result. Each built-in aggregate adds its ``_result``."""
 
 
 class Aggregate(ABC):
@@ -52,6 +54,16 @@ class Aggregate(ABC):
     _empty: ClassVar[int | None] = None
     """The accumulator, and also the result, of an aggregate that has seen no values."""
     _needs_field: ClassVar[bool] = True
+    _safe_magnitude: ClassVar[float | None] = None
+    """A magnitude up to which no number of values can make a merge overflow, or None if none ever does.
+
+    Panes are merged when a window closes, which is too late to reject the record at fault. A record with a
+    larger value is therefore added to each of its windows instead.
+    """
+    _result: ClassVar[Callable[..., Any] | None] = None
+    """A static method that computes the result from the elements after the tag ``"agg.<name>"``. It is None
+    if the accumulator is the result itself.
+    """
 
     def __init_subclass__(cls, name: str | None = None, **others: Any) -> None:
         super().__init_subclass__(**others)
@@ -61,6 +73,8 @@ class Aggregate(ABC):
             if name is None or name in BUILT_IN or "_merge" not in vars(cls):
                 raise TypeError(f"{cls.__name__} must pass an unused name= as a class, and define _merge")
             BUILT_IN[name] = cls
+            if cls._result is not None:
+                _RESULTS[f"agg.{name}"] = cls._result
 
     def __init__(self, field: str | None, optional: bool) -> None:
         if not isinstance(optional, bool):
@@ -71,8 +85,16 @@ class Aggregate(ABC):
     def __repr__(self) -> str:
         # This string is stored with the state to identify the aggregate, so its format must never change. It
         # omits ``optional``, which users may change without invalidating the state.
-        name = "" if self._field is None else json.dumps(name_of(self._field.path), ensure_ascii=False)
-        return f"{self._name}({name})"
+        if self._field is None:
+            return f"{self._name}()"
+        arguments = json.dumps([name_of(self._field.path), *self._stored_arguments()], ensure_ascii=False)
+        return f"{self._name}({arguments[1:-1]})"
+
+    def _stored_arguments(self) -> Sequence[float | bool | None]:
+        """Return the constructor's arguments between ``field`` and ``optional``. They are stored with the
+        state, so that a reader can construct the aggregate without having the program.
+        """
+        return ()
 
     @abstractmethod
     def _add(self, stored: Any, value: Any, at: int) -> Any:
@@ -97,7 +119,8 @@ class Aggregate(ABC):
     def _merge(self, earlier: Any, later: Any) -> Any:
         """Merge the non-empty accumulators of two sessions or panes, without changing either.
 
-        Each built-in aggregate defines its own. This default suits only a sum, a minimum or a maximum.
+        This default suits only a sum, a minimum or a maximum, so raftlog never relies on it. It remains for
+        users' subclasses that call it from their own ``_merge``.
         """
         return self._add(earlier, later, 0)
 
@@ -129,6 +152,8 @@ class Count(Aggregate, name="count"):
 class Sum(Aggregate, name="sum"):
     """Implements ``agg.sum``. The accumulator is the sum itself."""
 
+    _safe_magnitude = 1e280
+
     def _add(self, stored: Any, value: Any, at: int) -> Any:
         return value if stored is None else _finite(stored + value)
 
@@ -152,6 +177,8 @@ class Sum(Aggregate, name="sum"):
 class Mean(Aggregate, name="mean"):
     """Implements ``agg.mean``. The accumulator is ``["agg.mean", sum, count]``."""
 
+    _safe_magnitude = Sum._safe_magnitude
+
     def _add(self, stored: Any, value: Any, at: int) -> Any:
         # Raise OverflowError now if the value is an integer too large for a float, instead of later when the
         # mean is computed.
@@ -162,6 +189,10 @@ class Mean(Aggregate, name="mean"):
 
     def _merge(self, earlier: Any, later: Any) -> Any:
         return ["agg.mean", _finite(earlier[1] + later[1]), earlier[2] + later[2]]
+
+    @staticmethod
+    def _result(total: float, count: int) -> float:
+        return total / count
 
 
 class Min(Aggregate, name="min"):
@@ -194,6 +225,10 @@ class First(Aggregate, name="first"):
 
     def _merge(self, earlier: Any, later: Any) -> Any:
         return later if later[2] < earlier[2] else earlier
+
+    @staticmethod
+    def _result(value: Any, at: int) -> Any:
+        return value
 
 
 class Last(First, name="last"):
@@ -240,15 +275,18 @@ class Distinct(Aggregate, name="distinct"):
         )
         return ["agg.distinct", list(dict.fromkeys(first + second))]
 
-
-def _count_distinct(values: list[str | int]) -> int:
-    return len(values) if len(set(map(type, values))) == 1 else len(set(map(str, values)))
+    @staticmethod
+    def _result(values: list[str | int]) -> int:
+        if len(set(map(type, values))) == 1:
+            return len(values)
+        return len(set(map(str, values)))
 
 
 class ApproxDistinct(Aggregate, name="approx_distinct"):
     """Implements ``agg.approx_distinct``. The accumulator has a type tag and a HyperLogLog sketch."""
 
     _types, _empty = Distinct._types, 0
+    _result = staticmethod(hyperloglog.estimate)
 
     def _add(self, stored: Any, value: Any, at: int) -> Any:
         return self._with(stored, hyperloglog.codes_of([value]))
@@ -283,8 +321,8 @@ class Quantile(Aggregate, name="quantile"):
             raise ConfigError(f"q must be a number from 0 to 1, such as 0.99, got {q!r}")
         self._q = float(q)
 
-    def __repr__(self) -> str:
-        return f"{super().__repr__()[:-1]}, {self._q})"
+    def _stored_arguments(self) -> Sequence[float]:
+        return [self._q]
 
     def _add(self, stored: Any, value: Any, at: int) -> Any:
         value = float(value)
@@ -305,30 +343,23 @@ class Quantile(Aggregate, name="quantile"):
         }
         return ["agg.quantile", self._q, min(earlier[2], later[2]), max(earlier[3], later[3]), counts]
 
+    @staticmethod
+    def _result(q: float, lowest: float, highest: float, counts: dict[str, int]) -> float:
+        total = sum(counts.values())
+        # Round before ``ceil``, because in floating point 0.07 * 100 is slightly above 7, which gives rank 8.
+        rank = ceil(round(q * total, 9))
+        if rank <= 1:
+            return lowest
+        if rank == total:
+            return highest
+        for bucket in sorted(map(int, counts)):
+            rank -= counts[str(bucket)]
+            if rank <= 0:
+                break
+        middle = _GROWTH ** (abs(bucket) - _BUCKET_OF_ONE - 1) * (1 + _ACCURACY) if bucket else 0.0
+        return min(max(float(f"{copysign(middle, bucket):.5g}"), lowest), highest)
 
-def _quantile_of(q: float, lowest: float, highest: float, counts: dict[str, int]) -> float:
-    total = sum(counts.values())
-    # Round before ``ceil``, because in floating point 0.07 * 100 is slightly above 7, and would give rank 8.
-    rank = ceil(round(q * total, 9))
-    if rank <= 1 or rank == total:
-        return lowest if rank <= 1 else highest
-    for bucket in sorted(map(int, counts)):
-        if (rank := rank - counts[str(bucket)]) <= 0:
-            break
-    middle = _GROWTH ** (abs(bucket) - _BUCKET_OF_ONE - 1) * (1 + _ACCURACY) if bucket else 0.0
-    return min(max(float(f"{copysign(middle, bucket):.5g}"), lowest), highest)
 
-
-_RESULTS: Final[dict[str, Callable[..., Any]]] = {
-    "agg.mean": lambda total, count: total / count,
-    "agg.first": lambda value, at: value,
-    "agg.last": lambda value, at: value,
-    "agg.distinct": _count_distinct,
-    held_sets.HELD: lambda mark, number, length, result, size: result,
-    "agg.approx_distinct": hyperloglog.estimate,
-    "agg.unknown": lambda: None,
-    "agg.quantile": _quantile_of,
-}
 TAG_START: Final = b'["agg.'
 """The bytes with which a tagged accumulator begins in JSON. State that does not contain them can be emitted
 as a result without conversion.

@@ -47,6 +47,11 @@ def too_many_values(bytes_max: int) -> RecordTooLarge:
     )
 
 
+def count(mark: bool, number: int, length: int, result: int, size: int) -> int:
+    """Return the result of a cached set, given the elements of its reference that follow the tag."""
+    return result
+
+
 def may_be_held(entry: bytes) -> bool:
     """Return whether a state entry's distinct values are already cached, or are large enough to be cached."""
     return len(entry) >= _ENTRY_BYTES_MIN or b'["agg.held",' in entry
