@@ -114,8 +114,7 @@ def check_with_duckdb(outputs, partitions, shape, lateness):
 
 def without_shortcuts(*arguments):
     call = StateCall(*arguments)
-    call.folder = call.closer = call.inner_join = None
-    call.updater = lambda part: None
+    call.consumes_runs = call.fires_runs = False
     return call
 
 

@@ -8,6 +8,8 @@ from statistics import fmean
 import pytest
 
 from raftlog import EventTime, Record, agg, windows
+from raftlog.client.work.runner import Raised
+from raftlog.errors import RecordTooLarge
 from raftlog.processing.state import held_sets, hyperloglog, values
 from raftlog.processing.state.aggregates import result_of
 from raftlog.processing.state.call import StateCall
@@ -48,7 +50,8 @@ def test_a_record_does_not_decode_the_earlier_values_even_at_the_limit(shape, de
     assert max(sizes) < 2100
     assert 19_700 < max(map(len, engine.part.store.entries.values())) <= 20_000
     assert all("agg.distinct stores every value" in each.reason[0] for each in dead)
-    assert "agg.approx_distinct" in str(held_sets.too_many_values(1))
+    error = held_sets.HeldSets(None).size_error(Raised(RecordTooLarge("")), 1)
+    assert "agg.approx_distinct" in str(error)
     for item in engine.process([], LongRuns()):
         assert json.loads(item.all_outputs()[0].value)["value"] == dict.fromkeys(USERS, 1000 - len(dead))
 

@@ -9,7 +9,7 @@ import pytest
 from raftlog import EventTime, regroup, serde
 from raftlog.processing import sending
 from raftlog.processing.output_check import OutputCheck
-from raftlog.processing.state.copying import Copier
+from raftlog.processing.state import copying, function
 from tests.processing.test_aggregate_properties import seeds
 from tests.processing.test_state import COUNT, ON_TIME, StateWorld
 
@@ -62,12 +62,12 @@ def state_of(world):
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(1, 10))
 def test_runs_give_the_same_records_dead_letters_and_watermarks(seed, monkeypatch):
-    monkeypatch.setattr(Copier, "copy", copy := Mock(wraps=Copier.copy))
+    monkeypatch.setattr(copying, "OutputRun", copy := Mock(wraps=copying.OutputRun))
     monkeypatch.setattr(sending, "TimedRows", rows := Mock(wraps=sending.TimedRows))
     in_runs = regrouped(seed)
     assert 0 < copy.call_count < 100
     assert rows.called
-    monkeypatch.setattr(Copier, "of", lambda *_: None)
+    monkeypatch.setattr(function, "copy_run", lambda *_: False)
     monkeypatch.setattr(sending, "_timed_rows", lambda _: None)
     assert in_runs == regrouped(seed)
 

@@ -20,6 +20,15 @@ def test_sessions_with_named_aggregates(seed):
     assert "record" in shortcuts or seed > 1
 
 
+@pytest.mark.parametrize("seed", seeds(2, 12))
+def test_sessions_with_outliers_and_fast_clocks(seed):
+    rng = random.Random(seed)
+    rows = random_rows(rng, 300, start_ms=2 * 10**12 - 2000)  # the times pass the engine's clock
+    if seed % 2:
+        rows = [(key, value, at + 10**9 * (rng.random() < 0.02)) for key, value, at in random_rows(rng, 300)]
+    compare(rng, windows.session("300ms", ALL["sum"]), rows, event_time=EventTime(rng.choice([0, "300ms"])))
+
+
 def combine(left: Record, right: Record):
     if (choice := (left.offset + right.offset) % 61) == 0:
         raise ValueError("this pair fails")

@@ -6,9 +6,9 @@ watermark. A ``step`` applies one batch of records and timers to the partitions 
 which is the user's ``function``, a window or a join. When a call fails, a ``rehearsal`` tries the later
 records on a scratch copy of the state, to rule out an outage.
 
-``named_windows`` are windows with the ``aggregates`` of ``raftlog.agg``. ``columns`` and ``folding`` are a
-fast path that adds many records to these windows at once, and ``closing`` is a fast path for closing windows
-of any kind.
+The step knows no kind of window or join. ``window_operators`` has the windows, ``window_blocks`` their bytes,
+and ``named_windows`` and ``panes`` those with the ``aggregates`` of ``raftlog.agg``. Their shortcuts are
+``folding`` and ``updating``, which add records, and ``closing``.
 
 These modules do I/O. ``topic`` loads and checks the state, and ``source`` follows the group's rebalances and
 commits the steps.

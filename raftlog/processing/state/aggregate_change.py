@@ -13,11 +13,10 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
-import msgspec
-
 from raftlog.processing.state.aggregates import UNKNOWN
 from raftlog.processing.state.named_windows import IDENTITY_START, NamedWindows
 from raftlog.processing.state.operator import Operator
+from raftlog.processing.state.window_blocks import forms_in, with_forms
 from raftlog.record.fields import name_of
 
 _STRING: Final = r'"(?:[^"\\]|\\.)*"'
@@ -86,8 +85,7 @@ class AggregateChange:
 
     def converted(self, entry: bytes) -> bytes:
         """Convert one state entry, which holds some windows of a key, to the new aggregates."""
-        head, _, forms = entry.partition(b";")
-        return b"%s;%s" % (head, msgspec.json.encode(list(map(self._window, msgspec.json.decode(forms)))))
+        return with_forms(entry, list(map(self._window, forms_in(entry))))
 
     def _window(self, stored: Any) -> Any:
         known = {each: stored if name is None else stored[name] for name, each in self.old.items()}

@@ -165,9 +165,10 @@ class InputClock:
             self._deferred_ms, at = max(self._deferred_ms, at), self.ceiling_ms
         # These lines repeat advance_to, which saves a call for each record of a window with a function.
         watermark = at - self.lateness_ms
-        if has_moved := watermark > self.watermark:
-            self.watermark = watermark
-        return has_moved
+        if watermark <= self.watermark:
+            return False
+        self.watermark = watermark
+        return True
 
     def advance_to(self, watermark: int) -> bool:
         """Raise the watermark to this value, and return whether it was lower."""
@@ -178,6 +179,28 @@ class InputClock:
     def note_loaded(self) -> None:
         """Note that a join's table has been read up to ``load_until``."""
         self.load_until = 0
+
+    # -- runs of records -------------------------------------------------------------------------------------
+    # A shortcut processes many records before it notes any of them. These methods tell it beforehand what
+    # ``note_record`` will do, and so how far the run may go.
+
+    def watermark_after(self, at: int, wall_ms: int) -> int:
+        """Return what the watermark will be after a record with the time ``at``, which is not an outlier."""
+        if self.lateness_ms is None:
+            return self.watermark
+        return max(self.watermark, min(at, wall_ms, self.ceiling_ms) - self.lateness_ms)
+
+    def ordinary_time_max_after(self, at: int, wall_ms: int) -> int:
+        """Return what :attr:`ordinary_time_max` will be after such a record."""
+        return self.ordinary_time_max + self.watermark_after(at, wall_ms) - self.watermark
+
+    def time_reaching(self, watermark: int, wall_ms: int) -> int:
+        """Return the lowest time with which a record advances the watermark to this value, or FOREVER if no
+        record can do so at present.
+        """
+        if self.lateness_ms is None or watermark + self.lateness_ms > min(wall_ms, self.ceiling_ms):
+            return FOREVER
+        return watermark + self.lateness_ms
 
     # -- lookups ---------------------------------------------------------------------------------------------
 

@@ -9,55 +9,45 @@ One item holds the outputs of the whole run as lists (``OutputRun``), which the 
 from __future__ import annotations
 
 from itertools import chain
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any
 
 from raftlog.client.producer.headers import HEADER_BYTES
-from raftlog.client.work.work import Work
-from raftlog.errors import ConfigError
-from raftlog.processing.item import OutputRun
-from raftlog.processing.regroup_functions import CopyRecord, encode_key
-from raftlog.processing.state.columns import ColumnParser, Columns
+from raftlog.processing.item import Item, OutputRun
+from raftlog.processing.regroup_functions import encode_key
+from raftlog.processing.state.partition import PartitionState
 from raftlog.record.types import Headers
 
+if TYPE_CHECKING:
+    from raftlog.processing.state.step import Step
 
-class Copier:
-    """Rekeys many records at once for a ``regroup`` by fields. It runs no user code."""
 
-    def __init__(self, parser: ColumnParser) -> None:
-        self.parse: Final = parser.parse
-
-    @classmethod
-    def of(cls, function: object, work: Work) -> Copier | None:
-        """Return a copier, or None if the records have to be processed one at a time."""
-        if not isinstance(function, CopyRecord) or not function.fields:
-            return None
-        try:
-            parser = ColumnParser.of(function.fields, work)
-        except ConfigError:
-            # The time field is nested inside a key field, or the other way round, so no record can be valid.
-            # Disable this fast path, and let the record-by-record path report the error.
-            return None
-        return None if parser is None else cls(parser)
-
-    @staticmethod
-    def copy(columns: Columns, start: int, stop: int, time_max: int) -> OutputRun | None:
-        """Compute the new keys for the records from index ``start`` up to ``stop``, and return the outputs.
-
-        Stop early at a record whose time is negative or above ``time_max``. Return None if the first record
-        has such a time.
-        """
-        times = columns.times
-        for position in range(start, stop):
-            if not 0 <= times[position] <= time_max:
-                stop = position
-                break
-        if stop == start:
-            return None
-        records = columns.records[start:stop]
-        keys = _keys_of([each[start:stop] for each in columns.fields])
-        values, headers = [each.value for each in records], [each.headers for each in records]
-        longest = columns.value_bytes_max + max(map(len, keys)) + _bytes_max_of(headers)
-        return OutputRun(values, keys, times[start:stop], headers, longest)
+def copy_run(step: Step, part: PartitionState) -> bool:
+    """Rekey as many waiting records as possible at once, and return whether there was at least one."""
+    found = step.columns(part)
+    if found is None:
+        return False
+    columns, start, stop = found
+    source, times = part.inputs[0], columns.times
+    time_max = step.time_max(source)
+    for position in range(start, stop):
+        if not 0 <= times[position] <= time_max:
+            stop = position
+            break
+    if stop == start:
+        return False
+    records = columns.records[start:stop]
+    keys = _keys_of([each[start:stop] for each in columns.fields])
+    values: list[Any] = [each.value for each in records]
+    headers = [each.headers for each in records]
+    longest = columns.value_bytes_max + max(map(len, keys)) + _bytes_max_of(headers)
+    if longest > step.call.output_bytes_max:
+        step.single_until[part] = records[-1].offset
+        return False
+    run = OutputRun(values, keys, times[start:stop], headers, longest)
+    part.note_time(source, max(run.times))
+    source.pass_records(len(run))
+    step.add(Item(records[-1], outputs=run, size=len(run)), len(run))
+    return True
 
 
 def _keys_of(fields: list[list[Any]]) -> list[bytes]:

@@ -9,21 +9,32 @@ so the two cannot be confused. The values are written back before any other code
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Mapping
+from collections import Counter
+from collections.abc import Callable, Iterable
 from contextvars import ContextVar
 from itertools import islice
 from typing import Any, Final
 
 import msgspec
 
+from raftlog.client.work.runner import Raised
 from raftlog.errors import RecordTooLarge
+from raftlog.processing.state.operator import Effect
 from raftlog.processing.state.store import Store
+from raftlog.processing.state.window_blocks import forms_in, with_forms
 
 DISTINCT: Final = "agg.distinct"
 HELD: Final = "agg.held"
 _ENTRY_BYTES_MIN: Final = 2048
 """The size from which a state entry's distinct values are cached. A smaller entry is cheap enough to decode
 for each record.
+"""
+_LARGE_ENTRY_BYTES: Final = 128 << 10
+_LARGE_FOLDS_MAX: Final = 16
+"""How many runs of records may be folded into a partition's large sets in one batch.
+
+Each fold decodes the whole set. Beyond this number, it is cheaper to cache the decoded set and add the
+records one at a time.
 """
 _REFERENCE: Final = re.compile(rb'(\["agg\.held",true,\d+,\d+,\d+,(\d+)\])')
 _encode: Final = msgspec.json.Encoder().encode
@@ -37,16 +48,6 @@ from changing the cache of a later batch.
 """
 
 
-def too_many_values(bytes_max: int) -> RecordTooLarge:
-    """Build the error for a record that would make a window's ``agg.distinct`` state exceed the size
-    limit.
-    """
-    return RecordTooLarge(
-        f"agg.distinct stores every value, and the open windows of this key would exceed {bytes_max} bytes",
-        hint="use agg.approx_distinct, which needs at most 16 KiB for each window",
-    )
-
-
 def count(mark: bool, number: int, length: int, result: int, size: int) -> int:
     """Return the result of a cached set, given the elements of its reference that follow the tag."""
     return result
@@ -57,27 +58,42 @@ def may_be_held(entry: bytes) -> bool:
     return len(entry) >= _ENTRY_BYTES_MIN or b'["agg.held",' in entry
 
 
+def _size_written_back(entry: bytes) -> int:
+    return len(entry) + sum(int(size) - len(reference) for reference, size in _REFERENCE.findall(entry))
+
+
 class HeldSets:
     """The decoded ``agg.distinct`` sets of the current batch. State entries hold short references to them
-    until :meth:`write_back`.
+    until :meth:`write_back`. This is the :class:`~.operator.EntryCache` of a window with ``agg.distinct``.
+
+    Args:
+        addresses_at: returns the addresses that a record with some key and event time may read.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, addresses_at: Callable[[Store, bytes, int], list[bytes]]) -> None:
+        self._addresses_at = addresses_at
         self._sets: list[tuple[dict[Any, None], dict[str, None]]] = []
         """For each cached set, its values and their string forms, both in order of first arrival."""
-        self.stores: Final[set[Store]] = set()
+        self._stores: set[Store] = set()
         """The state stores whose entries currently refer to cached sets."""
+        self._large_folds = Counter[Store]()
 
-    def hold(self, store: Store, addresses: Iterable[bytes]) -> None:
-        """Move the distinct values of large state entries into this cache, and leave references in the
-        entries.
-        """
-        for address in addresses:
+    def note_folded(self, store: Store, entries: Iterable[bytes | None]) -> None:
+        """Note that a run of records has been folded into these entries."""
+        if max(map(len, filter(None, entries)), default=0) > _LARGE_ENTRY_BYTES:
+            self._large_folds[store] += 1
+
+    def is_cheaper_than_folding(self, store: Store) -> bool:
+        """Return whether the rest of the batch should be added to cached sets, one record at a time."""
+        return self._large_folds[store] > _LARGE_FOLDS_MAX
+
+    def hold(self, store: Store, key: bytes, at: int) -> None:
+        """Move the distinct values of a record's large entries into this cache, and leave references."""
+        for address in self._addresses_at(store, key, at):
             entry = store.entries.get(address, b"")
             if len(entry) >= _ENTRY_BYTES_MIN and b'["agg.distinct",[' in entry:
-                head, _, forms = entry.partition(b";")
-                store.put(address, b"%s;%s" % (head, _encode(list(map(self._held, _decode(forms))))))
-                self.stores.add(store)
+                store.put(address, with_forms(entry, list(map(self._held, forms_in(entry)))))
+                self._stores.add(store)
 
     def _held(self, stored: Any) -> Any:
         if type(stored) is dict:
@@ -107,21 +123,28 @@ class HeldSets:
         """Return the values of the cached set that ``reference`` points to."""
         return list(islice(self._sets[reference[2]][0], reference[3]))
 
-    def would_exceed(self, changes: Mapping[bytes, bytes | None], bytes_max: int) -> bool:
-        """Return whether any of these state entries would exceed the size limit once its cached values are
-        written back.
-        """
-        return bool(self.stores) and any(
-            sum(int(size) - len(reference) for reference, size in _REFERENCE.findall(entry))
-            > bytes_max - len(address) - len(entry)
-            for address, entry in changes.items()
-            if entry
+    def size_error(self, effect: Effect | Raised, bytes_max: int) -> RecordTooLarge | None:
+        """Return an error if a call has made an entry too large, counting its cached sets."""
+        if isinstance(effect, Raised):
+            is_too_large = isinstance(effect.error, RecordTooLarge)
+        else:
+            is_too_large = bool(self._stores) and any(
+                len(address) + _size_written_back(entry) > bytes_max
+                for address, entry in (effect.changes or {}).items()
+                if entry
+            )
+        if not is_too_large:
+            return None
+        return RecordTooLarge(
+            f"agg.distinct stores every value, and the open windows of this key would exceed {bytes_max} "
+            "bytes",
+            hint="use agg.approx_distinct, which needs at most 16 KiB for each window",
         )
 
     def write_back(self) -> None:
         """Write the cached sets back into the state entries that refer to them, and empty the cache."""
-        while self.stores:
-            store = self.stores.pop()
+        while self._stores:
+            store = self._stores.pop()
             # Search all entries that have changed since the last commit for references to cached sets.
             # Remembering the original addresses would not be enough, because a session window's entry moves
             # to a new address when the session grows.

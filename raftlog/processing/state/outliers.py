@@ -14,7 +14,6 @@ from typing import Final
 from raftlog.processing.state.clock import JUMP_MS
 from raftlog.processing.state.inputs import Input
 from raftlog.record.types import Record
-from raftlog.stateful import FOREVER
 
 SUCCESSORS: Final = 3
 """A timestamp is an outlier only if it is far ahead of this many following records.
@@ -25,19 +24,13 @@ _SEARCHED_MAX: Final = 100
 """How many following records to search for valid timestamps when checking a possible outlier."""
 
 
-def ordinary_time_max(source: Input) -> int:
-    """Return the highest time that the input's next record can have without being a possible outlier."""
-    # Retried dead letters are not in time order, so none of them is an outlier.
-    return FOREVER if source.retried else source.clock.ordinary_time_max
-
-
 def is_outlier(source: Input, at: int, time_of: Callable[[Input, Record], int | None]) -> bool | None:
     """Return whether the timestamp of an input's next record is far ahead of those of the records after it.
 
     Return None if more records must be polled to decide that.
 
     Args:
-        at: the record's time, which exceeds :func:`ordinary_time_max`.
+        at: the record's time, which exceeds ``InputClock.ordinary_time_max``.
         time_of: returns the time of a later record, or None if it has no valid one.
     """
     behind = 0

@@ -33,12 +33,22 @@ from raftlog.errors import InvalidField
 from raftlog.processing.state.aggregate_change import definitions_in, window_in
 from raftlog.processing.state.aggregate_set import AggregateSet
 from raftlog.processing.state.aggregates import BUILT_IN, Count, result_of
+from raftlog.processing.state.columns import Columns
+from raftlog.processing.state.folding import FixedFolder, SlotChanges
 from raftlog.processing.state.layout import LEVEL_11_FORMAT, NEW_FORMAT, address_of, time_slot
 from raftlog.processing.state.named_windows import NamedFixedWindows
 from raftlog.processing.state.operator import LATE, Effect, Scope, entry_too_large
+from raftlog.processing.state.partition import PartitionState
+from raftlog.processing.state.step import Step
 from raftlog.processing.state.store import Store
-from raftlog.processing.state.window_blocks import Rows, open_windows
-from raftlog.processing.state.window_operators import FixedWindows
+from raftlog.processing.state.window_blocks import (
+    Rows,
+    bounds_in,
+    entry_of,
+    forms_in,
+    open_windows,
+    with_first_moved,
+)
 from raftlog.record.types import Record
 
 STEPS_MIN: Final = 32
@@ -60,21 +70,7 @@ def _end_of(pane_slot: bytes) -> int:
     return int.from_bytes(pane_slot) - (1 << 63)
 
 
-_decode: Final = msgspec.json.Decoder(list).decode
 FIRST_PANE: Final = _pane_slot(0)
-
-
-def obstacles_to_panes(window: FixedWindows) -> list[str]:
-    """Return the arguments because of which a hopping window adds each record to all its windows."""
-    aggregates = window.aggregates if isinstance(window, NamedFixedWindows) else None
-    obstacles = {
-        "a function or an aggregate of your own": aggregates is None or not aggregates.is_built_in,
-        "agg.distinct instead of agg.approx_distinct": aggregates is not None and aggregates.has_distinct,
-        "early results": window._early,
-        "a time zone": window._zone,
-        "a size that is not a multiple of its step": window._size_ms % window._step_ms,
-    }
-    return [name for name, applies in obstacles.items() if applies]
 
 
 class _OpenPanes(NamedFixedWindows):
@@ -84,10 +80,26 @@ class _OpenPanes(NamedFixedWindows):
         return _pane_slot(end)
 
 
+class _PaneFolder(FixedFolder):
+    """Folds records into the open panes of a hopping window, and leaves all others to its ``on_record``."""
+
+    _takes_late_records = False
+    """If a record's pane has closed, some of its windows may still be open."""
+
+    def __init__(self, window: PaneWindows, step: Step, part: PartitionState) -> None:
+        super().__init__(window.panes, step, part)
+        self._bytes_max //= window.head_factor
+
+    def _changes(self, columns: Columns, run: slice) -> list[SlotChanges] | None:
+        if self._aggregates.may_overflow([each[run] for each in columns.fields]):
+            return None
+        return super()._changes(columns, run)
+
+
 class PaneWindows(NamedFixedWindows):
     """Hopping windows without a time zone, whose size is a multiple of their step.
 
-    If there are :func:`obstacles_to_panes`, records go to blocks, but stored panes still count.
+    If there are :meth:`obstacles_to_panes`, records go to blocks, but stored panes still count.
     """
 
     is_ordered = True
@@ -95,7 +107,7 @@ class PaneWindows(NamedFixedWindows):
     @cached_property
     def newest_format(self) -> int:  # type: ignore[override]
         """The format with panes, unless this window cannot write any."""
-        return NEW_FORMAT if obstacles_to_panes(self) else LEVEL_11_FORMAT
+        return NEW_FORMAT if self.obstacles_to_panes() else LEVEL_11_FORMAT
 
     @cached_property
     def panes(self) -> NamedFixedWindows:
@@ -131,6 +143,12 @@ class PaneWindows(NamedFixedWindows):
         return self._add_to_closed(
             scope, end, self.aggregates.add_fields(fields, self.aggregates.empty, record)
         )
+
+    def consume_run(self, step: Step, part: PartitionState) -> bool:
+        """Fold the next records into their panes at once."""
+        if not self.uses_panes(part.version):
+            return super().consume_run(step, part)
+        return _PaneFolder(self, step, part).consume()
 
     def _add_to_closed(self, scope: Scope, end: int, added: Any) -> None:
         """Merge an accumulator into the closed pane with this end, and into all that contains that pane."""
@@ -214,20 +232,16 @@ class PaneWindows(NamedFixedWindows):
             self._put_closed(scope, _end_of(slot) - self._step_ms, split, total)
         return total, [split, split, self.aggregates.empty]
 
-    @staticmethod
-    def closes_alone(store: Store, key: bytes, slot: bytes) -> bool:
-        """Return whether the first row of an entry whose timer is due is the window's whole result.
-
-        That holds for a block of a key without panes. It also holds for the head, because a block's timer, or
-        a pane that enters or leaves, would have closed the window before.
-        """
+    def _closes_alone(self, store: Store, key: bytes, slot: bytes) -> bool:
+        # The first row is the whole result in a block of a key without panes. It also is in the head, because
+        # a block's timer, or a pane that enters or leaves, would have closed the window before.
         return slot == HEAD or store.slots_of(key)[-1] < FIRST_PANE
 
-    def next_head(self, entry: bytes) -> bytes:
-        """Return a head's entry for the next window, if no pane enters or leaves."""
-        _, end, rest = entry.split(b",", 2)
-        end_ms = int(end) + self._step_ms
-        return b"%d %d,%d,%s" % (end_ms - 1, end_ms - self._size_ms, end_ms, rest)
+    def _entry_after_closing(self, slot: bytes, entry: bytes, rest: bytes | None) -> bytes | None:
+        # No pane enters or leaves, so the head has the same total for the next window.
+        if slot == HEAD:
+            return with_first_moved(entry, self._step_ms)
+        return rest
 
     # -- entries ---------------------------------------------------------------------------------------------
 
@@ -235,27 +249,30 @@ class PaneWindows(NamedFixedWindows):
     def _forms(scope: Scope, slot: bytes) -> list[Any]:
         """Return a list with the accumulators of a pane, or an empty list if there is no such pane."""
         entry = scope.part.store.entries.get(address_of(scope.key, slot))
-        return [] if entry is None else _decode(entry.partition(b";")[2])
+        return [] if entry is None else forms_in(entry)
 
     def _head(self, scope: Scope, end: int) -> tuple[Any, list[Any]]:
         """Return the total and the back of the key's head, which is that of the window with this end."""
         empty = self.aggregates.empty
-        if (entry := scope.part.store.entries.get(address_of(scope.key, HEAD))) is None:
+        entry = scope.part.store.entries.get(address_of(scope.key, HEAD))
+        if entry is None:
             return empty, [end - self._size_ms, end - self._size_ms, empty]
-        header, _, forms = entry.partition(b";")
-        (_, _, split, back_end), (total, back) = header.split(b","), _decode(forms)
+        split, back_end = bounds_in(entry)[1]
+        total, back = forms_in(entry)
         # A change of the aggregates marks a new aggregate as unknown even in a back without panes. Reset it,
         # or windows that open after the change would have null.
-        return total, [int(split), int(back_end), empty if split == back_end else back]
+        if split == back_end:
+            back = empty
+        return total, [split, back_end, back]
 
     def _put_head(self, scope: Scope, end: int, total: Any, back: list[Any]) -> None:
-        header = b"%d,%d,%d,%d;" % (end - self._size_ms, end, back[0], back[1])
-        scope.put(HEAD, header + self._encode_list([total, back[2]]), end - 1)
+        entry = entry_of(end - 1, [(end - self._size_ms, end), (back[0], back[1])], [total, back[2]])
+        scope.put_entry(address_of(scope.key, HEAD), entry)
 
     def _put_closed(self, scope: Scope, start: int, end: int, form: Any) -> None:
         """Store the pane with this start, merged up to ``end``. Its timer is that of its last window."""
-        value = b"%d,%d;%s" % (start, end, self._encode_list([form]))
-        scope.put(_pane_slot(start + self._step_ms), value, start + self._size_ms - 1)
+        entry = entry_of(start + self._size_ms - 1, [(start, end)], [form])
+        scope.put_entry(address_of(scope.key, _pane_slot(start + self._step_ms)), entry)
 
     # -- reading the state -----------------------------------------------------------------------------------
 

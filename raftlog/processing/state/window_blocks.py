@@ -6,12 +6,17 @@ hop. Its value is ``start,end,start,end;`` followed by the list of aggregates.
 
 Lists are encoded by ``values`` if the window has the default serde. Otherwise they are MessagePack, and each
 aggregate in them is the output of the window's serde.
+
+Only this module takes a block's bytes apart, or puts them together. :class:`BlockCodec` works for any window.
+The functions that speak of *forms* are for named aggregates, whose stored forms are always plain JSON.
 """
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
-from functools import partial
+from functools import lru_cache, partial
+from itertools import compress
 from typing import Any, Final, TypeAlias
 
 import msgspec
@@ -25,6 +30,13 @@ Bounds: TypeAlias = tuple[int, int]
 """The start and the end of a window."""
 Rows: TypeAlias = list[list[Any]]
 """Windows as [start, end, stored aggregate], sorted by :func:`by_end`."""
+Windows: TypeAlias = dict[Bounds, dict[bytes, Any]]
+"""For each window, the stored form of each key that has it."""
+
+_encode: Final = msgspec.json.Encoder().encode
+_decode: Final = msgspec.json.Decoder().decode
+_split: Final = msgspec.json.Decoder(list[msgspec.Raw]).decode
+_BRACKET: Final = ord("[")
 
 
 def by_end(row: Sequence[Any]) -> tuple[int, int]:
@@ -32,22 +44,132 @@ def by_end(row: Sequence[Any]) -> tuple[int, int]:
     return row[1], row[0]
 
 
-def header_of(bounds: Iterable[Iterable[int]]) -> bytes:
-    """Return the beginning of a block in a slot that has exactly these windows."""
-    return b",".join([b"%d,%d" % (start, end) for start, end, *_ in bounds]) + b";"
+def _header_of(bounds: Iterable[Sequence[int]]) -> bytes:
+    return b",".join([b"%d,%d" % (each[0], each[1]) for each in bounds]) + b";"
 
 
 def entry_start_of(bounds: Sequence[Bounds]) -> bytes:
-    """Encode the beginning of a state entry that holds these sorted windows: its timer and its header."""
-    return b"%d %s" % (bounds[0][1] - 1, header_of(bounds))
+    """Return the timer and the header, which precede the aggregates of an entry with these windows."""
+    return b"%d %s" % (bounds[0][1] - 1, _header_of(bounds))
 
 
-def bounds_in(head: bytes) -> list[Bounds]:
-    """Parse the windows' start and end times from a state entry's header, which is the part before the
-    semicolon.
-    """
-    times = map(int, head.partition(b" ")[2].split(b","))
+def bounds_in(entry: bytes) -> list[Bounds]:
+    """Return the start and the end of each window in an entry."""
+    times = map(int, entry.partition(b";")[0].partition(b" ")[2].split(b","))
     return list(zip(times, times, strict=True))
+
+
+def empty_block(entry_start: bytes, initial: bytes, count: int) -> bytes:
+    """Return an entry with this many windows, each of which has the JSON value ``initial``."""
+    return b"%s[%s]" % (entry_start, b",".join([initial] * count))
+
+
+# -- named aggregates ----------------------------------------------------------------------------------------
+
+
+def forms_in(entry: bytes) -> list[Any]:
+    """Return the stored form of each window in an entry."""
+    forms: list[Any] = _decode(entry.partition(b";")[2])
+    return forms
+
+
+def with_forms(entry: bytes, forms: list[Any]) -> bytes:
+    """Return an entry with the same timer and windows, but with these stored forms."""
+    return b"%s;%s" % (entry.partition(b";")[0], _encode(forms))
+
+
+def entry_of(timer: int, bounds: Sequence[Bounds], forms: list[Any]) -> bytes:
+    """Return an entry with this timer, these windows and their stored forms."""
+    return b"%d %s%s" % (timer, _header_of(bounds), _encode(forms))
+
+
+def with_first_moved(entry: bytes, step_ms: int) -> bytes:
+    """Return an entry with several windows after moving its first window, and its timer, by one step."""
+    start, end, rest = entry.partition(b" ")[2].split(b",", 2)
+    end_ms = int(end) + step_ms
+    return b"%d %d,%d,%s" % (end_ms - 1, int(start) + step_ms, end_ms, rest)
+
+
+def decode_windows(keys: Sequence[bytes], entries: Sequence[bytes | None]) -> Windows:
+    """Decode one entry for each key. The entries that have the same windows are decoded together."""
+    alike: defaultdict[bytes, dict[bytes, bytes]] = defaultdict(dict)
+    for key, entry in zip(keys, entries, strict=True):
+        if entry is not None:
+            head, _, forms = entry.partition(b";")
+            alike[head][key] = forms
+    windows: Windows = {}
+    for head, some in alike.items():
+        columns = zip(*map(_decode, some.values()), strict=True)
+        for bounds, column in zip(bounds_in(head), columns, strict=True):
+            windows.setdefault(bounds, {}).update(zip(some, column, strict=True))
+    return windows
+
+
+def encode_windows(keys: Sequence[bytes], windows: Windows) -> list[bytes]:
+    """Encode one entry for each key, with the windows in which that key has a stored form."""
+    ordered = sorted(windows, key=by_end)
+    rows = zip(*(map(windows[each].get, keys) for each in ordered), strict=True)
+    if all(len(each) == len(keys) for each in windows.values()):
+        start = entry_start_of(ordered)
+        return [start + each for each in map(_encode, rows)]
+    presence = list(zip(*(map(windows[each].__contains__, keys) for each in ordered), strict=True))
+    starts = {has: entry_start_of(list(compress(ordered, has))) for has in set(presence)}
+    return [starts[has] + _encode(list(compress(row, has))) for has, row in zip(presence, rows, strict=True)]
+
+
+# -- closing a window without decoding it --------------------------------------------------------------------
+
+
+@lru_cache(maxsize=1024)
+def _first_in(head: bytes) -> tuple[Bounds, bytes | None] | None:
+    """Return the first window of an entry that begins with ``head``, and how the entry begins without it.
+
+    Return None if the second window ends at the same time, as it can after a daylight saving change.
+    """
+    first, *others = bounds_in(head)
+    if not others:
+        return first, None
+    if others[0][1] == first[1]:
+        return None
+    return first, entry_start_of(others)
+
+
+def is_json(entry: bytes) -> bool:
+    """Return whether an entry's aggregates are plain JSON."""
+    return entry[entry.index(b";") + 1] == _BRACKET
+
+
+def split_json(entry: bytes) -> tuple[Bounds, bytes, bytes | None] | None:
+    """Return an entry's first window, its aggregate as JSON, and the remaining entry if there is one.
+
+    Return None if the aggregates are not plain JSON, or if several windows end first.
+    """
+    head, _, data = entry.partition(b";")
+    found = _first_in(head)
+    if found is None or data[0] != _BRACKET:
+        return None
+    bounds, rest_start = found
+    if rest_start is None:
+        return bounds, data[1:-1], None
+    end = len(_split(data)[0]) + 1
+    return bounds, data[1:end], b"%s[%s" % (rest_start, data[end + 1 :])
+
+
+def json_of_all(entries: Sequence[bytes]) -> tuple[Bounds, list[bytes]] | None:
+    """Return the only window of these entries, and the aggregate of each as JSON.
+
+    Return None unless all entries have just that window, as plain JSON.
+    """
+    # The entry of a stale timer is empty, and has no header.
+    if not all(entries):
+        return None
+    bounds = bounds_in(entries[0])[0]
+    start = entry_start_of([bounds]) + b"["
+    skipped = len(start)
+    aggregates = [each[skipped:-1] for each in entries if each[:skipped] == start]
+    if len(aggregates) < len(entries):
+        return None
+    return bounds, aggregates
 
 
 class BlockCodec:
@@ -83,7 +205,7 @@ class BlockCodec:
         """Encode a block."""
         if not slot:
             return self.encode_list(rows, version)
-        return header_of(rows) + self.encode_list([row[2] for row in rows])
+        return _header_of(rows) + self.encode_list([row[2] for row in rows])
 
     def decode(self, slot: bytes, data: bytes | None) -> Rows:
         """Decode a block, which is empty if ``data`` is None."""
@@ -94,6 +216,18 @@ class BlockCodec:
         header, _, aggregates = data.partition(b";")
         times = map(int, header.split(b","))
         return list(map(list, zip(times, times, self.decode_list(aggregates), strict=True)))
+
+    def split_first(self, entry: bytes) -> tuple[Bounds, Any, bytes | None] | None:
+        """Do the same as :func:`split_json` for any encoding, and return the stored aggregate decoded."""
+        head, _, data = entry.partition(b";")
+        found = _first_in(head)
+        if found is None:
+            return None
+        bounds, rest_start = found
+        first, *others = self.decode_list(data)
+        if rest_start is None:
+            return bounds, first, None
+        return bounds, first, rest_start + self.encode_list(others)
 
 
 def open_windows(blocks: Mapping[bytes, bytes], serde: serdes.Serde[Any]) -> list[tuple[int, int, Any]]:

@@ -18,20 +18,24 @@ from raftlog.compat.former_paths import pickled_under_original_path, register_or
 from raftlog.errors import ConfigError
 from raftlog.processing.private_copies import IMMUTABLE, copy_of, fingerprint, fixed_bytes
 from raftlog.processing.state import values
+from raftlog.processing.state.closing import close_all_keys, close_each
 from raftlog.processing.state.layout import (
-    KEY_PREFIX,
     MAIN,
     NEW_FORMAT,
     SLOT_PREFIX,
     address_of,
     time_slot,
 )
-from raftlog.processing.state.operator import LATE, Operator, Scope, Update, entry_too_large
+from raftlog.processing.state.operator import LATE, Operator, Scope
 from raftlog.processing.state.partition import PartitionState
-from raftlog.processing.state.window_blocks import BlockCodec, Rows, by_end, entry_start_of
+from raftlog.processing.state.step import Step
+from raftlog.processing.state.store import Store
+from raftlog.processing.state.updating import update_each
+from raftlog.processing.state.window_blocks import BlockCodec, Rows, by_end, empty_block, entry_start_of
 from raftlog.processing.state.window_bounds import bounds_at
 from raftlog.record.types import Record
 from raftlog.stateful import KeyState, State, check_serde
+from raftlog.util.commands import UNKNOWN_CLUSTER, shell_command
 
 Add: TypeAlias = Callable[[Any, Record], Any]
 Rekey: TypeAlias = Callable[[bytes, int, int], bytes | None]
@@ -41,6 +45,8 @@ _Bounds: TypeAlias = list[tuple[int, int]]
 BLOCK_WINDOWS_MAX: Final = 64
 """The number of hopping windows that share an entry. This is part of the stored format."""
 _PLANS_MAX: Final = 64
+_SLOW_STEPS: Final = 100
+OWN_CODE: Final = "a function or an aggregate of your own"
 _ZONE_GRAIN_MS: Final = 30_000
 """Since 1970, the offsets of all time zones, and the times at which they change, are multiples of this."""
 
@@ -153,6 +159,16 @@ class WindowOperator(Window, Operator):
         """Whether the window has a serde of the user's."""
         return not self._is_json
 
+    @property
+    def batches_results(self) -> bool:  # type: ignore[override]
+        """Whether the window has ``early="batch"``."""
+        return self._early == "batch"
+
+    @property
+    def _closes_plainly(self) -> bool:
+        """Whether closing a window runs no user code."""
+        return self._is_json and self._key is None
+
     def _adder(self, scope: Scope, record: Record) -> tuple[Add, Record]:
         """Return the function that adds a raw record to an aggregate, and the record to pass to it."""
         return self._add, scope.deserialized(record)
@@ -181,6 +197,23 @@ class WindowOperator(Window, Operator):
         scope.ran_user_code = bool(first)
         self._store(scope, slot, rest)
         return [self._output(scope.key, start, end, self._codec.load(each)) for start, end, each in first]
+
+    def fire_run(self, step: Step, part: PartitionState) -> bool:
+        """Close the due windows, each with less work than in :meth:`on_timer`."""
+        return close_each(self, step, part)
+
+    @staticmethod
+    def _json_result(aggregate: bytes) -> bytes:
+        """Do the same as :meth:`_result_of` for an aggregate and a result in JSON."""
+        return aggregate
+
+    def _closes_alone(self, store: Store, key: bytes, slot: bytes) -> bool:
+        """Return whether the first row of an entry whose timer is due is the window's whole result."""
+        return True
+
+    def _entry_after_closing(self, slot: bytes, entry: bytes, rest: bytes | None) -> bytes | None:
+        """Return what becomes of such an entry. ``rest`` is the entry without its first row."""
+        return rest
 
     @staticmethod
     def _split(rows: Rows) -> tuple[Rows, Rows]:
@@ -410,40 +443,61 @@ class FixedWindows(WindowOperator):
         """Return an entry with this many empty windows, or None if the initial value is not plain JSON."""
         if (initial := self._initial or b"null").startswith(values.TYPED):
             return None
-        return b"%s[%s]" % (entry_start, b",".join([initial] * count))
+        return empty_block(entry_start, initial, count)
 
-    def updater(
-        self, part: PartitionState, bytes_max: int, deserialized: Callable[[Record], Record] | None
-    ) -> Update | None:
-        """Return a fast function for adding a record to a tumbling window, or None if it cannot be used."""
-        if not self.is_tumbling or self._early is True or not self._is_json or part.version < NEW_FORMAT:
+    def consume_run(self, step: Step, part: PartitionState) -> bool:
+        """Add the next records to a tumbling window, each with less work than in :meth:`on_record`."""
+        return self._can_update(part) and update_each(self, step, part)
+
+    def _can_update(self, part: PartitionState) -> bool:
+        is_simple = self.is_tumbling and self._is_json and self._early is not True
+        return is_simple and part.version >= NEW_FORMAT and len(part.inputs) == 1
+
+    def fire_run(self, step: Step, part: PartitionState) -> bool:
+        """Close the due windows, for many keys at once if they are tumbling and need no user code."""
+        if (
+            self.is_tumbling
+            and self._closes_plainly
+            and step.fires_in_bulk
+            and close_all_keys(self, step, part)
+        ):
+            return True
+        return super().fire_run(step, part)
+
+    def note_behind(self, part: PartitionState, at: int, *, is_late: bool) -> None:
+        """Count a record that is late, or that has missed some of its hopping windows."""
+        if self._zone is not None:
+            first_end = self.plan(at)[0].bounds[0][1]
+        else:
+            # Listing the windows would take a millisecond if there are 1,440 of them.
+            first_end = at - (at - self._offset_ms - self._size_ms) % self._step_ms + self._step_ms
+        if is_late or part.watermark >= first_end:
+            part.note_late(part.watermark - first_end + 1, is_partly=not is_late)
+
+    def obstacles_to_panes(self) -> list[str]:
+        """Return the arguments because of which a hopping window adds each record to all its windows."""
+        obstacles = self._obstacles_in_add() | {
+            "early results": bool(self._early),
+            "a time zone": self._zone is not None,
+            "a size that is not a multiple of its step": self._size_ms % self._step_ms != 0,
+        }
+        return [name for name, applies in obstacles.items() if applies]
+
+    def _obstacles_in_add(self) -> dict[str, bool]:
+        return {OWN_CODE: True}
+
+    def slowness(self, version: int) -> str | None:
+        """Say why a hopping window with many steps has to add each record to all its windows."""
+        steps, causes = self._size_ms // self._step_ms, self.obstacles_to_panes()
+        if version < self.newest_format:
+            upgrade = shell_command("raftlog upgrade", cluster=UNKNOWN_CLUSTER)
+            causes.append(f"the state format of release 1.4, until you run {upgrade}")
+        if steps <= _SLOW_STEPS or not causes:
             return None
-        entries, add = part.store.entries, self._add
-        start = end = 0
-        address_end = entry_start = b""
-
-        def update(record: Record) -> tuple[bytes, bytes] | Literal[False]:
-            nonlocal start, end, address_end, entry_start
-            if not start <= record.timestamp_ms < end:
-                _, bounds, address_end, entry_start = self.plan(record.timestamp_ms)[0]
-                start, end = bounds[0]
-            # No timer is due, so a window that still has an entry is open, and the record is not late.
-            entry = entries.get(address := SLOT_PREFIX + (record.key or b"") + address_end)
-            if entry is not None and (data := entry.removeprefix(entry_start)) != entry:
-                aggregate = values.decode(data)[0]
-            elif entry is None and end > part.watermark and KEY_PREFIX + (record.key or b"") not in entries:
-                aggregate = self._new_aggregate()
-            else:
-                # The record is late, or its key's state is in an earlier release's format. Leave both cases
-                # to the general path.
-                return False
-            aggregate = add(aggregate, record if deserialized is None else deserialized(record))
-            entry = entry_start + self._encode_list([aggregate])
-            if len(entry) + len(address) > bytes_max:
-                raise entry_too_large(len(entry) + len(address), bytes_max)
-            return address, entry
-
-        return update
+        return (
+            f"the hopping window is slow, because it adds each record to {steps} windows. It would add it "
+            f"only once if it did not have {' and '.join(causes)}. A longer step also helps"
+        )
 
     def _add_to_block(
         self, scope: Scope, slot: bytes, bounds: _Bounds, add: Add, record: Record
@@ -537,6 +591,10 @@ class SessionWindows(WindowOperator):
         for slot, rows in blocks.items():
             self._store(scope, slot, rows)
         return self._early_results(scope.key, [row], codec.load)
+
+    def note_behind(self, part: PartitionState, at: int, *, is_late: bool) -> None:
+        """Count a late record. It would have counted until its own session had closed."""
+        super().note_behind(part, at + self._gap_ms - 1, is_late=is_late)
 
 
 register_original_path(__name__)

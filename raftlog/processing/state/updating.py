@@ -1,0 +1,91 @@
+"""The shortcut for the records of a tumbling window that cannot be folded, such as one with a function.
+
+It still calls ``add`` for each record, but works on the window's entry directly, without a ``Scope``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from raftlog.client.work.runner import Raised
+from raftlog.processing.item import Item
+from raftlog.processing.state import values
+from raftlog.processing.state.closing import keep_early_results
+from raftlog.processing.state.layout import KEY_PREFIX, SLOT_PREFIX, is_watermark
+from raftlog.processing.state.operator import entry_too_large
+from raftlog.processing.state.partition import PartitionState
+from raftlog.processing.state.step import Step
+from raftlog.record.types import Record
+from raftlog.stateful import FOREVER
+
+if TYPE_CHECKING:
+    from raftlog.processing.state.window_operators import FixedWindows
+
+
+def update_each(
+    window: FixedWindows, step: Step, part: PartitionState, declines: Callable[[bytes], bool] | None = None
+) -> bool:
+    """Add the next records to their windows until a timer is due. Return whether there was at least one.
+
+    Args:
+        declines: returns whether an existing entry needs the general path.
+    """
+    source, store, call = part.inputs[0], part.store, step.call
+    waiting, entries, first = source.waiting, store.entries, source.waiting[0]
+    timer = store.first_timer(FOREVER)
+    due_at = FOREVER if timer is None else timer[0]
+    time_max, is_early = step.time_max(source), window.batches_results
+    deserializes = call.work.config.value_deserializer is not None
+    start = end = 0
+
+    def update(record: Record) -> bytes:
+        if at != record.timestamp_ms:
+            record = msgspec.structs.replace(record, timestamp_ms=at)
+        if deserializes:
+            record = call.deserialized(record)
+        if old is None:
+            aggregate = window._new_aggregate()
+        else:
+            aggregate = values.decode(old.removeprefix(entry_start))[0]
+        entry = entry_start + window._encode_list([window._add(aggregate, record)])
+        if len(entry) + len(address) > call.bytes_max:
+            raise entry_too_large(len(entry) + len(address), call.bytes_max)
+        return entry
+
+    for _ in range(min(len(waiting), step.count_max)):
+        record = waiting[0]
+        if record.key is None or (record.headers and is_watermark(record)):
+            break
+        at = step.time_of(source)
+        if type(at) is not int or not 0 <= at <= time_max:
+            break
+        if not start <= at < end:
+            _, bounds, address_end, entry_start = window.plan(at)[0]
+            start, end = bounds[0]
+        address = SLOT_PREFIX + record.key + address_end
+        old = entries.get(address)
+        if old is None:
+            # The record may be late, or its key's state may be in an earlier release's format.
+            if end <= part.watermark or KEY_PREFIX + record.key in entries:
+                break
+            due_at = min(due_at, end - 1)
+        elif not old.startswith(entry_start) or (declines is not None and declines(old)):
+            break
+        # No timer is due, so a window that still has an entry is open.
+        item = Item(record)
+        entry = step.attempt(update, item)
+        if type(entry) is Raised:
+            step.pause(entry)
+        if is_early and not keep_early_results(window, step, part, [(address, entry)]):
+            break
+        store.update(address, entry)
+        part.note_time(source, at)
+        waiting.popleft()
+        source.first_time, source.offset = None, record.offset + 1
+        step.add(item, 1)
+        if part.watermark > due_at or step.is_cut_short:
+            break
+    return not waiting or waiting[0] is not first
