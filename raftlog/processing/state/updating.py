@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from raftlog.client.work.runner import Raised
+from raftlog.client.work.runner import unconverted
 from raftlog.processing.item import Item
 from raftlog.processing.state import values
 from raftlog.processing.state.closing import keep_early_results
-from raftlog.processing.state.layout import KEY_PREFIX, SLOT_PREFIX, is_watermark
+from raftlog.processing.state.layout import KEY_PREFIX, NEW_FORMAT, SLOT_PREFIX, is_watermark
 from raftlog.processing.state.operator import entry_too_large
 from raftlog.processing.state.partition import PartitionState
 from raftlog.processing.state.step import Step
@@ -33,8 +33,10 @@ def update_each(
     Args:
         declines: returns whether an existing entry needs the general path.
     """
+    if window._early is True or not window._is_json or part.version < NEW_FORMAT or len(part.inputs) > 1:
+        return False
     source, store, call = part.inputs[0], part.store, step.call
-    waiting, entries, first = source.waiting, store.entries, source.waiting[0]
+    waiting, entries, count_before = source.waiting, store.entries, len(source.waiting)
     timer = store.first_timer(FOREVER)
     due_at = FOREVER if timer is None else timer[0]
     time_max, is_early = step.time_max(source), window.batches_results
@@ -59,13 +61,14 @@ def update_each(
         record = waiting[0]
         if record.key is None or (record.headers and is_watermark(record)):
             break
-        at = step.time_of(source)
+        at = step.time_of(source) if step.extracts_time else record.timestamp_ms
         if type(at) is not int or not 0 <= at <= time_max:
             break
         if not start <= at < end:
             _, bounds, address_end, entry_start = window.plan(at)[0]
             start, end = bounds[0]
         address = SLOT_PREFIX + record.key + address_end
+        # No timer is due, so a window that still has an entry is open.
         old = entries.get(address)
         if old is None:
             # The record may be late, or its key's state may be in an earlier release's format.
@@ -74,18 +77,17 @@ def update_each(
             due_at = min(due_at, end - 1)
         elif not old.startswith(entry_start) or (declines is not None and declines(old)):
             break
-        # No timer is due, so a window that still has an entry is open.
-        item = Item(record)
-        entry = step.attempt(update, item)
-        if type(entry) is Raised:
+        item = step.current = Item(record)
+        entry = step.watch.call(update, record, unconverted)  # ``step.attempt`` would cost another call
+        if type(entry) is not bytes:
             step.pause(entry)
         if is_early and not keep_early_results(window, step, part, [(address, entry)]):
             break
-        store.update(address, entry)
+        store.put(address, entry)
         part.note_time(source, at)
         waiting.popleft()
         source.first_time, source.offset = None, record.offset + 1
         step.add(item, 1)
         if part.watermark > due_at or step.is_cut_short:
             break
-    return not waiting or waiting[0] is not first
+    return len(waiting) < count_before

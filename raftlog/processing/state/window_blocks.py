@@ -134,11 +134,6 @@ def _first_in(head: bytes) -> tuple[Bounds, bytes | None] | None:
     return first, entry_start_of(others)
 
 
-def is_json(entry: bytes) -> bool:
-    """Return whether an entry's aggregates are plain JSON."""
-    return entry[entry.index(b";") + 1] == _BRACKET
-
-
 def split_json(entry: bytes) -> tuple[Bounds, bytes, bytes | None] | None:
     """Return an entry's first window, its aggregate as JSON, and the remaining entry if there is one.
 

@@ -151,6 +151,8 @@ class WindowOperator(Window, Operator):
     has_fixed_timers = True
     timer_kind = b"window"
     _encode_list: Callable[[list[Any]], bytes] = staticmethod(values.encode_list)
+    _is_named = False
+    """Whether the stored aggregates are the accumulators of ``raftlog.agg``."""
     _block_ms = 1
     """The windows in a block are those whose ends fall into one multiple of this span."""
 
@@ -163,11 +165,6 @@ class WindowOperator(Window, Operator):
     def batches_results(self) -> bool:  # type: ignore[override]
         """Whether the window has ``early="batch"``."""
         return self._early == "batch"
-
-    @property
-    def _closes_plainly(self) -> bool:
-        """Whether closing a window runs no user code."""
-        return self._is_json and self._key is None
 
     def _adder(self, scope: Scope, record: Record) -> tuple[Add, Record]:
         """Return the function that adds a raw record to an aggregate, and the record to pass to it."""
@@ -201,11 +198,6 @@ class WindowOperator(Window, Operator):
     def fire_run(self, step: Step, part: PartitionState) -> bool:
         """Close the due windows, each with less work than in :meth:`on_timer`."""
         return close_each(self, step, part)
-
-    @staticmethod
-    def _json_result(aggregate: bytes) -> bytes:
-        """Do the same as :meth:`_result_of` for an aggregate and a result in JSON."""
-        return aggregate
 
     def _closes_alone(self, store: Store, key: bytes, slot: bytes) -> bool:
         """Return whether the first row of an entry whose timer is due is the window's whole result."""
@@ -303,7 +295,7 @@ class FixedWindows(WindowOperator):
             text += f", offset={self._offset_ms}ms"
         return text + (")" if self._zone is None else f", timezone={self._zone})")
 
-    @property
+    @cached_property
     def is_tumbling(self) -> bool:
         """Whether each time belongs to only one window."""
         return self._size_ms == self._step_ms
@@ -447,20 +439,12 @@ class FixedWindows(WindowOperator):
 
     def consume_run(self, step: Step, part: PartitionState) -> bool:
         """Add the next records to a tumbling window, each with less work than in :meth:`on_record`."""
-        return self._can_update(part) and update_each(self, step, part)
-
-    def _can_update(self, part: PartitionState) -> bool:
-        is_simple = self.is_tumbling and self._is_json and self._early is not True
-        return is_simple and part.version >= NEW_FORMAT and len(part.inputs) == 1
+        return self.is_tumbling and update_each(self, step, part)
 
     def fire_run(self, step: Step, part: PartitionState) -> bool:
         """Close the due windows, for many keys at once if they are tumbling and need no user code."""
-        if (
-            self.is_tumbling
-            and self._closes_plainly
-            and step.fires_in_bulk
-            and close_all_keys(self, step, part)
-        ):
+        is_plain = self.is_tumbling and self._is_json and self._key is None
+        if is_plain and step.fires_in_bulk and close_all_keys(self, step, part):
             return True
         return super().fire_run(step, part)
 
