@@ -40,8 +40,6 @@ MAY_GROW: Final = (
     MayGrow("_Reader._offsets", "A process remembers where 100,000 task results are.", limit=100_000),
     MayGrow("MixedPartitioners._sampled_ms", "A time for each producer, emptied at 10,000.", limit=10_000),
     MayGrow("_Evidence.murmur2_only", "Up to 26 keys for each topic with several partitions.", limit=26 * 5),
-    MayGrow("Closer._shapes", "A cache, which is emptied at 1,024 windows.", limit=1024),
-    MayGrow("_Shape", "The values of Closer._shapes.", limit=1024),
     MayGrow(
         "ChunkCache._chunks", "A cache with a limit in bytes, which the year's small volumes do not fill."
     ),

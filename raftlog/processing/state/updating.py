@@ -6,11 +6,11 @@ It still calls ``add`` for each record, but works on the window's entry directly
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING
+from functools import partial
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from raftlog.client.work.runner import unconverted
 from raftlog.processing.item import Item
 from raftlog.processing.state import values
 from raftlog.processing.state.closing import keep_early_results
@@ -40,23 +40,18 @@ def update_each(
     timer = store.first_timer(FOREVER)
     due_at = FOREVER if timer is None else timer[0]
     time_max, is_early = step.time_max(source), window.batches_results
-    deserializes = call.work.config.value_deserializer is not None
     start = end = 0
 
-    def update(record: Record) -> bytes:
-        if at != record.timestamp_ms:
-            record = msgspec.structs.replace(record, timestamp_ms=at)
-        if deserializes:
-            record = call.deserialized(record)
-        if old is None:
-            aggregate = window._new_aggregate()
-        else:
-            aggregate = values.decode(old.removeprefix(entry_start))[0]
-        entry = entry_start + window._encode_list([window._add(aggregate, record)])
+    def add_deserialized(aggregate: Any, record: Record) -> Any:
+        return window._add(aggregate, call.deserialized(record))
+
+    def encode(aggregate: Any, _record: Record) -> Any:
+        entry = entry_start + window._encode_list([aggregate])
         if len(entry) + len(address) > call.bytes_max:
             raise entry_too_large(len(entry) + len(address), call.bytes_max)
         return entry
 
+    add = window._add if call.work.config.value_deserializer is None else add_deserialized
     for _ in range(min(len(waiting), step.count_max)):
         record = waiting[0]
         if record.key is None or (record.headers and is_watermark(record)):
@@ -74,11 +69,16 @@ def update_each(
             # The record may be late, or its key's state may be in an earlier release's format.
             if end <= part.watermark or KEY_PREFIX + record.key in entries:
                 break
-            due_at = min(due_at, end - 1)
+            aggregate, due_at = window._new_aggregate(), min(due_at, end - 1)
         elif not old.startswith(entry_start) or (declines is not None and declines(old)):
             break
+        else:
+            aggregate = values.decode(old.removeprefix(entry_start))[0]
         item = step.current = Item(record)
-        entry = step.watch.call(update, record, unconverted)  # ``step.attempt`` would cost another call
+        if at != record.timestamp_ms:
+            record = msgspec.structs.replace(record, timestamp_ms=at)
+        # ``step.attempt`` would cost another call for each record.
+        entry = step.watch.call(partial(add, aggregate), record, encode)
         if type(entry) is not bytes:
             step.pause(entry)
         if is_early and not keep_early_results(window, step, part, [(address, entry)]):
