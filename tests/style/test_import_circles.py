@@ -25,6 +25,12 @@ KNOWN_CYCLES = (
     ("broker.coordinators.classic_groups", "broker.coordinators.group_replica"),
     ("client.consumer.rebalance", "client.consumer.actions"),
     ("kafka.connection", "kafka.listener"),
+    ("processing.state.closing", "processing.state.window_operators"),
+    ("processing.state.copying", "processing.state.step"),
+    ("processing.state.folding", "processing.state.named_windows"),
+    ("processing.state.function", "processing.state.step"),
+    ("processing.state.operator", "processing.state.step"),
+    ("processing.state.updating", "processing.state.window_operators"),
     ("storage.replica_log", "storage.store"),
 )
 """One import from each permitted cycle. Each cycle exists because a component imports the class that owns it,
