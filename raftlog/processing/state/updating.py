@@ -83,7 +83,7 @@ def update_each(
             step.pause(entry)
         if is_early and not keep_early_results(window, step, part, [(address, entry)]):
             break
-        store.put(address, entry)
+        store.update(address, entry)
         part.note_time(source, at)
         waiting.popleft()
         source.first_time, source.offset = None, record.offset + 1
