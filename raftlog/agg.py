@@ -11,8 +11,8 @@ becomes a dead letter. See docs/process/windows.md.
 from __future__ import annotations
 
 from raftlog.errors import ConfigError
-from raftlog.processing.state import aggregates
-from raftlog.processing.state.aggregates import Aggregate
+from raftlog.processing.aggregates import aggregates
+from raftlog.processing.aggregates.aggregates import Aggregate
 
 __all__ = [
     "Aggregate",

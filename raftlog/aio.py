@@ -61,15 +61,15 @@ from raftlog.client.settings import (
 from raftlog.config import BrokerConfig, ConsumerConfig, ProducerConfig, QueueConfig
 from raftlog.environment import Environment, Transport
 from raftlog.errors import Closed, ConfigError
-from raftlog.processing.aio_processing import AioProcessing as Processing
-from raftlog.processing.arguments import warn_if_actor_options
 from raftlog.processing.mirror.arguments import plan_mirror
 from raftlog.processing.mirror.destination import prepare_destination
-from raftlog.processing.pipeline import AioPipelineProcessing
-from raftlog.processing.registry import register_processor, running_processors
+from raftlog.processing.pipelines.arguments import warn_if_actor_options
+from raftlog.processing.pipelines.stages import PlannedStage, plan_stages, with_batch_format
 from raftlog.processing.sources.task_source import source_for
-from raftlog.processing.stages import PlannedStage, plan_stages, with_batch_format
 from raftlog.processing.state_table import AioStateTable, StateFormat
+from raftlog.processing.workers.aio_processing import AioProcessing as Processing
+from raftlog.processing.workers.pipeline import AioPipelineProcessing
+from raftlog.processing.workers.registry import register_processor, running_processors
 from raftlog.queues.aio_queue import Queue
 from raftlog.queues.dead_letter_admin import DeadLetter, DeadLetterAdmin, LetterOutcome, Letters
 from raftlog.queues.schedule_runs import run_schedule

@@ -18,11 +18,11 @@ from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 from raftlog import serde as serdes
 from raftlog.errors import ConfigError
-from raftlog.processing.state.aggregate_set import AggregateSet
-from raftlog.processing.state.aggregates import Aggregate
-from raftlog.processing.state.named_windows import NamedFixedWindows, NamedSessionWindows
-from raftlog.processing.state.panes import STEPS_MIN, PaneWindows
-from raftlog.processing.state.window_operators import Add, FixedWindows, Rekey, SessionWindows, Window
+from raftlog.processing.aggregates.aggregate_set import AggregateSet
+from raftlog.processing.aggregates.aggregates import Aggregate
+from raftlog.processing.windows.named_windows import NamedFixedWindows, NamedSessionWindows
+from raftlog.processing.windows.panes import STEPS_MIN, PaneWindows
+from raftlog.processing.windows.window_operators import Add, FixedWindows, Rekey, SessionWindows, Window
 from raftlog.stateful import span_ms
 from raftlog.util.units import Span
 

@@ -1,7 +1,7 @@
 """Runs the workers of ``log.process`` as Ray actors in one consumer group.
 
 Each actor runs the same loop that a single process would run. A thread in the caller's process runs the
-:class:`~raftlog.processing.supervisor.Supervisor`, which replaces actors and resizes the pool. The
+:class:`~raftlog.processing.workers.supervisor.Supervisor`, which replaces actors and resizes the pool. The
 actors belong to the job that started them.
 """
 
@@ -25,14 +25,14 @@ from raftlog.client.work.gate import GatedLoop
 from raftlog.client.work.work import ProcessStats, Work
 from raftlog.errors import Closed, RequestTimeout
 from raftlog.net.network import ignore_exception
-from raftlog.processing.caller import Caller, NeedsMainThread
-from raftlog.processing.evidence import Findings
-from raftlog.processing.gating import check_before_start, gated_outcome
-from raftlog.processing.meter import Backlog, measure_backlog, renew_offsets, showing_progress
-from raftlog.processing.outcome import Processing
-from raftlog.processing.stages import PlannedStage
-from raftlog.processing.supervisor import LoadFailed, Report, Supervisor, WorkerLost
-from raftlog.processing.sync_processing import ThreadProcessing
+from raftlog.processing.calling.caller import Caller, NeedsMainThread
+from raftlog.processing.failures.evidence import Findings
+from raftlog.processing.pipelines.stages import PlannedStage
+from raftlog.processing.workers.gating import check_before_start, gated_outcome
+from raftlog.processing.workers.meter import Backlog, measure_backlog, renew_offsets, showing_progress
+from raftlog.processing.workers.outcome import Processing
+from raftlog.processing.workers.supervisor import LoadFailed, Report, Supervisor, WorkerLost
+from raftlog.processing.workers.sync_processing import ThreadProcessing
 
 if TYPE_CHECKING:
     from raftlog.api.log import Log
@@ -47,7 +47,9 @@ _DIED: Final = "the worker's process crashed, was killed (for example for lack o
 
 
 class ProcessorHost:
-    """Runs a ``log.process`` worker in a Ray actor. See :class:`~raftlog.processing.supervisor.Worker`."""
+    """Runs a ``log.process`` worker in a Ray actor. See
+    :class:`~raftlog.processing.workers.supervisor.Worker`.
+    """
 
     def __init__(self, log: Log, work: Work, function: Callable[..., Any]) -> None:
         self._log = log
@@ -123,7 +125,7 @@ ProcessorActor: Any = ray.remote(ProcessorHost)
 
 
 class ActorWorker:
-    """A :class:`~raftlog.processing.supervisor.Worker` that is a Ray actor."""
+    """A :class:`~raftlog.processing.workers.supervisor.Worker` that is a Ray actor."""
 
     def __init__(self, options: dict[str, Any], log: Log, work: Work, function: Callable[..., Any]) -> None:
         _check_ray()

@@ -3,8 +3,9 @@
 Processes that exchange objects may run different releases. The classes of such objects are therefore pickled
 under their original module path, which all releases know (:func:`pickled_under_original_path`).
 
-When you move a released module, add it to :data:`MOVED`, and decorate its public classes, its exceptions and
-whatever else is pickled. ``tests/compat/test_moved_code.py`` lists what you have missed.
+The paths of internal modules are not promised, so most modules can simply move. If a released module defines
+a public or pickled name, such as an exception, add it to :data:`MOVED` and decorate those names.
+``tests/compat/test_moved_code.py`` lists what you have missed. Never remove an alias.
 """
 
 from __future__ import annotations
@@ -44,18 +45,42 @@ MOVED: Final = {
     **_moved_between(
         "raftlog.client.processing",
         "raftlog.processing",
-        "aio_processing arguments autoscaler batch_call call_outcomes call_queue call_watch caller calls "
-        "crash_counts failure_policy failure_report gating group_reader item joins meter outcome output "
-        "output_check process_loop rate_limit replacements running_calls sending source state_table "
-        "status_reporter supervisor sync_processing transaction_budget trials",
+        "group_reader item joins source state_table transaction_budget trials",
     ),
-    **_moved_between("raftlog.client.processing", "raftlog.processing.sources", "partition_source"),
+    **_moved_between(
+        "raftlog.client.processing",
+        "raftlog.processing.calling",
+        "batch_call call_outcomes call_queue call_watch caller calls output output_check rate_limit "
+        "running_calls",
+    ),
+    **_moved_between(
+        "raftlog.client.processing", "raftlog.processing.failures", "failure_policy failure_report"
+    ),
+    **_moved_between("raftlog.client.processing", "raftlog.processing.pipelines", "arguments"),
+    **_moved_between(
+        "raftlog.client.processing", "raftlog.processing.sources", "crash_counts partition_source"
+    ),
+    **_moved_between(
+        "raftlog.client.processing",
+        "raftlog.processing.workers",
+        "aio_processing autoscaler gating meter outcome process_loop replacements sending status_reporter "
+        "supervisor sync_processing",
+    ),
+    **_moved_between(
+        "raftlog.client.processing.state", "raftlog.processing.engine", "call function operator step verdicts"
+    ),
+    **_moved_between(
+        "raftlog.client.processing.state", "raftlog.processing.event_time", "inputs partition window_bounds"
+    ),
+    **_moved_between(
+        "raftlog.client.processing.state", "raftlog.processing.state", "layout store values window_blocks"
+    ),
     **_moved_between(
         "raftlog.client.processing.state",
-        "raftlog.processing.state",
-        "advice call commit drain failures function inputs layout operator ownership partition report "
-        "source step store topic values verdicts window_blocks window_bounds window_operators",
+        "raftlog.processing.stateful",
+        "advice commit drain failures ownership report source topic",
     ),
+    **_moved_between("raftlog.client.processing.state", "raftlog.processing.windows", "window_operators"),
     **_moved_between(
         "raftlog.client.queue",
         "raftlog.processing.sources",
@@ -80,6 +105,13 @@ MOVED: Final = {
     "raftlog.client.admin.wrong_results": "raftlog.client.admin.health.wrong_results",
     # The following modules have moved since release 1.4.
     "raftlog.client.admin.mirrors": "raftlog.client.consumer.mirrors",
+    # The following modules have moved since release 1.5.
+    **_moved_between("raftlog.processing.state", "raftlog.processing.aggregates", "aggregate_set aggregates"),
+    **_moved_between(
+        "raftlog.processing.state", "raftlog.processing.windows", "named_windows panes window_operators"
+    ),
+    **_moved_between("raftlog.processing", "raftlog.processing.calling", "output_check regroup_functions"),
+    **_moved_between("raftlog.processing", "raftlog.processing.pipelines", "stages"),
 }
 """Maps each former path of a released module to its current path. If a module has moved twice, its original
 path comes first.

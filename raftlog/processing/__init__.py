@@ -1,18 +1,23 @@
 """Implements ``log.process``: a loop that consumes, transforms, produces and commits.
 
-Start reading at ``process_loop``, which contains the loop itself. A source (package ``sources``) hands
-records to ``calls``, which schedules the calls of the user's function. When a call fails, ``failure_policy``
-decides what happens next, and uses ``evidence`` to tell a bad record from an outage. ``caller`` chooses the
-thread for each call, and ``raftlog.client.work.runner`` runs the call. The loop is run by ``sync_processing``
-for the blocking Log, and by ``aio_processing`` for ``raftlog.aio``. A ``supervisor`` manages several workers,
-which ``raftlog.actors.processors`` runs as Ray actors. ``registry`` remembers which groups this process runs.
+Start reading at ``workers/process_loop.py``, which contains the loop itself. Each package imports only from
+those below it in this list, and its docstring says where to start:
 
-A program that uses ``regroup`` has several stages, each with its own loop. ``stages`` plans the stages, and
-``pipeline`` combines them behind one handle. ``reshaping`` and ``internal_topics`` prepare their consumer
-groups and the topics between them.
+- ``workers`` runs the loop, in the caller's process or in a pool of actors.
+- ``sources`` hands records to the loop, from partitions or from a queue. ``mirror`` reads Kafka instead.
+- ``joins`` has the two kinds of join, and ``state_table`` implements ``log.state``.
+- ``pipelines`` checks the arguments, and plans the stages of ``regroup``. ``growth`` widens a stage.
+- ``stateful`` is the source for keyed state and event time. It loads, checks and commits partitions.
+- ``windows`` and ``aggregates`` implement ``raftlog.windows`` and ``raftlog.agg``.
+- ``engine`` applies records and timers to keyed state, without I/O.
+- ``source`` is the interface of all sources, which share ``group_reader``, ``transaction_budget`` and
+  ``trials``.
+- ``calling`` calls the user's code, and converts its results.
+- ``failures`` decides what a failed call means.
+- ``event_time`` has the rules of watermarks, lateness and idleness.
+- ``state`` defines the stored bytes of keyed state, and holds them in memory.
+- ``item`` is one input record with its outcome, and ``private_copies`` keeps calls from sharing objects.
 
-For keyed state and event time, continue with the package ``state``. The package ``mirror`` runs the same
-loop for ``log.mirror``.
-
-This package may import ``queues``, ``client`` and the foundations.
+docs/contributing/PROCESSING.md explains the design. This package may import ``queues``, ``client`` and the
+foundations.
 """

@@ -13,7 +13,7 @@ from raftlog.client.consumer.aio_consumer import Consumer
 from raftlog.client.consumer.missed_tombstones import MissedTombstones
 from raftlog.client.work.work import Work
 from raftlog.errors import RaftlogError
-from raftlog.processing.calls import Calls
+from raftlog.processing.calling.calls import Calls
 from raftlog.record.gap import offsets_between
 from raftlog.record.losses import SKIPPED
 from raftlog.record.types import Record, TopicPartition

@@ -14,7 +14,7 @@ from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.producer.aio_producer import Producer
 from raftlog.client.work.work import Work
 from raftlog.errors import RaftlogError
-from raftlog.processing.calls import Calls
+from raftlog.processing.calling.calls import Calls
 from raftlog.processing.item import Item, RecordT
 
 POLL_S: Final = 0.25

@@ -16,12 +16,12 @@ from raftlog.client.consumer import aio_table, sync_table
 from raftlog.client.consumer.table_view import Format, RowBuilder, Rows
 from raftlog.compat.former_paths import pickled_under_original_path, register_original_path
 from raftlog.errors import ConfigError, StateMismatch
+from raftlog.processing.aggregates.aggregates import TAG_START, result_of
+from raftlog.processing.engine.function import FUNCTION, NO_STATE
 from raftlog.processing.state import layout, values
-from raftlog.processing.state.aggregates import TAG_START, result_of
-from raftlog.processing.state.function import FUNCTION, NO_STATE
-from raftlog.processing.state.named_windows import IDENTITY_START
-from raftlog.processing.state.panes import FIRST_PANE, stored_window
 from raftlog.processing.state.window_blocks import open_windows
+from raftlog.processing.windows.named_windows import IDENTITY_START
+from raftlog.processing.windows.panes import FIRST_PANE, stored_window
 from raftlog.record.pipeline_layout import state_topic_of
 from raftlog.record.types import Record
 from raftlog.stateful import NEVER, check_serde

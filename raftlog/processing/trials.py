@@ -11,8 +11,8 @@ from collections.abc import Hashable, Iterator
 from itertools import islice
 from typing import Any, Final
 
-from raftlog.processing.calls import Calls
-from raftlog.processing.failure_policy import PROBES_MAX
+from raftlog.processing.calling.calls import Calls
+from raftlog.processing.failures.failure_policy import PROBES_MAX
 from raftlog.processing.item import Item
 from raftlog.processing.source import WITNESS_RECORDS_MAX
 

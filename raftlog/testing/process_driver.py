@@ -13,17 +13,17 @@ from raftlog.client.producer.routes import DEFAULT_MESSAGE_BYTES_MAX
 from raftlog.client.settings import ProcessSettings
 from raftlog.client.work.work import Output
 from raftlog.errors import ConfigError, StateMismatch
-from raftlog.processing.arguments import describe_work
-from raftlog.processing.call_watch import CallWatch
-from raftlog.processing.caller import is_callable_class
+from raftlog.processing.calling.call_watch import CallWatch
+from raftlog.processing.calling.caller import is_callable_class
+from raftlog.processing.calling.output import Converter
+from raftlog.processing.calling.output_check import FailedResult, OutputCheck, encoded
+from raftlog.processing.engine.call import StateCall
+from raftlog.processing.engine.early_results import early_items
+from raftlog.processing.engine.step import Step
+from raftlog.processing.engine.verdicts import Verdicts
+from raftlog.processing.event_time.partition import PartitionState
 from raftlog.processing.item import Item
-from raftlog.processing.output import Converter
-from raftlog.processing.output_check import FailedResult, OutputCheck, encoded
-from raftlog.processing.state.call import StateCall
-from raftlog.processing.state.early_results import early_items
-from raftlog.processing.state.partition import PartitionState
-from raftlog.processing.state.step import Step
-from raftlog.processing.state.verdicts import Verdicts
+from raftlog.processing.pipelines.arguments import describe_work
 from raftlog.processing.state_table import StateFormat
 from raftlog.record.codec import check_timestamp
 from raftlog.record.encoding import encode_key, encode_value

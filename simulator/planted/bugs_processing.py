@@ -33,28 +33,28 @@ def _in_outage(name: str, module: str, old: str, new: str, trouble: Trouble, **c
 PROCESSING: Final = (
     _in_outage(
         "the success that ends an outage condemns the records that failed in it",
-        "failure_policy",
+        "failures.failure_policy",
         "suspect.had_witness = suspect.witnessed.number",
         "return True",
         Trouble(outage_s=4.0),
     ),
     _in_outage(
         "any number of records in an outage counts as a few lone ones",
-        "evidence",
+        "failures.evidence",
         "LONE_RECORDS_MAX: Final = 5",
         "LONE_RECORDS_MAX: Final = 5000",
         Trouble(outage_s=30.0, kind="rejected output"),
     ),
     _in_outage(
         "a rejected output counts as the success of its call",
-        "output_check",
+        "calling.output_check",
         "route.queue(each.partition)",
         "pass",
         Trouble(outage_s=4.0, kind="rejected output"),
     ),
     _in_outage(
         "a call that has exceeded its time limit counts as a call without outputs",
-        "call_watch",
+        "calling.call_watch",
         "self.results.append(self.abandoned)",
         "self.results.append([])",
         Trouble(hangs=True),
@@ -78,7 +78,7 @@ PROCESSING: Final = (
     ),
     _in_state(
         "loading state looks up the end before it fetches the offsets",
-        "state.topic",
+        "stateful.topic",
         "committed = await member.committed(views)\n        end = await self._end_of(index)",
         "end = await self._end_of(index)\n        committed = await member.committed(views)",
         only_stalls_at="sent",
@@ -88,7 +88,7 @@ PROCESSING: Final = (
     ),
     _in_state(
         "a transaction with only timers stages no offsets",
-        "state.source",
+        "stateful.source",
         "producer._manager.stage(self._commit.member, self._commit.offsets)",
         'if any(each.kind != "timer" for each in done):\n'
         "            producer._manager.stage(self._commit.member, self._commit.offsets)",
@@ -98,7 +98,7 @@ PROCESSING: Final = (
     ),
     _in_state(
         "a commit of state takes the member's identity after sending",
-        "state.source",
+        "stateful.source",
         "stage(self._commit.member,",
         "stage(self._owned._consumer.member,",
         only_stalls_at="sending",
@@ -108,13 +108,13 @@ PROCESSING: Final = (
     ),
     _in_state(
         "loading state stops at the last stable offset",
-        "state.topic",
+        "stateful.topic",
         "OffsetFinder(self._cluster, READ_UNCOMMITTED)\n        return await",
         "OffsetFinder(self._cluster)\n        return await",
     ),
     _in_state(
         "state survives losing and regaining a partition",
-        "state.ownership",
+        "stateful.ownership",
         "part = self._parts[index] = task.result()",
         'part = self._parts[index] = vars(self).setdefault(f"kept {index}", task.result())',
         only_stalls_at="transformed",
@@ -131,14 +131,14 @@ PROCESSING: Final = (
     ),
     _in_state(
         "a rollback of state forgets the watermark",
-        "state.partition",
+        "event_time.partition",
         "        self.watermark = self.saved.watermark\n",
         "",
         batch_records=20,
     ),
     _in_state(
         "a failed call keeps its change of state",
-        "state.function",
+        "engine.function",
         "        # A generator changes the state only while its outputs are collected.\n",
         "        try:\n"
         "            self._function(record, copy := KeyState(value and self._decode(data), old_timer))\n"
@@ -148,19 +148,19 @@ PROCESSING: Final = (
     ),
     _in_state(
         "a rejected output keeps its change of state",
-        "state.call",
+        "engine.call",
         "return self._check(effect) if effect else effect",
         "effect[:] = [each for each in effect if each.topic is None]\n        return effect",
     ),
     _in_state(
         "a deleted key of the state gets no tombstone",
-        "state.commit",
+        "stateful.commit",
         "if entries.get(each) != old]",
         "if entries.get(each, old) != old]",
     ),
     _in_state(
         "state whose offsets have expired restarts its source",
-        "state.topic",
+        "stateful.topic",
         "if committed is None or committed == stored.offset:",
         "if committed is None:\n"
         "            return msgspec.structs.replace(stored, offset=0)\n"
@@ -168,21 +168,21 @@ PROCESSING: Final = (
     ),
     _in_state(
         "the watermark of the state advances once per batch",
-        "state.partition",
+        "event_time.partition",
         "if (clock := source.clock).note_record(",
         "if len(source.waiting) == 1 and (clock := source.clock).note_record(",
         batch_records=20,
     ),
     _in_state(
         "the watermark of the state is not stored",
-        "state.clock",
+        "event_time.clock",
         "self.watermark = saved.watermark",
         "self.watermark = saved.watermark if saved.watermark == FOREVER else NEVER",
         batch_records=20,
     ),
     _in_state(
         "a forwarded watermark overtakes an unfired timer of the state",
-        "state.partition",
+        "event_time.partition",
         "min(self.watermark, first)",
         "self.watermark",
         partitions=1,
@@ -190,13 +190,13 @@ PROCESSING: Final = (
     ),
     _in_state(
         "a stage with state takes the maximum of its inputs' watermarks",
-        "state.clock",
+        "event_time.clock",
         "return min(*limits, max(",
         "return max(*limits, max(",
     ),
     _in_state(
         "an input of the state that is blocked by an open transaction counts as idle",
-        "state.ownership",
+        "stateful.ownership",
         "OffsetFinder(self._cluster, READ_UNCOMMITTED)",
         "OffsetFinder(self._cluster)",
         idle="1s",

@@ -39,7 +39,7 @@ YEAR: Final = (
     ),
     Mutation(
         "year: an outage counts as idleness",
-        "raftlog.processing.state.clock",
+        "raftlog.processing.event_time.clock",
         "max(self.quiet_since_ms, self._watched_since_ms)",
         "self.quiet_since_ms",
         profile=_year("readings", "outage outlasts idle", months=1),
@@ -53,7 +53,7 @@ YEAR: Final = (
     ),
     Mutation(
         "year: a join keeps a row whose tombstone it has missed",
-        "raftlog.processing.state.ownership",
+        "raftlog.processing.stateful.ownership",
         "core.on_missed_tombstones = self._on_missed_tombstones",
         "core.on_missed_tombstones = core.tombstones.accept",
         profile=_year("tables", "programs are stopped"),
@@ -82,7 +82,7 @@ YEAR: Final = (
     ),
     Mutation(
         "year: a skipped record shows that a service is up",
-        "raftlog.processing.evidence",
+        "raftlog.processing.failures.evidence",
         "return failure.code in self.with_outputs",
         "return failure.code in self.ran",
         profile=_year("failures", "service is down"),

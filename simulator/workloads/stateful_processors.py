@@ -23,9 +23,9 @@ from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.producer.aio_producer import Producer
 from raftlog.client.work.work import Output, Work
 from raftlog.errors import RaftlogError, TransactionAborted, UnknownGroup
-from raftlog.processing.arguments import describe_work
-from raftlog.processing.calls import Calls
+from raftlog.processing.calling.calls import Calls
 from raftlog.processing.item import Item
+from raftlog.processing.pipelines.arguments import describe_work
 from raftlog.processing.source import RejectedOutput
 from raftlog.processing.sources.state_retries import RetryingStateSource
 from raftlog.record.types import Record

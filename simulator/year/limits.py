@@ -19,7 +19,7 @@ from raftlog.broker.metadata import metadata_replica
 from raftlog.broker.replication import leader_table
 from raftlog.config import KIB
 from raftlog.deployment import decide, verdict
-from raftlog.processing.state import window_operators
+from raftlog.processing.windows import window_operators
 from raftlog.state import metadata
 from raftlog.storage import scrubber
 from raftlog.storage.config import ReplicaSpec, StorageConfig

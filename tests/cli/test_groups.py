@@ -12,7 +12,7 @@ from kafka import KafkaConsumer
 from waiting import until
 
 from raftlog import Log, regroup
-from raftlog.processing.process_loop import ProcessLoop
+from raftlog.processing.workers.process_loop import ProcessLoop
 from raftlog.record.worker_status import Activity
 from raftlog.testing.local_cluster import LocalCluster
 from tests.kafka.abandoned_sockets import close_abandoned_sockets

@@ -24,7 +24,7 @@ import raftlog
 from raftlog import aio
 from raftlog.client import settings as written_settings
 from raftlog.config import ConsumerConfig, ProcessConfig, ProducerConfig, QueueConfig, Settings
-from raftlog.processing.stages import plan_stages
+from raftlog.processing.pipelines.stages import plan_stages
 from raftlog.record.queue_settings import STORED_NAMES
 
 MODULE = Path(written_settings.__file__)

@@ -21,12 +21,11 @@ import raftlog
 from raftlog.actors.broker import BrokerActor
 from raftlog.actors.deployment_supervisor import SupervisorActor
 from raftlog.actors.metadata import MetadataActor
-from tools.release.earlier import LAST_RELEASE, RELEASES
+from tools.release.earlier import RELEASES
 
-DELETED = {"raftlog.kafka.produce_pipeline", "raftlog.cli.rewinding"}
-"""Modules whose code was deleted rather than moved. Only brokers and commands used them."""
 BEFORE_1_2 = ("0.1.0", "1.0.0", "1.1.0")
 """Some internal modules of these releases were renamed without an alias before release 1.2."""
+RELEASE_1_5 = "93b51c65"
 
 PICKLE_CLASSES = """
 import importlib, inspect, pickle, pkgutil, sys
@@ -51,7 +50,7 @@ because Ray pickles a function together with its annotations.
 
 @pytest.fixture(scope="module")
 def last_release(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return code_of(LAST_RELEASE, tmp_path_factory.mktemp("last"))
+    return code_of(RELEASE_1_5, tmp_path_factory.mktemp("last"))
 
 
 def modules_in(code: Path) -> set[str]:
@@ -68,12 +67,21 @@ def names_defined_in(path: Path) -> list[str]:
 
 @pytest.mark.quick_cases("1.2.0")
 @pytest.mark.parametrize("version", RELEASES)
-def test_module_paths_of_each_release_still_import(version: str, tmp_path: Path) -> None:
+def test_top_level_modules_of_each_release_still_import(version: str, tmp_path: Path) -> None:
     released = modules_in(code_of(RELEASES[version], tmp_path / "release"))
     if version in BEFORE_1_2:
         released &= modules_in(code_of(RELEASES["1.2.0"], tmp_path / "1.2"))
     assert len(released) > 100
-    for path in sorted(released - modules_in(ROOT) - DELETED):
+    for path in sorted(released - modules_in(ROOT)):
+        if path.count(".") == 1:
+            importlib.import_module(path)
+
+
+def test_the_aliases_of_the_last_release_are_kept(last_release: Path) -> None:
+    program = "from raftlog.compat.former_paths import MOVED; print(*MOVED)"
+    aliases = run_with(last_release, program).decode().split()
+    assert len(aliases) > 100
+    for path in aliases:
         importlib.import_module(path)
 
 

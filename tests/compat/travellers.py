@@ -87,6 +87,9 @@ def operators() -> dict[str, Any]:
         "tumbling": raftlog.windows.tumbling("1s", max_offset, initial=0),
         "hopping": raftlog.windows.hopping("2s", "1s", max_offset, initial=0),
         "session": raftlog.windows.session("1s", max_offset, initial=0, merge=max),
+        "named tumbling": raftlog.windows.tumbling("1s", {"records": raftlog.agg.count()}),
+        "named hopping": raftlog.windows.hopping("9s", "1s", {"records": raftlog.agg.count()}),
+        "named session": raftlog.windows.session("1s", {"records": raftlog.agg.count()}),
         "interval": raftlog.joins.interval(both_offsets, before="1s", after="1s"),
         "as_of": raftlog.joins.as_of(both_offsets),
     }

@@ -17,7 +17,7 @@ from waiting import PATIENCE_S, until
 import raftlog
 from raftlog.actors.options import NAMESPACE, broker_name
 from raftlog.errors import ConfigError, ProcessingFailed, RaftlogError, UnknownTopic
-from raftlog.processing import autoscaler, meter, supervisor
+from raftlog.processing.workers import autoscaler, meter, supervisor
 from raftlog.record.types import Record
 
 COUNT = 400

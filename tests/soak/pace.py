@@ -35,11 +35,11 @@ BROKER_CONSTANTS = {
     "raftlog.broker.archiving.cuts.cut_maker.SCAN_INTERVAL_S": 60.0,
 }
 POOL_CONSTANTS = {
-    "raftlog.processing.autoscaler.GROW_AFTER_S": 3.0,
-    "raftlog.processing.autoscaler.SHRINK_AFTER_S": 8.0,
-    "raftlog.processing.autoscaler.LOADING_TIMES": 1,
-    "raftlog.processing.meter.SAMPLE_S": 2.0,
-    "raftlog.processing.supervisor.SAMPLE_S": 2.0,
+    "raftlog.processing.workers.autoscaler.GROW_AFTER_S": 3.0,
+    "raftlog.processing.workers.autoscaler.SHRINK_AFTER_S": 8.0,
+    "raftlog.processing.workers.autoscaler.LOADING_TIMES": 1,
+    "raftlog.processing.workers.meter.SAMPLE_S": 2.0,
+    "raftlog.processing.workers.supervisor.SAMPLE_S": 2.0,
 }
 QUEUE_CONSTANTS = {
     "raftlog.queues.results._CACHED_BYTES_MAX": 64 << 10,

@@ -7,7 +7,7 @@ creates, searches and writes raftlog's topic, and ``arguments`` validates the ca
 
 A mirror stores each partition's progress as a *progress note* in the metadata of its committed offset. The
 notes are defined in ``raftlog.record.mirror_notes``. Windows and joins use them in
-``raftlog.processing.state.mirrored_inputs``.
+``raftlog.processing.event_time.mirrored_inputs``.
 
 These rules make the copy exact:
 
@@ -20,8 +20,8 @@ These rules make the copy exact:
   last record's leader epoch. This prevents librdkafka continuing silently in a recreated or truncated
   partition.
 - A reader with ``idle`` dates its lookups back to the complete time
-  (``processing/state/mirrored_inputs.py``). This prevents a mirror that is behind making a partition look
-  idle.
+  (``processing/event_time/mirrored_inputs.py``). This prevents a mirror that is behind making a partition
+  look idle.
 - For readers, an outage is a break in the mirror's checks, and not a jump of the complete time. This prevents
   long transactions in Kafka, or a quiet mirror's rare commits, restarting the idle time and the grace period
   for ever.

@@ -34,7 +34,8 @@ from raftlog.errors import (
     UnknownTopic,
 )
 from raftlog.net.network import ignore_exception
-from raftlog.processing.calls import Calls
+from raftlog.processing.calling.calls import Calls
+from raftlog.processing.event_time.idleness import quiet_interval_ms
 from raftlog.processing.item import Item
 from raftlog.processing.mirror.arguments import Mirror
 from raftlog.processing.mirror.destination import Stored, encode_copies, load_stored
@@ -42,7 +43,6 @@ from raftlog.processing.mirror.feed import Feed
 from raftlog.processing.mirror.kafka_client import Fetched
 from raftlog.processing.mirror.partition import CHECK_MS, MirroredPartition, require_accepted_topic
 from raftlog.processing.source import RejectedOutput
-from raftlog.processing.state.idleness import quiet_interval_ms
 from raftlog.record.losses import SKIPPED
 from raftlog.record.mirror_notes import Note
 from raftlog.record.types import Record, TopicPartition

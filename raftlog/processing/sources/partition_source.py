@@ -22,12 +22,12 @@ from raftlog.client.consumer.offsets import UNKNOWN_TERM
 from raftlog.client.producer.aio_producer import Producer
 from raftlog.client.work.work import Work
 from raftlog.errors import RaftlogError
-from raftlog.processing.calls import Calls
-from raftlog.processing.crash_counts import CrashCounts, WorkerDied
-from raftlog.processing.failure_policy import PROBES_MAX
+from raftlog.processing.calling.calls import Calls
+from raftlog.processing.failures.failure_policy import PROBES_MAX
 from raftlog.processing.group_reader import GroupReader
 from raftlog.processing.item import Item
 from raftlog.processing.source import POLL_S, WITNESS_BYTES_MAX, WITNESS_RECORDS_MAX, RejectedOutput
+from raftlog.processing.sources.crash_counts import CrashCounts, WorkerDied
 from raftlog.processing.state.layout import is_watermark
 from raftlog.processing.transaction_budget import TransactionBudget
 from raftlog.record.types import Record, TopicPartition

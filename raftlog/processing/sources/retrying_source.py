@@ -23,7 +23,7 @@ from raftlog.client.work.retries import retried_record
 from raftlog.client.work.work import Work
 from raftlog.config import QueueConfig
 from raftlog.errors import RaftlogError, TransactionAborted, UnknownTopic
-from raftlog.processing.calls import Calls
+from raftlog.processing.calling.calls import Calls
 from raftlog.processing.item import Item
 from raftlog.processing.source import POLL_S, RejectedOutput, Source
 from raftlog.processing.sources.order_change import OrderGuard

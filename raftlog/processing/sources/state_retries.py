@@ -26,13 +26,13 @@ from raftlog.client.work.retries import WINDOW_KEY_HEADER, retried_record, timer
 from raftlog.client.work.work import Work
 from raftlog.errors import UnknownTopic
 from raftlog.net.rpc_queues import NO_WORKER
-from raftlog.processing.calls import Calls
+from raftlog.processing.calling.calls import Calls
+from raftlog.processing.event_time.partition import RETRIED_SLOT, TimerRecord
 from raftlog.processing.item import Item
 from raftlog.processing.source import RejectedOutput
 from raftlog.processing.sources.order_change import OrderGuard
 from raftlog.processing.sources.retry_topics import RetryTopics, still_in_source
-from raftlog.processing.state.partition import RETRIED_SLOT, TimerRecord
-from raftlog.processing.state.source import StateSource
+from raftlog.processing.stateful.source import StateSource
 from raftlog.queues.browsing import QueuePartition
 from raftlog.record.partitioner import DefaultPartitioner
 from raftlog.record.runs import Runs
@@ -83,7 +83,7 @@ class StateRetries:
     async def read(self, place: TopicPartition, position: int) -> list[Record]:
         """Return the next retried dead letters of a source partition.
 
-        This method implements :data:`~raftlog.processing.state.source.ReadRetried`.
+        This method implements :data:`~raftlog.processing.stateful.source.ReadRetried`.
         """
         self._supplied.pop(place, None)
         topic = self.topics.by_source.get(place.topic)

@@ -6,8 +6,8 @@ from collections.abc import Iterable
 
 from raftlog.client.producer.aio_producer import Producer
 from raftlog.errors import Busy, RaftlogError, UnknownTopic
+from raftlog.processing.calling.output_check import is_unrelated_to_record
 from raftlog.processing.item import Item
-from raftlog.processing.output_check import is_unrelated_to_record
 from raftlog.processing.source import RejectedOutput
 from raftlog.queues.core import QueueCore
 from raftlog.queues.task import Task

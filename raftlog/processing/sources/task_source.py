@@ -23,7 +23,7 @@ from raftlog.client.producer.aio_producer import Producer
 from raftlog.client.work.dead_letters import dead_letter
 from raftlog.client.work.work import Work
 from raftlog.errors import RaftlogError
-from raftlog.processing.calls import Calls
+from raftlog.processing.calling.calls import Calls
 from raftlog.processing.item import Item
 from raftlog.processing.mirror.arguments import Mirror
 from raftlog.processing.mirror.source import MirrorSource

@@ -1,15 +1,6 @@
-"""Keyed state and event time for ``log.process``. docs/contributing/PROCESSING.md explains the design.
+"""The stored form of keyed state. This package does no I/O. See "Keyed state" in docs/contributing/FORMAT.md.
 
-These modules do no I/O. ``layout`` and ``values`` define what is stored, ``store`` holds a partition's state
-entries and timers, and ``partition`` adds the partition's inputs, each with the ``clock`` that advances its
-watermark. A ``step`` applies one batch of records and timers to the partitions by calling an ``operator``,
-which is the user's ``function``, a window or a join. When a call fails, a ``rehearsal`` tries the later
-records on a scratch copy of the state, to rule out an outage.
-
-The step knows no kind of window or join. ``window_operators`` has the windows, ``window_blocks`` their bytes,
-and ``named_windows`` and ``panes`` those with the ``aggregates`` of ``raftlog.agg``. Their shortcuts are
-``folding`` and ``updating``, which add records, and ``closing``.
-
-These modules do I/O. ``topic`` loads and checks the state, and ``source`` follows the group's rebalances and
-commits the steps.
+Start with ``layout``, which defines the records of the state topic. ``values`` is the default encoding of a
+value, and ``window_blocks`` that of a key's open windows. ``store`` holds a partition's entries in memory,
+with its ``timers``.
 """

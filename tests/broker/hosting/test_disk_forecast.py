@@ -10,7 +10,7 @@ from raftlog.client.admin.readiness import why_not_ready
 from simulator.environment.sim_cluster import broker_name
 from tests.broker.archiving.test_archiving import Archived
 from tests.broker.host_kit import SEGMENT_BYTES
-from tests.processing.test_status import World
+from tests.processing.workers.test_status import World
 
 GB = 10**9
 

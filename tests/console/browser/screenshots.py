@@ -6,6 +6,7 @@ The screenshots show a real, small cluster, but the history in the charts is syn
 from __future__ import annotations
 
 import base64
+import hashlib
 import json
 import math
 import threading
@@ -211,7 +212,7 @@ def shoot_all(pages: Pages, console: Console, log: Log) -> None:
 
 def classify(record: raftlog.Record) -> bytes:
     """Stand in for a model that is slower than the orders arrive, and that rejects one of them."""
-    time.sleep(0.005)
+    hashlib.pbkdf2_hmac("sha256", record.value, b"", 20_000)
     if (record.partition, record.offset) == (0, 7):
         raise ValueError("the order has no items")
     return record.value

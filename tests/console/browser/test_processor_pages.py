@@ -9,7 +9,7 @@ pytest.importorskip("selenium", reason="Selenium is not installed: pip install s
 from waiting import until
 
 import raftlog
-from raftlog.processing.process_loop import ProcessLoop
+from raftlog.processing.workers.process_loop import ProcessLoop
 from raftlog.record.worker_status import Activity
 from raftlog.testing import LocalCluster
 

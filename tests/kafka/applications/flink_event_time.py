@@ -91,7 +91,7 @@ def test_results_and_late_records_equal_those_of_flink(
 ) -> None:
     if name == "as-of-weather":
         # The weather is hours out of order, so some rows are outliers, which advance only Flink's watermark.
-        monkeypatch.setattr("raftlog.processing.state.clock.JUMP_MS", 2**50)
+        monkeypatch.setattr("raftlog.processing.event_time.clock.JUMP_MS", 2**50)
     expected = results_of_flink(flink_folder / f"{name}.out", CASES[name])
     kinds = Counter(row[0] for row in expected.elements())
     print(f"{name}: {len(CASES[name].events())} records, {dict(kinds)}")

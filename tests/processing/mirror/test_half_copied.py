@@ -6,8 +6,8 @@ import pytest
 
 from raftlog import agg, regroup, windows
 from raftlog.errors import RequestTimeout
+from tests.processing.event_time.test_punctual import IDLE
 from tests.processing.mirror.mirror_kit import GROUP
-from tests.processing.test_punctual import IDLE
 
 WARNING = "has not yet copied the whole topic"
 

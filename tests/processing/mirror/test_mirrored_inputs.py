@@ -6,9 +6,9 @@ import pytest
 
 from raftlog import EventTime, agg, joins, regroup, windows
 from raftlog.client.consumer.group_membership import Membership
-from raftlog.processing.state import mirrored_inputs
+from raftlog.processing.event_time import mirrored_inputs
+from tests.processing.event_time.test_punctual import IDLE, NAMED, counted
 from tests.processing.mirror.mirror_kit import GROUP
-from tests.processing.test_punctual import IDLE, NAMED, counted
 
 
 def produce_for(world, seconds):

@@ -1,0 +1,103 @@
+"""One call of a function that takes a batch of records, and the pairing of its results with those records."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from operator import is_
+from typing import Any, Final
+
+from raftlog.client.work.runner import Raised
+from raftlog.client.work.work import Output, Work
+from raftlog.compat.former_paths import pickled_under_original_path, register_original_path
+from raftlog.errors import ConfigError, DeserializationError
+from raftlog.processing.calling.output import CallResult, Converter
+from raftlog.processing.calling.output_check import FailedResult, InvalidReturnValue
+from raftlog.processing.failures.evidence import blame
+from raftlog.processing.item import stored_record
+from raftlog.record.types import Record
+
+
+@pickled_under_original_path
+class Reordered(Exception):
+    """The function has reordered its list, so its results could follow either the old or the new order."""
+
+    def __init__(self, positions: list[int]) -> None:
+        super().__init__()
+        self.positions: Final = positions
+        """The original position of each record in the reordered list."""
+
+
+def batch_call(function: Callable[[Any], Any], converter: Converter, work: Work) -> BatchCall:
+    """Prepare one call of the function, in the format that it takes."""
+    kind = BatchCall if work.columns is None else ColumnCall
+    return kind(function, converter, work)
+
+
+class BatchCall:
+    """Passes a batch to the function, and converts what it returns. Both run on the function's thread."""
+
+    def __init__(self, function: Callable[[Any], Any], converter: Converter, work: Work) -> None:
+        self._function = function
+        self._converter = converter
+        self._work = work
+        self._inputs: list[Record] = []
+        self._passed: list[Record] = []
+
+    def call(self, records: list[Record]) -> Any:
+        """Call the function with a list of its own, which it may change."""
+        self._inputs = list(map(self._converter.input_of, records))
+        self._passed = self._inputs.copy()
+        return self._function(self._passed)
+
+    def convert(self, made: Any, records: list[Record]) -> list[CallResult]:
+        """Return one result for each record.
+
+        Raises:
+            InvalidReturnValue: the function has not returned one result for each record.
+            Reordered: the results cannot be paired with the records.
+        """
+        if made is None and self._work.sink is None:
+            made = [None] * len(records)
+        results = self._converter.results_of(made, records)
+        inputs, passed = self._inputs, self._passed
+        if not all(map(is_, inputs, passed)) and any(each != [] for each in results):
+            position_of = {id(record): at for at, record in enumerate(inputs)}
+            positions = [position_of.get(id(each), -1) for each in passed]
+            if sorted(positions) == list(range(len(inputs))):
+                raise Reordered(positions)
+        return results
+
+
+class ColumnCall(BatchCall):
+    """Calls a function that takes and returns columns, as for Ray Data's ``map_batches``."""
+
+    def call(self, records: list[Record]) -> Any:
+        """Call the function with the records that match the schema, unless there are none."""
+        columns = self._work.columns
+        self._batch = columns.decode([stored_record(record) for record in records])
+        if len(self._batch.misfits) == len(records):
+            return None
+        return self._function(columns.argument_of(self._batch))
+
+    def convert(self, made: Any, records: list[Record]) -> list[CallResult]:
+        """Return each record's row as an output, or the reason why the record does not match the schema."""
+        misfits = self._batch.misfits
+        matching = [record for at, record in enumerate(records) if at not in misfits]
+        if matching and (made is not None or self._work.sink is not None):
+            try:
+                values = self._work.columns.encode(made, self._batch)
+            except ConfigError as error:
+                raise InvalidReturnValue(error.message) from error
+            made = [Output(value, record.key) for value, record in zip(values, matching, strict=True)]
+        else:
+            made = [None] * len(matching)
+        results = self._converter.results_of(made, matching)
+        for at, reason in sorted(misfits.items()):
+            misfit = DeserializationError(f"the value does not match the schema: {reason}", hint="")
+            # Until some record has matched, the schema itself may be wrong, for example by a typo.
+            blame(misfit, "deserializer", is_proven=self._work.columns.has_matched)
+            results.insert(at, Raised(FailedResult(misfit)))
+        return results
+
+
+register_original_path(__name__)

@@ -1,0 +1,339 @@
+"""Passes the outcome of each call to the failure policy, and carries out what the policy decides."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Sequence
+from typing import Any, Final
+
+from raftlog.client.work.dead_letters import format_error
+from raftlog.client.work.retry_later import RetryLater
+from raftlog.client.work.runner import Raised, release_frames
+from raftlog.client.work.work import ProcessStats, Work
+from raftlog.processing.calling.batch_call import Reordered
+from raftlog.processing.calling.call_queue import CallQueue
+from raftlog.processing.calling.output import CallResult
+from raftlog.processing.calling.output_check import (
+    FailedResult,
+    Inconclusive,
+    InvalidReturnValue,
+    OutputCheck,
+    ReturnedError,
+    UncheckedOutputs,
+)
+from raftlog.processing.failures.evidence import Code, Failure, Success
+from raftlog.processing.failures.failure_policy import (
+    OUTAGE_AT_END_S,
+    FailurePolicy,
+    Ruling,
+    Ticket,
+)
+from raftlog.processing.failures.failure_report import FailureReport, reason_of
+from raftlog.processing.item import Item, place_of
+from raftlog.record.types import Record
+
+log = logging.getLogger("raftlog.client")
+
+
+ABANDONED_THREADS_MAX: Final = 256
+"""A worker stops when this many calls have exceeded ``time_limit`` and still occupy a thread, or four times
+``threads`` if that is more.
+"""
+_FEW_FAILED_SHARE: Final = 0.05
+"""The fraction of a batch's results that may fail without raising the suspicion of an outage.
+
+If only one result fails, or at most this fraction, the successful results prove that the user's function
+works. This rule does not apply to network errors, which may be the start of an outage.
+"""
+_RAN_WITH_VALUE: Final[tuple[Code, ...]] = "function", "deserializer"
+
+
+def _success_of(items: list[Item[Any]], results: list[Any]) -> Success:
+    """Summarize successful calls of a stateless function for the failure policy.
+
+    The summary says which parts of the user's code ran, and whether the calls produced any outputs.
+    """
+    has_value = items[0].record.value is not None or any(item.record.value is not None for item in items)
+    has_outputs = results[0] != [] or results.count([]) < len(results)
+    ran = _RAN_WITH_VALUE if has_value else ("function",)
+    return Success(ran, ("function",) if has_outputs else (), len(items))
+
+
+def _failure_of(item: Item[Any], error: BaseException) -> tuple[BaseException, Failure]:
+    """Return the error to report for a failed call, and what the failure policy needs to know about it."""
+    code: Code = "timer" if item.kind == "timer" else "function"
+    if not isinstance(error, FailedResult):
+        return error, Failure.of(error, code)
+    code = code if isinstance(error, ReturnedError) else "output"
+    return error.error, Failure.of(error.error, code, is_retried=False)
+
+
+class CallOutcomes:
+    """Finishes the items of one worker, or queues them to be called again.
+
+    Args:
+        abandoned_threads: returns the number of threads whose calls have exceeded the time limit.
+    """
+
+    def __init__(
+        self,
+        work: Work,
+        policy: FailurePolicy,
+        report: FailureReport,
+        check: OutputCheck,
+        queue: CallQueue,
+        stats: ProcessStats,
+        abandoned_threads: Callable[[], int],
+    ) -> None:
+        self._config = work.config
+        self._group = work.group
+        self._policy = policy
+        self._report = report
+        self._check = check
+        self._queue = queue
+        self._stats = stats
+        self._abandoned_threads = abandoned_threads
+        self.success_of: Callable[[list[Item[Any]], list[Any]], Success] = _success_of
+        """A function that summarizes successful calls for the failure policy. Stateful processing replaces it
+        with its own.
+        """
+        self.trials: list[Item[Any]] = []
+        """The trials for the records that are failing now."""
+        self._overtakers: list[Item[Any]] = []
+        """The records that have succeeded ahead of a suspect, although calls should be in order."""
+        self.postponed: Record | None = None
+        """The record for which the function has last raised RetryLater."""
+        self._has_warned_of_order = False
+        self._has_warned_of_threads = False
+
+    def discard(self, items: Sequence[Item[Any]]) -> None:
+        """Make no further calls for these items, and ignore the results of those that are running."""
+        for item in items:
+            item.is_discarded = True
+        self._queue.drop_discarded()
+        self._policy.forget(items)
+        self._end_trials()
+
+    def _end_trials(self) -> None:
+        if self.trials and all(item.is_trial for item in self._policy.suspects):
+            trials, self.trials = self.trials, []
+            self.discard(trials)
+
+    async def conclude_failed_batch(self, items: list[Item[Any]], raised: Raised, ticket: Ticket) -> None:
+        """Deal with a call that has failed for a whole batch, usually by halving the batch."""
+        if isinstance(error := raised.error, Reordered):
+            self._call_again_reordered([items[at] for at in error.positions])
+        elif len(items) == 1 or isinstance(error, InvalidReturnValue):
+            await self.conclude(items[:1], [raised], ticket)
+        elif isinstance(error, RetryLater):
+            self._postpone(items, error)
+        elif not self._may_repeat:
+            self._note_failure(items[0], *_failure_of(items[0], error), ticket)
+            for item in items[1:]:
+                self._report.make_dead_letter(item, error, attempts=1)
+        else:
+            self._check_threads(items[0].record)
+            now = asyncio.get_running_loop().time()
+            self._report.note_error(reason_of(error), now)
+            self._policy.note_cost(_failure_of(items[0], error)[1], ticket, now)
+            release_frames(error)
+            alive = [item for item in items if not item.is_discarded]
+            self._queue.put_back(alive, (len(alive) + 1) // 2)
+
+    @property
+    def _may_repeat(self) -> bool:
+        return self._config.semantics != "at-most-once" or self._config.retries > 0
+
+    def _call_again_reordered(self, items: list[Item[Any]]) -> None:
+        """Repeat a batch whose list the function has reordered, because the results could be in either order.
+
+        A function that sorts leaves a sorted list as it is, so the two orders are then the same. For any
+        other function, the records are passed one at a time.
+        """
+        advice = "sort a copy with sorted(), and return the results in the order of the list that you receive"
+        if not self._may_repeat:
+            problem = (
+                f"results after reordering its list, so it is unclear which record each belongs to: {advice}"
+            )
+            raise self._report.invalid_return_error(items[0].record, InvalidReturnValue(problem))
+        if not self._has_warned_of_order:
+            self._has_warned_of_order = True
+            log.warning(
+                "group %s: the function has reordered its list of records, so it is unclear which record "
+                "each result belongs to, and such batches are processed twice: %s",
+                *(self._group, advice),
+            )
+        self._stats.retries += len(items)
+        self._queue.put_back(items, 1 if all(item.was_reordered for item in items) else len(items))
+        for item in items:
+            item.was_reordered = True
+
+    async def conclude(self, items: list[Item[Any]], results: list[CallResult], ticket: Ticket) -> None:
+        """Pass the result of one call for each of these items to the failure policy."""
+        good, accepted, failed = [], [], []
+        for item, result in zip(items, results, strict=True):
+            if type(result) is Raised and isinstance(result.error, UncheckedOutputs):
+                try:
+                    result = await self._check.check_after_lookup(result.error.outputs)
+                except (FailedResult, InvalidReturnValue) as error:
+                    result = Raised(error)
+            if not isinstance(result, Raised):
+                good.append(item)
+                accepted.append(result)
+            elif isinstance(result.error, InvalidReturnValue):
+                raise self._report.invalid_return_error(item.record, result.error)
+            elif isinstance(result.error, Inconclusive):
+                self.discard([item])
+            else:
+                failed.append((item, result.error))
+        if good:
+            self.accept(good, accepted, ticket, has_overtaken=bool(failed))
+        are_few = len(failed) <= max(1, _FEW_FAILED_SHARE * len(items))
+        postponed, signal = [], None
+        for item, raised in failed:
+            cause, failure = _failure_of(item, raised)
+            if item.is_discarded:
+                continue
+            if isinstance(cause, RetryLater):
+                postponed.append(item)
+                signal = cause if signal is None or cause.delay > signal.delay else signal
+            elif good and not failure.is_retried and self._is_decided(failure, good, accepted, are_few):
+                self._report.make_dead_letter(item, cause, item.attempts + 1)
+            else:
+                self._note_failure(item, cause, failure, ticket)
+        if signal is not None:
+            self._postpone(postponed, signal)
+        for _, raised in failed:
+            release_frames(raised)
+
+    def _is_decided(self, failure: Failure, good: list[Item[Any]], results: list[Any], are_few: bool) -> bool:
+        """Return whether a failed result in a batch can be dead-lettered at once, because the batch's
+        successful results rule out an outage.
+        """
+        if not self._policy.rules.waits_out_outages:
+            return True
+        return are_few and not failure.is_network and self.success_of(good, results).is_witness_for(failure)
+
+    def accept(
+        self, items: list[Item[Any]], results: list[Any], ticket: Ticket, *, has_overtaken: bool = False
+    ) -> None:
+        """Finish items whose calls have succeeded.
+
+        Args:
+            has_overtaken: whether other records of the same batch have failed.
+        """
+        for item, result in zip(items, results, strict=True):
+            if type(result) is bytes:
+                item.value = result
+            else:
+                item.outputs = result
+            item.is_done = True
+        policy = self._policy
+        if policy.rules.is_ordered and not self._config.is_stateful:
+            if policy.suspects or has_overtaken:
+                self._overtakers += items
+            elif self._overtakers:
+                self._overtakers = []
+        recovered = [item for item in items if item in policy.suspects] if policy.suspects else []
+        self.note_success(items, self.success_of(items, results), ticket, recovered)
+
+    def note_success(
+        self, items: list[Item[Any]], success: Success, ticket: Ticket, recovered: Sequence[Item[Any]] = ()
+    ) -> None:
+        """Tell the failure policy that the function has worked."""
+        ruling = self._policy.succeeded(items, success, ticket, asyncio.get_running_loop().time())
+        if ruling is not None:
+            again = [item for item in ruling.cleared if not item.is_trial]
+            if recovered and self._overtakers:
+                again += self._take_back_overtakers([*recovered, *again])
+                again.sort(key=lambda item: item.record.offset)
+            self._queue.put_back(again)
+            self._carry_out(ruling)
+
+    def _take_back_overtakers(self, overtaken: Sequence[Item[Any]]) -> list[Item[Any]]:
+        """Undo the results of the records that have succeeded before an earlier record with the same key.
+
+        Calling them again makes the side effects of each key end in the order of its records. They cannot
+        have been committed yet, because the earlier record was not done.
+        """
+        earliest: dict[tuple[Any, ...], int] = {}
+        for record in (item.record for item in overtaken if item.record.key is not None):
+            key = record.topic, record.partition, record.key
+            earliest[key] = min(record.offset, earliest.get(key, record.offset))
+        again = []
+        for item in self._overtakers:
+            record = item.record
+            is_later = record.offset > earliest.get(
+                (record.topic, record.partition, record.key), record.offset
+            )
+            if is_later and item.is_done and not (item.is_dead or item.is_discarded):
+                item.is_done, item.value, item.outputs = False, None, ()
+                again.append(item)
+        return again
+
+    def _note_failure(self, item: Item[Any], error: BaseException, failure: Failure, ticket: Ticket) -> None:
+        now = asyncio.get_running_loop().time()
+        self._check_threads(item.record)
+        item.attempts += 1
+        item.reason = reason_of(error)
+        self._report.note_error(item.reason, now)
+        self._carry_out(self._policy.failed(item, error, failure, ticket, now))
+        release_frames(error)
+
+    def _carry_out(self, ruling: Ruling) -> None:
+        for suspect in ruling.bad:
+            self._report.make_dead_letter(suspect.item, suspect.error, suspect.item.attempts)
+        if (first := ruling.misspelt_at) is not None:
+            why = "no record of that topic has been valid"
+            raise self._report.no_success_error(first.item.record, first.error, why) from first.error
+        if (last := ruling.never_worked_at) is not None:
+            why = f"the same code has failed for {self._policy.most_failing} records and succeeded for none"
+            raise self._report.no_success_error(last.item.record, last.error, why) from last.error
+        if (last := ruling.broken_at) is not None:
+            details = {"outage_s": OUTAGE_AT_END_S} if self._policy.has_given_up else {}
+            raise self._report.broken_function_error(last.item.record, last.error, **details) from last.error
+        self._end_trials()
+
+    def _postpone(self, items: list[Item[Any]], signal: RetryLater) -> None:
+        """Pause all calls, because the function has said that the failure is not the records' fault."""
+        now, record = asyncio.get_running_loop().time(), items[0].record
+        self.postponed = record
+        self._report.note_error((format_error(signal), ""), now)
+        may_continue = self._policy.postponed(items, signal.delay, now)
+        if not self._may_repeat:
+            for item in items:
+                self._report.make_dead_letter(item, signal, attempts=1)
+        elif may_continue:
+            self._queue.put_back(
+                [item for item in items if not (item.is_discarded or item in self._policy.suspects)]
+            )
+        else:
+            raise self._report.stop_error(
+                record,
+                f"at {place_of(record)}, because the function has asked to be retried later for more than "
+                f"{OUTAGE_AT_END_S:.0f} s, and a call with until= does not wait longer: "
+                + format_error(signal),
+                hint="start it again later: it resumes from the group's committed offsets",
+                outage_s=OUTAGE_AT_END_S,
+            ) from signal
+        release_frames(signal)
+
+    def _check_threads(self, record: Record) -> None:
+        """Warn of the first thread that hangs after ``time_limit``, and stop the worker if too many do."""
+        abandoned = self._abandoned_threads()
+        if abandoned > 0 and not self._has_warned_of_threads:
+            self._has_warned_of_threads = True
+            log.warning(
+                "group %s: a call has exceeded time_limit, and Python cannot end its thread. Until it "
+                "returns, further calls run beside it on another thread, without the thread-local settings "
+                "of the first one",
+                self._group,
+            )
+        if abandoned >= max(ABANDONED_THREADS_MAX, 4 * self._config.threads):
+            raise self._report.stop_error(
+                record,
+                f"because {abandoned} calls have exceeded time_limit and have not returned",
+                hint="restart the process, and set timeouts on whatever the function waits for",
+                abandoned_threads=abandoned,
+            )

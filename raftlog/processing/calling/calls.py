@@ -1,0 +1,292 @@
+"""Makes the calls of a ``log.process`` worker, when the failure policy and the rate limit allow them.
+
+Calls run in tasks of their own, so they continue while the loop polls or commits.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections import deque
+from collections.abc import Callable, Coroutine, Iterator, Sequence
+from functools import partial
+from itertools import repeat, starmap
+from random import Random
+from typing import Any, Final
+
+from raftlog.client.consumer.group_membership import AfterJoining
+from raftlog.client.work.runner import Convert, Raised
+from raftlog.client.work.work import ProcessStats, Work
+from raftlog.processing.calling.batch_call import batch_call
+from raftlog.processing.calling.call_outcomes import CallOutcomes
+from raftlog.processing.calling.call_queue import CallQueue
+from raftlog.processing.calling.call_watch import CallWatch
+from raftlog.processing.calling.caller import Caller
+from raftlog.processing.calling.output import Converter
+from raftlog.processing.calling.output_check import (
+    OutputCheck,
+)
+from raftlog.processing.calling.rate_limit import RateLimit
+from raftlog.processing.calling.running_calls import RunningCalls, wait_for_calls
+from raftlog.processing.failures.failure_policy import (
+    FailurePolicy,
+    Next,
+    Rules,
+    Ticket,
+)
+from raftlog.processing.failures.failure_report import WAITING_AFTER_S, FailureReport
+from raftlog.processing.item import Item
+from raftlog.record.types import Record
+
+
+class Calls:
+    """The waiting, running and failed calls of one worker.
+
+    A source submits items, and later finds them marked with ``is_done``. It may :meth:`discard` items at any
+    time, and no further call is then made for them.
+    """
+
+    def __init__(
+        self,
+        work: Work,
+        caller: Caller,
+        check: OutputCheck,
+        stats: ProcessStats,
+        random: Random,
+        *,
+        has_windows: bool,
+    ) -> None:
+        self._work = work
+        config = self._config = work.config
+        self.caller: Final = caller
+        self.check: Final = check
+        self.converter: Final = Converter(work, check)
+        self.report: Final = FailureReport(work)
+        self.policy: Final = FailurePolicy(Rules.of(work, has_windows=has_windows), random)
+        self.running: Final = RunningCalls(config, self._on_changed, self._stop_with)
+        self.policy.count_calls = partial(len, self.running)
+        self.rate: Final = None if config.rate_limit is None else RateLimit(config.rate_limit)
+        self.changed: Final = asyncio.Event()
+        """Wakes the loop. It is set when items are done, and by the source when records arrive."""
+        self.error: BaseException | None = None
+        """The error that stops the worker, if a call has caused one."""
+        self.is_winding_down = False
+        self.may_begin: Callable[[], bool] = lambda: True
+        """Called on the function's thread for an item with ``needs_permit``. False discards the item."""
+        self.after_joining: AfterJoining | None = None
+        """The check that the source's consumer makes whenever it has joined the group."""
+        self.replacement: tuple[Callable[[Record], Any], Convert] | None = None
+        """What to call for each record in place of the user's function, and how to convert its result."""
+        self._stats = stats
+        self._queue = CallQueue(config)
+        self.outcomes: Final = CallOutcomes(
+            work, self.policy, self.report, check, self._queue, stats, self._abandoned_threads
+        )
+        self.is_sequential: Final = self._queue.is_sequential
+        self._timer: asyncio.TimerHandle | None = None
+        self._wake_at = math.inf
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether no call is running or waiting."""
+        return not (self.running or self._queue or self.policy.suspects)
+
+    @property
+    def is_starved(self) -> bool:
+        """Whether a thread is free, and no new record is waiting for it."""
+        return not self._queue and len(self.running) < self._config.threads
+
+    @property
+    def wants_witnesses(self) -> bool:
+        """Whether the source should submit further records even if it has no room, because the failure policy
+        may need them.
+        """
+        return not self._queue and self.policy.lacks_witnesses
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether failures have kept the worker from making progress for some time."""
+        now = asyncio.get_running_loop().time()
+        since = self.policy.waiting_since(now)
+        return since is not None and now - since >= WAITING_AFTER_S
+
+    def update_status(self, now: float) -> bool:
+        """Tell the report if a call is stuck or the worker is waiting, and return whether either is so."""
+        if self.running.stuck is not None:
+            argument, since = self.running.stuck
+            records = argument if isinstance(argument, list) else [argument]
+            self.report.note_stuck(records[0], len(records), since, now)
+        elif (waiting_since := self.policy.waiting_since(now)) is not None and self.is_waiting:
+            oldest = next((item.record for item in self.policy.suspects), self.outcomes.postponed)
+            self.report.note_waiting(oldest, waiting_since, now, has_tried_all=self.policy.has_tried_all(now))
+        elif (down_at := self.report.mirror_failing_since) is not None and now - down_at >= WAITING_AFTER_S:
+            self.report.note_waiting(None, down_at, now)
+        else:
+            return False
+        return True
+
+    def submit(self, items: Sequence[Item[Any]], *, may_wait: bool = True) -> None:
+        """Queue these items. With ``may_wait``, they wait up to ``batch_ms`` for their batch to fill."""
+        if items:
+            may_wait = may_wait and not self.policy.suspects
+            self._queue.add(items, asyncio.get_running_loop().time(), may_wait=may_wait)
+            self._start_calls()
+
+    def submit_trials(self, items: Sequence[Item[Any]]) -> None:
+        """Queue calls that only serve as witnesses. They are discarded once no other suspect is left."""
+        for item in items:
+            item.is_trial = True
+        self.outcomes.trials += items
+        self.submit(items, may_wait=False)
+
+    def discard(self, items: Sequence[Item[Any]]) -> None:
+        """Make no further calls for these items, and ignore the results of those that are running."""
+        self.outcomes.discard(items)
+
+    def _abandoned_threads(self) -> int:
+        # The caller is one of the running calls, and has no thread any longer unless it was abandoned.
+        return self.caller.busy_threads - (len(self.running) - 1)
+
+    def wind_down(self) -> None:
+        """Prepare to stop. Drop calls that have not started, unless no other worker would make them."""
+        self.is_winding_down = True
+        self._start_calls()
+
+    def note_skipped(self, count: int) -> None:
+        """Count records for which there will be no call, because they were deleted before they were read."""
+        self._stats.skipped += count
+        self.report.skipped = self.report.skipped.plus(count, asyncio.get_running_loop().time())
+
+    def note_copied(self, count: int) -> None:
+        """Count records that a mirror has copied and committed. No user function is called for them."""
+        self._stats.records_in += count
+        self._stats.records_out += count
+        self._stats.succeeded += count
+
+    def close(self) -> None:
+        """Cancel all calls. A call that is running in a thread continues, but its result is ignored."""
+        self.error = self.error or asyncio.CancelledError()
+        if self._timer is not None:
+            self._timer.cancel()
+        self.running.cancel()
+
+    # -- starting calls --------------------------------------------------------------------------------------
+
+    def _on_changed(self) -> None:
+        self._start_calls()
+        self.changed.set()
+
+    def _stop_with(self, error: BaseException) -> None:
+        self.error = self.error or error
+
+    def _start_calls(self, now: float = 0.0) -> None:
+        """Start as many calls as are allowed. A timer passes its own time, because it may run early."""
+        loop, queue, policy, rate = asyncio.get_running_loop(), self._queue, self.policy, self.rate
+        now, wake_at = max(now, loop.time()), math.inf
+        if self.is_winding_down and not self._finishes_sequence:
+            queue.clear()
+            policy.forget(item for item, each in policy.suspects.items() if not each.is_running)
+        while (queue or policy.suspects) and len(self.running) < self._config.threads and self.error is None:
+            if rate is not None and now < rate.next_at:
+                wake_at = rate.next_at
+                break
+            ready_at = 0.0 if self.is_winding_down and queue else queue.ready_at()
+            choice = policy.next_call(now, self.running.recent, has_new=ready_at <= now)
+            if choice is Next.NOTHING:
+                wake_at = min(policy.wake_at, ready_at if ready_at > now else math.inf)
+                break
+            items = (
+                queue.take(1 if policy.suspects else self.permits(now)) if choice is Next.NEW else [choice]
+            )
+            if rate is not None:
+                rate.spend(len(items), now)
+            call = self._call_in_sequence if self._config.batch_size is None else self._call_as_batch
+            self.running.start(partial(call, items, policy.ticket(now)))
+        if self._timer is not None and self._wake_at != wake_at:
+            self._timer.cancel()
+            self._timer = None
+        if self._timer is None and wake_at < math.inf:
+            self._timer, self._wake_at = loop.call_at(wake_at, self._on_due, wake_at), wake_at
+
+    @property
+    def _finishes_sequence(self) -> bool:
+        """Whether a worker that is stopping still makes the calls that are waiting."""
+        if self._config.semantics == "at-most-once":
+            return True
+        is_failing = self.policy.failing_since is not None or self.policy.suspects or self.is_waiting
+        return self.is_sequential and self.rate is None and not is_failing
+
+    def _on_due(self, now: float) -> None:
+        self._timer = None
+        self._start_calls(now)
+
+    def permits(self, now: float) -> int:
+        """Return for how many records the function may be called now, one after another."""
+        return self._config.batch_records if self.rate is None else self.rate.available(now)
+
+    def start(self, job: Callable[[Ticket, CallWatch], Coroutine[Any, Any, None]]) -> None:
+        """Run a job that calls the user's function itself. It counts as a call, and its error stops the
+        loop.
+        """
+        self.running.start(partial(job, self.policy.ticket(asyncio.get_running_loop().time())))
+
+    # -- making calls ----------------------------------------------------------------------------------------
+
+    async def _call_in_sequence(self, items: list[Item[Any]], ticket: Ticket, watch: CallWatch) -> None:
+        """Call the function for one record after another until one fails, and collect results meanwhile."""
+        left, begun = deque(items), deque[Item[Any]]()
+        function, convert = self.replacement or (
+            self.converter.deserializing(self.caller.function),
+            self.converter.convert,
+        )
+        if len(items) > 1:
+            watch.collect = partial(self._collect, begun, watch.results, ticket)
+        await wait_for_calls(
+            watch, self.caller.call_each(watch, function, self._begin_each(left, begun), convert)
+        )
+        self._collect(begun, watch.results, ticket)
+        failed = [begun.popleft()] if watch.results else []
+        if begun or left:
+            self._queue.put_back([item for item in (*begun, *left) if not item.is_discarded])
+        if failed:
+            if len(items) > 1:  # the failed call began later than its sequence
+                ticket = Ticket(ticket.number, asyncio.get_running_loop().time() - watch.mean_call_s())
+            await self.outcomes.conclude(failed, [watch.results.popleft()], ticket)
+
+    def _begin_each(self, left: deque[Item[Any]], begun: deque[Item[Any]]) -> Iterator[Any]:
+        """Yield the records for which the function is called. This runs on the function's thread."""
+        while left:
+            item = left.popleft()
+            if item.needs_permit:
+                item.needs_permit = False
+                item.is_discarded |= not self.may_begin()
+            if not item.is_discarded:
+                if item.attempts:
+                    self._stats.retries += 1
+                begun.append(item)
+                yield item.record
+
+    def _collect(self, begun: deque[Item[Any]], results: deque[Any], ticket: Ticket) -> None:
+        """Accept the successful results of a sequence so far."""
+        # The function's thread may append more meanwhile, and only the last result can be a failure.
+        count = len(results)
+        if count and type(results[count - 1]) is Raised:
+            count -= 1
+        if count == 1:
+            self.outcomes.accept([begun.popleft()], [results.popleft()], ticket)
+        elif count:
+            items = list(starmap(begun.popleft, repeat((), count)))
+            self.outcomes.accept(items, list(starmap(results.popleft, repeat((), count))), ticket)
+
+    async def _call_as_batch(self, items: list[Item[Any]], ticket: Ticket, watch: CallWatch) -> None:
+        """Make one call for these items. If it raises, halve them, to isolate the failing records."""
+        self._stats.retries += sum(item.attempts > 0 for item in items)
+        batch = batch_call(self.caller.function, self.converter, self._work)
+        records = [item.record for item in items]
+        await wait_for_calls(watch, self.caller.call_each(watch, batch.call, [records], batch.convert))
+        if not watch.results:  # the function has cancelled all tasks of its event loop, including this one
+            self._queue.put_back(items, len(items))
+        elif type(results := watch.results.popleft()) is not Raised:
+            await self.outcomes.conclude(items, results, ticket)
+        else:
+            await self.outcomes.conclude_failed_batch(items, results, ticket)

@@ -1,0 +1,344 @@
+"""Converts between records and what the function of ``log.process`` takes and returns."""
+
+from __future__ import annotations
+
+import inspect
+import logging
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any, Final, TypeAlias
+
+import msgspec
+
+from raftlog import serde
+from raftlog.client.producer.headers import above_all_limits, check_headers, read_headers
+from raftlog.client.work.dead_letters import TIMER_HEADER
+from raftlog.client.work.retry_later import RetryLater
+from raftlog.client.work.runner import Raised, call_guarded
+from raftlog.client.work.work import Output, Work
+from raftlog.errors import DeserializationError, InvalidRecord, RecordTooLarge, SerializationError
+from raftlog.processing.calling.output_check import (
+    FailedResult,
+    InvalidReturnValue,
+    OutputCheck,
+    ReturnedError,
+    encoded,
+)
+from raftlog.processing.calling.regroup_functions import CopyRecord
+from raftlog.processing.failures.evidence import blame, recheck
+from raftlog.processing.item import stored_record
+from raftlog.processing.private_copies import FreshValues, fixed_bytes
+from raftlog.processing.state.layout import WATERMARK_HEADER
+from raftlog.record.batch import BATCH_BYTES_LIMIT
+from raftlog.record.encoding import encode_key, encode_value, has_fields, is_data_frame
+from raftlog.record.mirror_notes import MIRROR_HEADER
+from raftlog.record.task_records import DUE_HEADER, ID_HEADER, ONLY_FOR_HEADER
+from raftlog.record.types import Record
+
+log = logging.getLogger("raftlog.client")
+
+Function: TypeAlias = Callable[[Record], Any]
+CallResult: TypeAlias = bytes | list[Output] | Raised
+"""The bytes or outputs that the function returned for one record, or the reason why the record failed."""
+
+_NOT_INHERITED: Final = frozenset(
+    {DUE_HEADER, ID_HEADER, ONLY_FOR_HEADER, MIRROR_HEADER, TIMER_HEADER, WATERMARK_HEADER}
+)
+"""These headers are instructions about the input record itself, and would be obeyed again on an output."""
+_BYTES: Final = (bytes, bytearray, memoryview)
+_SCALARS: Final = (str, int, float)
+_FIXED: Final = frozenset({bytes, type(None)})
+_NO_HEADERS: Final = ()
+
+
+def _copy_of(output: Output, value: Any) -> Output:
+    """Return an output with this value that shares no mutable object with the user's code."""
+    headers: Any = output.headers
+    if headers is not _NO_HEADERS:
+        try:
+            # The user's iterator of headers may be endless, so read it with a size limit.
+            if hasattr(headers, "__next__"):
+                headers = read_headers(headers, BATCH_BYTES_LIMIT, above_all_limits)
+            headers = tuple(check_headers(headers or ()))
+        except (InvalidRecord, RecordTooLarge) as error:
+            raise FailedResult(error) from None
+    key = output.key
+    if type(value) is not bytes or type(key) not in _FIXED:
+        value, key = fixed_bytes(value), encoded(key, encode_key)
+    return Output(value, key, output.topic, headers, output.partition, output.timestamp_ms)
+
+
+def _is_one_value(made: object) -> bool:
+    """Return whether a returned object is one value. A class with its own ``__iter__`` stands for the outputs
+    that it yields, but the one that all pydantic models inherit does not count.
+    """
+    iterate = getattr(type(made), "__iter__", None)
+    is_container = iterate is not None and getattr(iterate, "__module__", None) != "pydantic.main"
+    return isinstance(made, (str, dict)) or (has_fields(made) and not is_container)
+
+
+def _reject_coroutine(made: object) -> None:
+    if inspect.iscoroutine(made):
+        made.close()
+        raise InvalidReturnValue("a coroutine, but the function itself is not defined with async def")
+
+
+class Converter:
+    """Applies the serializers of one worker, and checks its results. It runs on the function's threads.
+
+    Args:
+        work: the arguments of ``log.process``.
+        check: finds the outputs that the log would reject.
+    """
+
+    def __init__(self, work: Work, check: OutputCheck) -> None:
+        config = work.config
+        self._group = work.group
+        self._check = check
+        self._deserializer: Callable[[bytes], Any] | None = config.value_deserializer
+        holds_several = config.batch_size or config.threads > 1 or (config.is_stateful and work.source[1:])
+        if self._deserializer is not None and holds_several:
+            self._deserializer = FreshValues(self._deserializer, partial(setattr, self, "_deserializer"))
+        self.convert: Final = self.result_of if config.order == "partition" else self._result_of_task
+        """Converts and checks the function's return value for one record or task."""
+        self._last_readable: bytes | None = None
+        self.rechecks: Final = config.retries if work.waits_out_outages else 0
+        """How many times to retry a deserializer or a timestamp function immediately after it has raised."""
+        self._reads_json = config.value_deserializer is serde.json.deserialize
+        self._serializer = config.value_serializer
+        self._inherits = config.inherit_metadata
+        self.keeps_bytes = self._serializer is None and not self._inherits
+        """Whether plain bytes need no conversion, and stand for one output with the input's key."""
+        self._has_seen_pair = False
+        self._is_regroup = work.group != work.pipeline
+        self._may_mean_keys = self._is_regroup and config.state is None
+        """Whether the user's function is the ``fn`` argument of a ``regroup``.
+
+        Such a function must return outputs. Users sometimes return a key or a boolean by mistake, and get a
+        warning.
+        """
+
+    def input_of(self, record: Record) -> Record:
+        """Return the record as the function receives it.
+
+        Raises:
+            DeserializationError: the deserializer has raised.
+        """
+        if self._deserializer is None or (raw := stored_record(record).value) is None:
+            return record
+        try:
+            value = self._deserializer(raw)
+        except RetryLater:
+            raise
+        except Exception as error:  # noqa: BLE001  the deserializer is user code, and may raise anything
+            value = self._deserialize_again(self._deserializer, raw, error)
+        self._last_readable = raw
+        if type(record) is Record:
+            return msgspec.structs.replace(record, value=value)
+        # A task cannot be copied, because the function may set its result, and the worker must settle it.
+        msgspec.structs.force_setattr(record, "_raw", raw)
+        msgspec.structs.force_setattr(record, "value", value)
+        return record
+
+    def _deserialize_again(self, deserializer: Callable[[bytes], Any], raw: bytes, first: Exception) -> Any:
+        """Retry a deserializer that has raised, and return the value. Raise DeserializationError if it keeps
+        failing.
+        """
+        outcome, is_proven = recheck(deserializer, raw, first, self._last_readable, self.rechecks)
+        if type(outcome) is not Raised:
+            return outcome
+        if isinstance(outcome.error, RetryLater):
+            raise outcome.error
+        error = DeserializationError(f"cannot deserialise the value: {outcome.error!r}", hint="")
+        blame(error, "deserializer", is_proven=is_proven)
+        raise error from outcome.error
+
+    def deserializing(self, function: Callable[[Record], Any]) -> Callable[[Record], Any]:
+        """Return a function that calls this one with the deserialized record."""
+        if self._deserializer is None:
+            return function
+        # ``CopyRecord`` forwards values as raw bytes, so give it the raw record. It also gets the
+        # deserializing function ``input_of``, which it calls only if it needs to look inside the value.
+        if type(function) is CopyRecord:
+            return partial(function, deserialized=self.input_of)
+        return lambda record: function(self.input_of(record))
+
+    def result_of(self, made: Any, record: Record) -> bytes | list[Output]:
+        """Convert and check the function's return value for one record. Plain bytes may stay as they are.
+
+        Raises:
+            InvalidReturnValue, FailedResult, UncheckedOutputs.
+        """
+        if type(made) is bytes and self.keeps_bytes and self._check.sink_accepts(made, record.key):
+            return made
+        return self._check.checked(self.outputs_of(made, record))
+
+    def _result_of_task(self, made: Any, task: Any) -> bytes | list[Output]:
+        """Convert the function's return value for a task, like :meth:`result_of`.
+
+        Also replace ``task.result`` with an immutable copy, because the user's code could modify the original
+        before the result is written.
+        """
+        try:
+            return self.result_of(made, task)
+        finally:
+            # Copy ``task.result`` only after converting the return value. If the user's function is a
+            # generator, its body runs during that conversion, and has not set ``task.result`` before.
+            if task.result is not None:
+                with suppress(InvalidRecord, SerializationError):  # raised again when the result is written
+                    task.result = encode_value(task.result)
+
+    def outputs_of(self, made: Any, record: Record) -> list[Output]:
+        """Convert the function's return value for one record to outputs, without checking them.
+
+        Raises:
+            InvalidReturnValue, FailedResult.
+        """
+        if isinstance(made, BaseException):
+            raise ReturnedError(made)
+        if self._serializer is not None:
+            if self._may_mean_keys and isinstance(made, _SCALARS):
+                self._warn_of_bare_value(made)
+            outputs = self._serialized(made, record, self._serializer)
+        else:
+            outputs = self._encoded(made, record)
+            if type(made) is tuple and not self._has_seen_pair and [*map(type, made)] == [bytes, bytes]:
+                self._has_seen_pair = True
+                log.warning(
+                    "group %s: the function returned a tuple of two values, which becomes two records: "
+                    "return raftlog.Output(value, key) for one record with a key, or a list if you do want "
+                    "two records",
+                    self._group,
+                )
+        return [_inheriting(each, record) for each in outputs] if self._inherits else outputs
+
+    def _warn_of_bare_value(self, made: object) -> None:
+        self._may_mean_keys = False
+        log.warning(
+            "group %s: the function of regroup returned a bare %s, which is taken as the record's new value, "
+            "while the key stays the same. You probably meant raftlog.regroup(source, %s=function). If you "
+            "do mean the value, return raftlog.Output(value, record.key)",
+            *(self._group, type(made).__name__, "where" if isinstance(made, bool) else "key"),
+        )
+
+    def _encoded(self, made: Any, record: Record, *, takes_objects: bool = True) -> list[Output]:
+        """Convert a return value without a serializer. A bare value inherits the input record's key.
+
+        Each output is copied before the next is requested, because the function may reuse its buffers.
+
+        Args:
+            takes_objects: whether a bare value may be something other than bytes.
+        """
+        if made is None:
+            return []
+        if isinstance(made, Output):
+            is_fixed = type(made.value) in _FIXED and type(made.key) in _FIXED and made.headers is _NO_HEADERS
+            return [made if is_fixed else _copy_of(made, encoded(made.value, encode_value))]
+        if isinstance(made, _BYTES):
+            return [Output(bytes(made), record.key)]
+        if isinstance(made, list | tuple | Iterator):
+            # A tuple could be meant as a key and a value, so it must not silently become two records.
+            inner = takes_objects and not isinstance(made, tuple)
+            return [output for each in made for output in self._encoded(each, record, takes_objects=inner)]
+        if takes_objects and isinstance(made, Record):
+            # A value that was read as JSON stays JSON, even if it is a string or a number.
+            if self._reads_json and not isinstance(made.value, _BYTES):
+                return self._serialized(made, record, serde.encode_with_models)
+            return self._encoded(Output(made.value, made.key), record)
+        if takes_objects and _is_one_value(made) and not (self._is_regroup and isinstance(made, str)):
+            return [Output(encoded(made, encode_value), record.key)]
+        if isinstance(made, Iterable) and not isinstance(made, str | Mapping):
+            # Accept only bytes and outputs here, because a DataFrame, for example, yields its column names.
+            # On an error, name the container and not one of its elements.
+            with suppress(InvalidReturnValue):
+                return self._encoded(iter(made), record, takes_objects=False)
+        _reject_coroutine(made)
+        if not takes_objects:
+            advice = "in a tuple: return raftlog.Output(value, key) for one record, or a list for several"
+        elif self._is_regroup and isinstance(made, _SCALARS):
+            advice = (
+                "which could be a key or a value: pass the function to regroup as key= or where=, or return "
+                "raftlog.Output(value, record.key)"
+            )
+        else:
+            advice = (
+                "but must return None, bytes, a string, a dict, an object with fields, its record, an Output "
+                "or a list of these: convert the value, or pass a value_serializer such as raftlog.serde.json"
+            )
+        raise InvalidReturnValue(f"a value of type {type(made).__name__}, {advice}")
+
+    def _serialized(self, made: Any, record: Record, serializer: Callable[[Any], bytes]) -> list[Output]:
+        """Convert a return value whose values are objects. A list is one value, and a generator several."""
+        outputs = []
+        for each in made if isinstance(made, Iterator) else (made,):
+            _reject_coroutine(each)
+            first = each[0] if isinstance(each, list | tuple) and each else None
+            # A user's own serializer may be written for a list of records.
+            if isinstance(first, Output) or (
+                isinstance(first, Record) and serializer is serde.json.serialize
+            ):
+                raise InvalidReturnValue(
+                    f"a {type(each).__name__} of {type(first).__name__}s, but with a value_serializer a list "
+                    "is one value: yield the outputs, or return iter(outputs)"
+                )
+            if each is None:
+                continue
+            if isinstance(each, Record):
+                given = Output(each.value, each.key)
+                # Bytes that a deserializer has returned, for example by decompressing, are serialized again.
+                if self._deserializer is None and isinstance(given.value, _BYTES):
+                    outputs.append(_copy_of(given, given.value))
+                    continue
+            else:
+                given = each if isinstance(each, Output) else Output(each, record.key)
+            try:
+                value = None if given.value is None else serializer(given.value)
+            except RetryLater:
+                raise
+            except Exception as error:  # the serializer is user code, and may raise anything
+                problem = f"cannot serialise a value of type {type(given.value).__name__}: {error!r}"
+                failed = SerializationError(problem, hint="")
+                # Chain the original error, so that the failure policy can recognize a network error in the
+                # serializer.
+                failed.__cause__ = error
+                raise FailedResult(failed) from error
+            if given is each or type(value) is not bytes or given.key is not record.key:
+                outputs.append(_copy_of(given, value))
+            else:
+                outputs.append(Output(value, record.key))
+        return outputs
+
+    def results_of(self, made: Any, records: Sequence[Record]) -> list[CallResult]:
+        """Convert the function's return value for a batch to one result for each record.
+
+        Raises:
+            InvalidReturnValue: the value is not a sequence with one result for each record.
+        """
+        expected = (
+            f"but with batch_size it must return a list with one result for each of {len(records)} records"
+        )
+        if is_data_frame(made):  # iterating over it would yield its column names
+            raise InvalidReturnValue(f"a DataFrame, {expected}, such as frame.to_dict('records')")
+        if not isinstance(made, Iterable) or isinstance(made, (str, Mapping, *_BYTES)):
+            _reject_coroutine(made)
+            raise InvalidReturnValue(f"a value of type {type(made).__name__}, {expected}")
+        # A generator may reuse its buffers, so each result is converted before the next is requested.
+        left = iter(made)
+        results = [call_guarded(self._result_of_pair, pair) for pair in zip(records, left, strict=False)]
+        if (count := len(results) + sum(1 for _ in left)) != len(records):
+            raise InvalidReturnValue(f"{count} results, {expected}")
+        return results
+
+    def _result_of_pair(self, pair: tuple[Record, Any]) -> bytes | list[Output]:
+        return self.convert(pair[1], pair[0])
+
+
+def _inheriting(output: Output, record: Record) -> Output:
+    """Give an output the timestamp and the headers of its input, except where it has its own."""
+    headers = own = output.headers
+    if record.headers:
+        replaced = _NOT_INHERITED.union(name for name, _ in own)
+        headers = (*(each for each in record.headers if each[0] not in replaced), *own)
+    at = record.timestamp_ms if output.timestamp_ms is None else output.timestamp_ms
+    return Output(output.value, output.key, output.topic, headers, output.partition, at)

@@ -1,0 +1,194 @@
+"""Finds out whether the log will accept the outputs of a call, before the call counts as a success.
+
+The producer makes the same checks when it sends the outputs. By then, however, the call would already have
+served as evidence that the function works, and later calls would have seen its change of state.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Final
+
+from raftlog.client.cluster.outages import no_deadline
+from raftlog.client.consumer.offsets import LOOKUP_TIMEOUT_S
+from raftlog.client.producer.accumulator import RECORD_OVERHEAD
+from raftlog.client.producer.core import ProducerCore
+from raftlog.client.producer.headers import size_of
+from raftlog.client.producer.routes import Route
+from raftlog.client.work.work import Output
+from raftlog.compat.former_paths import pickled_under, pickled_under_original_path, register_original_path
+from raftlog.errors import InvalidRecord, PermissionDenied, RaftlogError, SerializationError, UnknownTopic
+from raftlog.record.codec import check_timestamp
+from raftlog.record.record_keys import missing_key_error
+
+_BYTES: Final = (bytes, bytearray, memoryview)
+_EXPECTED: Final = {
+    "key": "bytes, a string or an integer",
+    "value": "bytes or, without a value_serializer, a string, a dict, a list or an object with fields",
+}
+
+
+@pickled_under_original_path
+class InvalidReturnValue(TypeError):
+    """The user's function returned a value that is not a valid output. This is a bug in the program, not a
+    bad record.
+    """
+
+
+@pickled_under_original_path
+class FailedResult(Exception):
+    """The function has returned, but its result cannot be written."""
+
+    def __init__(self, error: BaseException) -> None:
+        super().__init__()
+        self.error: Final = error
+
+
+@pickled_under("raftlog.processing.output_check")
+class ReturnedError(FailedResult):
+    """The function has returned an exception."""
+
+
+@pickled_under_original_path
+class Inconclusive(Exception):
+    """Raised if a stateful function cannot be tried on a later record while an earlier record is failing.
+
+    The failure policy counts such a trial call as neither a success nor a failure.
+    """
+
+
+@pickled_under_original_path
+class UncheckedOutputs(Exception):
+    """The outputs cannot be checked on the function's thread, because a topic must be looked up first."""
+
+    def __init__(self, outputs: list[Output], topic: str, partition: int | None = None) -> None:
+        super().__init__()
+        self.outputs: Final = outputs
+        self.topic: Final = topic
+        self.partition: Final = partition
+
+
+def is_unrelated_to_record(error: RaftlogError) -> bool:
+    """Return whether an output was rejected for a reason unrelated to its content, so that its record should
+    not be dead-lettered.
+    """
+    return error.retriable or error.abortable or error.fatal or isinstance(error, PermissionDenied)
+
+
+class OutputCheck:
+    """Checks outputs against what the worker's producer knows about their topics."""
+
+    def __init__(self, sink: str | None) -> None:
+        self._sink = sink
+        self._producer: ProducerCore
+        self._sink_route: Route | None = None
+
+    async def open(self, producer: ProducerCore) -> None:
+        """Look up the sink.
+
+        Raises:
+            UnknownTopic, InvalidTopic, ConnectionLost, RequestTimeout.
+        """
+        self._producer = producer
+        if self._sink is not None:
+            await producer.load_topic(self._sink, LOOKUP_TIMEOUT_S)
+            self._sink_route = producer.route(self._sink)
+
+    def sink_accepts(self, value: bytes, key: bytes | None) -> bool:
+        """Return True if the sink certainly accepts this record. This is the fast path. Thread-safe."""
+        route = self._sink_route
+        if route is None or (key is None and route.needs_keys):
+            return False
+        return len(value) + len(key or b"") + RECORD_OVERHEAD <= route.record_bytes_max
+
+    def sink_bytes_max(self) -> int:
+        """Return the largest combined size of key, value and headers that the sink accepts in one record."""
+        route = None if self._sink is None else self._producer.route(self._sink)
+        return 0 if route is None else route.record_bytes_max - RECORD_OVERHEAD
+
+    def checked(self, outputs: list[Output]) -> list[Output]:
+        """Return the outputs if the log will accept all of them. Thread-safe.
+
+        Raises:
+            InvalidReturnValue: an output has no topic, or a key or value that is not bytes.
+            FailedResult: an output would be rejected.
+            UncheckedOutputs: pass this exception to :meth:`check_after_lookup`.
+        """
+        for each in outputs:
+            value, key = each.value, each.key
+            if type(value) is bytes and type(key) is bytes:
+                size = RECORD_OVERHEAD + len(value) + len(key)
+            else:
+                size = RECORD_OVERHEAD + _size_of(value, "value") + _size_of(key, "key")
+            topic = each.topic or self._sink
+            if topic is None:
+                raise InvalidReturnValue("an output without a topic, but no sink is set")
+            route = self._producer.route(topic) if isinstance(topic, str) else None
+            if route is None or (each.partition is not None and route.lacks(each.partition)):
+                raise UncheckedOutputs(outputs, topic, each.partition)
+            try:
+                # Only the headers' size is needed here. They were validated when the output was copied from
+                # the user's function.
+                if each.headers:
+                    size += size_of(list(each.headers))
+                if each.timestamp_ms is not None:
+                    check_timestamp(each.timestamp_ms)
+                if each.partition is not None:
+                    route.queue(each.partition)
+                if each.key is None and route.needs_keys:
+                    raise missing_key_error(topic)
+                if size > route.record_bytes_max:
+                    raise route.too_large(size)
+            except RaftlogError as error:
+                raise FailedResult(error) from None
+        return outputs
+
+    async def check_after_lookup(self, outputs: list[Output]) -> list[Output]:
+        """Do the same as :meth:`checked`, but look up the topics as needed, for as long as that takes.
+
+        Raises:
+            InvalidReturnValue, FailedResult: see :meth:`checked`.
+            RaftlogError: the sink was deleted, or the user has no permission for a topic.
+        """
+        while True:
+            try:
+                return self.checked(outputs)
+            except UncheckedOutputs as unchecked:
+                topic, partition = unchecked.topic, unchecked.partition
+            try:
+                with no_deadline():
+                    await self._producer.load_topic(topic, LOOKUP_TIMEOUT_S, partition)
+            except RaftlogError as error:
+                if is_unrelated_to_record(error) or (isinstance(error, UnknownTopic) and topic == self._sink):
+                    raise
+                raise FailedResult(error) from None
+            if topic == self._sink:  # the sink was recreated
+                self._sink_route = self._producer.route(topic)
+
+
+def encoded(given: Any, encode: Callable[[Any], bytes]) -> Any:
+    """Convert an output's key or value to bytes. If its type is unsupported, return it as it is, so that
+    :class:`OutputCheck` reports it.
+
+    Raises:
+        FailedResult: the type is supported, but the content cannot be encoded.
+    """
+    try:
+        return given if given is None or type(given) is bytes else encode(given)
+    except InvalidRecord:
+        return given
+    except SerializationError as error:
+        raise FailedResult(error) from None
+
+
+def _size_of(given: object, part: str) -> int:
+    if given is None:
+        return 0
+    if not isinstance(given, _BYTES):
+        raise InvalidReturnValue(
+            f"an Output whose {part} is of type {type(given).__name__}, but must be {_EXPECTED[part]}"
+        )
+    return given.nbytes if isinstance(given, memoryview) else len(given)
+
+
+register_original_path(__name__)

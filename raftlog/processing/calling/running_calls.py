@@ -1,0 +1,164 @@
+"""Watches the running calls of a ``log.process`` worker: finds those that hang, and enforces time limits."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine
+from typing import Any, Final
+
+from raftlog.compat.former_paths import pickled_under_original_path, register_original_path
+from raftlog.config import ProcessConfig
+from raftlog.processing.calling.call_watch import CallWatch
+
+CHECK_S: Final = 0.5
+"""How often running calls are checked, and the results of a long sequence of calls are collected."""
+STUCK_S: Final = 30.0
+"""A call counts as stuck after this long, or after three times as long as the slowest call that has ended."""
+SLOW_S: Final = 5.0
+"""A call that takes longer no longer keeps the failure policy from starting others."""
+
+
+@pickled_under_original_path
+class TimeLimitExceeded(TimeoutError):
+    """The reason given for a call that was abandoned after ``time_limit``."""
+
+
+class RunningCalls:
+    """The asyncio tasks in which one worker's calls run.
+
+    Args:
+        config: the settings of ``log.process``.
+        changed: called when a task has ended, and after each check.
+        failed: called with an error that a task has raised.
+    """
+
+    def __init__(
+        self, config: ProcessConfig, changed: Callable[[], None], failed: Callable[[BaseException], None]
+    ) -> None:
+        self.check_s = CHECK_S
+        self.stuck: tuple[Any, float] | None = None
+        """The argument and the start time of the oldest call that counts as stuck, if there is one."""
+        self.stall_s = 0.0
+        """The longest time for which the event loop could not run during a call."""
+        self._time_limit = config.time_limit
+        self._threads = config.threads
+        self._changed = changed
+        self._failed = failed
+        self._watches: dict[asyncio.Task[None], CallWatch] = {}
+        self._slow: set[CallWatch] = set()
+        self._timer: asyncio.TimerHandle | None = None
+        self._busy_s = 0.0
+        self._slowest_s = 0.0
+
+    def __len__(self) -> int:
+        return len(self._watches)
+
+    @property
+    def recent(self) -> int:
+        """The number of running calls that are not slow."""
+        return len(self._watches) - len(self._slow)
+
+    def busy_s(self, now: float) -> float:
+        """Return the total duration of all calls so far, divided by the number of threads."""
+        running_s = sum(now - each.started_at for each in self._watches.values())
+        return (self._busy_s + running_s) / self._threads
+
+    def start(self, job: Callable[[CallWatch], Coroutine[Any, Any, None]]) -> None:
+        """Run a job that makes its calls through the watch which it receives."""
+        loop = asyncio.get_running_loop()
+        watch = CallWatch(loop.time())
+        task = loop.create_task(self._run(job, watch))
+        self._watches[task] = watch
+        task.add_done_callback(self._on_ended)
+        if self._timer is None:
+            self._schedule_check(loop)
+
+    async def _run(self, job: Callable[[CallWatch], Coroutine[Any, Any, None]], watch: CallWatch) -> None:
+        try:
+            await job(watch)
+        except Exception as error:  # noqa: BLE001  the worker's loop raises it
+            self._failed(error)
+        finally:
+            watch.stop()
+
+    def _on_ended(self, task: asyncio.Task[None]) -> None:
+        watch, now = self._watches.pop(task), task.get_loop().time()
+        self._busy_s += now - watch.started_at
+        if watch in self._slow:
+            self._note_slow_call_ended(watch, now - watch.since)
+            self._observe(now)
+        self._changed()
+
+    def _note_slow_call_ended(self, watch: CallWatch, seconds: float) -> None:
+        self._slow.remove(watch)
+        if watch.abandoned is None:
+            # One call that returns after hours must not hide the next one that hangs.
+            self._slowest_s = max(self._slowest_s, min(seconds, self._stuck_after_s))
+
+    @property
+    def _stuck_after_s(self) -> float:
+        return max(STUCK_S, 3 * self._slowest_s)
+
+    def _schedule_check(self, loop: asyncio.AbstractEventLoop) -> None:
+        interval = self.check_s if self._time_limit is None else min(self.check_s, self._time_limit / 10)
+        self._timer = loop.call_later(interval, self._check, loop.time() + interval)
+
+    def _check(self, due_at: float) -> None:
+        loop = asyncio.get_running_loop()
+        self.stall_s = max(self.stall_s, loop.time() - due_at)
+        self._timer = None
+        self._observe(loop.time())
+        for watch in list(self._watches.values()):
+            if watch.collect is not None:
+                watch.collect()
+        if self._watches:
+            self._schedule_check(loop)
+        self._changed()
+
+    def _observe(self, now: float) -> None:
+        self.stuck = None
+        for watch in self._watches.values():
+            since, argument = watch.since, watch.observe(now)
+            if watch.since != since and watch in self._slow:
+                self._note_slow_call_ended(watch, now - since)
+            if argument is None:
+                continue
+            running_s = now - watch.since
+            if running_s >= SLOW_S:
+                self._slow.add(watch)
+            if self._time_limit is not None and running_s >= self._time_limit:
+                watch.abandon(
+                    TimeLimitExceeded(f"the call did not return within time_limit={self._time_limit:g} s")
+                )
+            elif running_s >= self._stuck_after_s and self.stuck is None:
+                self.stuck = argument, watch.since
+
+    async def wait_until_idle(self) -> None:
+        """Wait until all running calls have ended."""
+        while self._watches:
+            await asyncio.wait(self._watches)
+
+    def cancel(self) -> None:
+        """Cancel all calls. A call that is running in a thread continues, but its result is ignored."""
+        if self._timer is not None:
+            self._timer.cancel()
+        for task, watch in self._watches.items():
+            task.cancel()
+            watch.stop()
+
+
+async def wait_for_calls(watch: CallWatch, future: asyncio.Future[Any]) -> None:
+    """Wait until a series of calls has ended, or its running call was abandoned."""
+    watch.future = future
+    try:
+        await future
+    except asyncio.CancelledError as error:
+        task = asyncio.current_task()
+        if task is None or task.cancelling():
+            raise
+        if watch.abandoned is None:  # the function has cancelled the task in which it runs
+            watch.observe(task.get_loop().time())
+            watch.abandon(error)
+
+
+register_original_path(__name__)

@@ -1,0 +1,10 @@
+"""Applies records and timers to keyed state. This package does no I/O, and knows no kind of window or join.
+
+Start with ``operator``, the interface of the user's ``function``, of windows and of joins. A ``step`` runs
+one batch through an operator, with one ``call`` for each record or timer unless the operator has a shortcut.
+``columns`` parses records for those shortcuts, and ``copying`` is the shortcut of a ``regroup`` by fields.
+``early_results`` collects the changed windows of a transaction.
+
+When a call fails, a ``rehearsal`` tries the later records on a scratch copy of the state, to rule out an
+outage, and ``verdicts`` remembers the outcomes.
+"""

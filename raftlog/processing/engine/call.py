@@ -1,0 +1,275 @@
+"""Calls the operator for one record or timer, without changing any state."""
+
+from __future__ import annotations
+
+import logging
+import sys
+from collections.abc import Callable
+from contextlib import suppress
+from operator import index
+from typing import Any, Final
+
+import msgspec
+
+from raftlog.client.work.dead_letters import TIMER_HEADER
+from raftlog.client.work.runner import Raised, retry_signal
+from raftlog.client.work.work import Output, Work
+from raftlog.errors import InvalidField, InvalidRecord
+from raftlog.processing.calling.output import Converter
+from raftlog.processing.calling.regroup_functions import where_of
+from raftlog.processing.engine.columns import ColumnParser
+from raftlog.processing.engine.function import operator_for
+from raftlog.processing.engine.operator import LATE, Effect, Operator, Scope
+from raftlog.processing.event_time.partition import RETRIED_SLOT, PartitionState, TimerRecord
+from raftlog.processing.failures.evidence import blame, recheck
+from raftlog.processing.state.layout import MAIN, address_of, split_address
+from raftlog.record.time_field import TimeField
+from raftlog.record.types import Record
+from raftlog.stateful import FOREVER, NEVER
+from raftlog.util.commands import UNKNOWN_CLUSTER, shell_command
+from raftlog.util.units import timestamp_unit_warning
+
+log = logging.getLogger("raftlog.client")
+
+AHEAD_MS: Final = 60_000
+"""A record is invalid if its event time is more than this far ahead of the worker's clock."""
+RECORD_OVERHEAD_BYTES: Final = 128
+"""An upper bound on what a record batch adds to the key and value of a single record."""
+
+
+class StateCall:
+    """Makes the calls of one worker with state or event time. Its methods run on the function's thread.
+
+    Args:
+        work: the arguments of ``log.process``.
+        function: the argument ``fn``, already constructed if it is a class.
+        converter: applies the serializers.
+        check: returns outputs if the log will accept them, and raises otherwise.
+        sink_accepts: returns True for a value and a key that need no further check.
+    """
+
+    def __init__(
+        self,
+        work: Work,
+        function: Callable[..., Any],
+        converter: Converter,
+        check: Callable[[list[Output]], list[Output]] = lambda outputs: outputs,
+        sink_accepts: Callable[[bytes, bytes | None], bool] | None = None,
+    ) -> None:
+        config = work.config
+        self.work: Final = work
+        self._converter = converter
+        self.deserialized: Final = converter.input_of
+        self._outputs_of = self._effect_of
+        self._check = check
+        self.sink_accepts: Final = sink_accepts or (lambda value, key: False)
+        # With event time, an output also needs the timestamp of its record.
+        self._keeps_bytes = converter.keeps_bytes and config.event_time is None
+        self._event_time = config.event_time
+        self._regrouped = work.regrouped
+        self._where = where_of(function)
+        self.now_ms = FOREVER
+        """The worker's wall-clock time. It is always read after the records that await processing were
+        polled.
+        """
+        self.time_max = FOREVER - 1
+        """The highest valid event time."""
+        self.bytes_max = 0
+        """The maximum size of a state entry, including its key in the state topic."""
+        self.output_bytes_max = 0
+        """The maximum size of an output that is produced in bulk. Such outputs skip the usual check of each
+        output.
+        """
+        self._last_timed: Record | None = None
+        """The latest record for which the timestamp function has worked."""
+        self._has_checked_speed = False
+        self._has_slots = isinstance(function, Operator)
+        self.operator = operator_for(work, function)
+        self.fires_runs = sink_accepts is not None
+        """Whether to try ``Operator.fire_run``, whose outputs only ``sink_accepts`` checks."""
+        self.consumes_runs = type(self.operator).consume_run is not Operator.consume_run
+        """Whether to try ``Operator.consume_run``."""
+        if self.operator.batches_results and not (self.fires_runs and converter.keeps_bytes):
+            # A shortcut's early results are checked only by ``sink_accepts`` too, and inherit no headers.
+            self.consumes_runs = False
+        self.parser: Final = ColumnParser.of(self.operator.run_fields, work)
+        """Parses records for ``Operator.consume_run``, or is None if they cannot be parsed in bulk."""
+
+    def update_limits(self, now_ms: int, record_bytes_max: int) -> None:
+        """Take note of the worker's clock, and of the current size limit of the state topic."""
+        self.now_ms = now_ms
+        self.bytes_max = record_bytes_max - RECORD_OVERHEAD_BYTES
+        if self._event_time is not None and self._event_time.lateness_ms is not None:
+            self.time_max = now_ms + AHEAD_MS
+
+    def warn_if_slow(self, part: PartitionState) -> None:
+        """Log once why the operator is avoidably slow, if it is."""
+        if self._has_checked_speed:
+            return
+        self._has_checked_speed = True
+        warning = self.operator.slowness(part.version)
+        if warning is not None:
+            log.warning("group %s: %s", self.work.group, warning)
+
+    # -- records ---------------------------------------------------------------------------------------------
+
+    def time_of(self, record: Record) -> int:
+        """Return a record's event time, or NEVER if it has none and ``where`` drops it. This may run user
+        code.
+        """
+        try:
+            return self._extract_time(record)
+        except Exception:
+            # If the filter fails too, the record is judged by the error about its time.
+            with suppress(Exception):
+                if self._where is not None and not self._where(self.deserialized(record)):
+                    return NEVER
+            raise
+
+    def _extract_time(self, record: Record) -> int:
+        extract = None if self._event_time is None else self._event_time.timestamp
+        if extract is None or record.topic in self._regrouped:
+            return record.timestamp_ms
+        if record.value is None and isinstance(extract, TimeField) and self._is_table(record.topic):
+            # A tombstone has no value from which to read the time field. Use its timestamp, so that it can
+            # still delete its row from the join's table.
+            return record.timestamp_ms
+        given = self.deserialized(record)
+        try:
+            at = index(extract(given))
+        except InvalidField as error:
+            if record.timestamp_ms == 0 and self._is_table(record.topic):
+                # In a join's table, the timestamp 0 marks a row that is valid for all times, so that row
+                # needs no time field.
+                return 0
+            if self._is_table(record.topic):
+                error.hint = (
+                    "load a table without times with "
+                    f"{shell_command('raftlog produce --timestamp 0', cluster=UNKNOWN_CLUSTER)} or "
+                    "timestamp_ms=0"
+                )
+            # Do not pass ``is_proven=True``, which would dead-letter the record at once. The time field may
+            # be missing because the producer has renamed it, and then every later record would be
+            # dead-lettered too.
+            blame(error, "timestamp")
+            raise
+        except Exception as error:  # noqa: BLE001  the timestamp function is user code, and may raise anything
+            at = self._extract_again(extract, record, error)
+        if self._last_timed is None and (doubt := timestamp_unit_warning(at)):
+            log.warning("group %s: the timestamp function's result %s", self.work.group, doubt)
+        self._last_timed = record
+        return at
+
+    def _is_table(self, topic: str) -> bool:
+        position = self.operator.table_input
+        return self.work.feeds_table or (position is not None and topic == self.work.source[position])
+
+    def _extract_again(self, extract: Callable[[Record], int], record: Record, first: Exception) -> int:
+        """Retry a timestamp function that has raised, and return the event time. Raise its error if it keeps
+        failing.
+        """
+        retries = 0 if retry_signal(first) else self._converter.rechecks
+        outcome, is_proven = recheck(
+            lambda each: index(extract(self.deserialized(each))), record, first, self._last_timed, retries
+        )
+        if type(outcome) is not Raised:
+            return index(outcome)
+        blame(outcome.error, "timestamp", is_proven=is_proven)
+        raise outcome.error
+
+    def time_error(self, at: int, *, is_regrouped: bool) -> InvalidRecord | None:
+        """Return the reason why no record can have this time, or None if the time is valid."""
+        # Allow future times in records from an earlier stage. With until="drain", that stage emits the
+        # results of windows that end in the future.
+        if 0 <= at <= (FOREVER - 1 if is_regrouped else self.time_max):
+            return None
+        problem = "is negative" if at < 0 else "is more than a minute ahead of the worker's clock"
+        return InvalidRecord(f"the record's time {at} {problem}")
+
+    def call(self, part: PartitionState, record: Record, at: int | None = None) -> Effect:
+        """Return the effect of a timer, or of a record whose event time is ``at`` or else its timestamp."""
+        scope = Scope(part, record.key or b"", self.bytes_max, self.deserialized, self._outputs_of)
+        if type(record) is TimerRecord:
+            effect = self._effect_of(self._on_timer(scope, record), record)
+        else:
+            if at is not None and at != record.timestamp_ms:
+                record = msgspec.structs.replace(record, timestamp_ms=at)
+            if (made := self.operator.on_record(scope, record)) is None:
+                return scope
+            if type(made) is bytes and self._keeps_bytes and self.sink_accepts(made, record.key):
+                scope.value = made
+                return scope
+            if made is LATE:
+                effect = Effect()
+                effect.changes, effect.ran_user_code = None, False
+                return effect
+            effect = self._effect_of(made, record)
+        effect.changes, effect.ran_user_code = scope.changes, scope.ran_user_code
+        return effect
+
+    def scope(self, part: PartitionState, key: bytes | None, bytes_max: int = sys.maxsize) -> Scope:
+        """Return a key's state for one call of the operator."""
+        return Scope(part, key or b"", bytes_max, self.deserialized, self._outputs_of)
+
+    def _on_timer(self, scope: Scope, timer: TimerRecord) -> Any:
+        if timer.slot == RETRIED_SLOT:
+            return self.operator.on_retried_window(scope, timer.value or b"")
+        made = self.operator.on_timer(scope, timer.slot, timer.timestamp_ms)
+        if (address := address_of(scope.key, timer.slot)) not in scope.changes:
+            value = scope.get(timer.slot)
+            scope.changes[address] = None if value is None else b" " + value
+        return made
+
+    def _effect_of(self, made: Any, record: Record) -> Effect:
+        if made is None:
+            return Effect()
+        if type(made) is Effect:
+            return made
+        if type(made) is bytes and self._converter.keeps_bytes:  # the usual case, so it takes a shortcut
+            time = None if self._event_time is None else record.timestamp_ms
+            return Effect((Output(made, record.key, None, (), None, time),))
+        outputs = self._converter.outputs_of(made, record)
+        if self._event_time is None:
+            return Effect(outputs)
+        at = record.timestamp_ms
+        return Effect(
+            Output(each.value, each.key, each.topic, each.headers, each.partition, at)
+            if each.timestamp_ms is None
+            else each
+            for each in outputs
+        )
+
+    def checked(self, effect: Effect, _record: Record) -> list[Output]:
+        """Return the effect if the log will accept its outputs."""
+        return self._check(effect) if effect else effect
+
+    # -- timers and housekeeping -----------------------------------------------------------------------------
+
+    def timer_record(self, part: PartitionState, at: int, address: bytes) -> TimerRecord:
+        """Return the record that stands for an entry's timer. It has no value."""
+        key, slot = split_address(address) if self._has_slots else (address[1:], MAIN)
+        return part.timer_record(at, key, slot)
+
+    def with_value(self, part: PartitionState, timer: TimerRecord) -> TimerRecord:
+        """Return a timer's record with the stored state as its value, and with a header that names the kind
+        of timer.
+
+        Both are needed if the timer fails and is dead-lettered.
+        """
+        scope = self.scope(part, timer.key)
+        value = None if scope.get(timer.slot) is None else self.operator.failed_timer_value(scope, timer.slot)
+        return msgspec.structs.replace(
+            timer, value=value, headers=((TIMER_HEADER, self.operator.timer_kind),)
+        )
+
+    def after_failed_timer(self, part: PartitionState, timer: TimerRecord) -> dict[bytes, bytes | None]:
+        """Return the changes that dispose of a timer which has become a dead letter."""
+        scope = self.scope(part, timer.key)
+        self.operator.on_failed_timer(scope, timer.slot)
+        return scope.changes
+
+    def converted(self, part: PartitionState, key: bytes) -> dict[bytes, bytes | None]:
+        """Return the changes that bring a key from the old format to the new one."""
+        scope = self.scope(part, key)
+        self.operator.convert(scope)
+        return scope.changes

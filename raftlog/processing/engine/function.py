@@ -1,0 +1,166 @@
+"""The operators that call the user's function, with or without state."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from operator import index
+from typing import TYPE_CHECKING, Any, Final
+
+from raftlog.client.work.work import Work
+from raftlog.processing.calling.regroup_functions import CopyRecord
+from raftlog.processing.engine.copying import copy_run
+from raftlog.processing.engine.operator import LATE, Operator, Scope
+from raftlog.processing.event_time.partition import PartitionState
+from raftlog.processing.state import values
+from raftlog.processing.state.layout import KEY_PREFIX, MAIN, NEW_FORMAT, OLD_FORMAT
+from raftlog.record.fields import Field
+from raftlog.record.state_records import NO_STATE as NO_STATE
+from raftlog.record.types import Record
+from raftlog.stateful import FOREVER, NEVER, KeyState, State
+
+if TYPE_CHECKING:
+    from raftlog.processing.engine.step import Step
+
+FUNCTION: Final = "function"
+"""The identity of a user's function with state. raftlog cannot tell one such function from another."""
+
+
+class PlainFunction(Operator):
+    """Calls a function that has event time but no state.
+
+    Args:
+        forwards: whether the outputs go to another stage. If so, late records are processed too, because only
+            the next stage knows whether a record is too late for its windows.
+    """
+
+    identity = NO_STATE
+    advances_first = True
+    timers_have_outputs = False
+
+    def __init__(self, function: Callable[..., Any], *, forwards: bool) -> None:
+        self._function = function
+        self._forwards = forwards
+
+    def on_record(self, scope: Scope, record: Record) -> Any:
+        """Call the function, unless the record is late."""
+        if type(self._function) is CopyRecord:
+            return self._function(record, scope.deserialized)
+        if not self._forwards and _is_late(scope, record):
+            return LATE
+        return self._function(scope.deserialized(record))
+
+    @property
+    def run_fields(self) -> Sequence[Field] | None:
+        """The fields of the new key, if the function is a ``regroup`` by fields."""
+        if isinstance(self._function, CopyRecord) and self._function.fields:
+            return self._function.fields
+        return None
+
+    def consume_run(self, step: Step, part: PartitionState) -> bool:
+        """Rekey a run of records for a ``regroup`` by fields."""
+        return copy_run(step, part)
+
+    def on_timer(self, scope: Scope, slot: bytes, at: int) -> None:
+        """Ignore a timer that an earlier function with state has left."""
+        scope.ran_user_code = False
+
+    def adopts(self, value: bytes) -> bool:
+        """Return True, because the function reads no values."""
+        return True
+
+
+class KeyedFunction(Operator):
+    """Calls a function with a :class:`KeyState`, which is a decoded copy of the key's main entry.
+
+    Args:
+        function: the user's function.
+        state: the setting ``state``.
+        has_event_time: whether records can be late.
+    """
+
+    identity = FUNCTION
+    advances_first = True
+
+    def __init__(self, function: Callable[..., Any], state: State, *, has_event_time: bool) -> None:
+        self.timers_have_outputs = state.on_timer is not None
+        self._function = function
+        self._on_timer = state.on_timer
+        self._serdes = {each: values.serde_for(state.serde, each) for each in (OLD_FORMAT, NEW_FORMAT)}
+        self._decode = self._serdes[NEW_FORMAT].deserialize
+        self._has_event_time = has_event_time
+
+    def on_record(self, scope: Scope, record: Record) -> Any:
+        """Call the function, unless the record is late, and store the state that it leaves."""
+        if self._has_event_time and _is_late(scope, record):
+            return LATE
+        value = old_timer = None
+        if (entry := scope.part.store.entries.get(KEY_PREFIX + scope.key)) is not None:
+            digits, space, data = entry.partition(b" ")
+            value = self._decode(data) if space else None
+            old_timer = int(digits) if digits else None
+        state = KeyState(value, old_timer, scope.watermark)
+        # A generator changes the state only while its outputs are collected.
+        made = self._function(scope.deserialized(record), state)
+        effect = made if made is None or type(made) is bytes else scope.outputs_of(made, record)
+        if (timer := state.timer_ms) is not None and timer != old_timer:
+            timer = index(timer)
+            if scope.watermark == NEVER and timer < NEVER // 2:  # relative to a watermark that is missing
+                timer += record.timestamp_ms - NEVER
+            timer = _not_yet_due(timer, scope)
+        self._store(scope, state.value, timer)
+        return effect
+
+    def on_timer(self, scope: Scope, slot: bytes, at: int) -> Any:
+        """Call ``on_timer``, or delete the key if there is no such function."""
+        if self._on_timer is None:
+            scope.delete(MAIN)
+            scope.ran_user_code = False
+            return None
+        data = scope.get(MAIN)
+        state = KeyState(None if data is None else self._decode(data), None, scope.watermark, at)
+        effect = scope.outputs_of(self._on_timer(scope.key, state), scope.part.timer_record(at, scope.key))
+        if (timer := state.timer_ms) is not None:
+            timer = index(timer)
+            # A later timer keeps its time, so that a periodic timer catches up. In a drain it would never
+            # finish, so there it stops at the time of the newest record.
+            if timer <= at or timer > (scope.part.newest if scope.watermark == FOREVER else FOREVER):
+                timer = _not_yet_due(timer, scope)
+        self._store(scope, state.value, timer)
+        return effect
+
+    def _store(self, scope: Scope, value: Any, timer: int | None) -> None:
+        serde = self._serdes[
+            min(scope.part.version, NEW_FORMAT)
+        ]  # later formats store values in the same way
+        scope.put(MAIN, None if value is None else serde.serialize(value), timer)
+
+    def on_failed_timer(self, scope: Scope, slot: bytes) -> None:
+        """Clear the timer, and keep the value."""
+        scope.put(MAIN, scope.get(MAIN))
+
+    def adopts(self, value: bytes) -> bool:
+        """Return True, because only the function knows its values."""
+        return True
+
+
+def operator_for(work: Work, function: Callable[..., Any]) -> Operator:
+    """Return the Operator that runs ``fn`` in a stage with state or event time.
+
+    A window or a join already is an Operator. A plain function is wrapped in one.
+    """
+    if isinstance(function, Operator):
+        return function
+    time = work.config.event_time
+    if work.config.state is None:
+        return PlainFunction(function, forwards=time is not None and time.forward)
+    return KeyedFunction(function, work.config.state, has_event_time=time is not None)
+
+
+def _is_late(scope: Scope, record: Record) -> bool:
+    at = record.timestamp_ms
+    return at < scope.watermark or at < scope.part.input_of(record.topic).clock.watermark
+
+
+def _not_yet_due(timer: int, scope: Scope) -> int:
+    """Move a past timer to the watermark, where it fires only at the next advance, and so cannot loop."""
+    return min(max(timer, scope.watermark, 0), FOREVER)

@@ -1,0 +1,283 @@
+"""The interface between the engine and what it runs: the user's function, a window or a join."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from bisect import bisect_left
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Final, Protocol
+
+from raftlog.client.work.runner import Raised
+from raftlog.client.work.work import Output, Work
+from raftlog.errors import InvalidRecord, RecordTooLarge
+from raftlog.processing.event_time.partition import PartitionState
+from raftlog.processing.state.layout import NEW_FORMAT, address_of, timer_of, value_of
+from raftlog.processing.state.store import Store
+from raftlog.record.fields import Field
+from raftlog.record.types import Record
+from raftlog.stateful import KeyState, State
+
+if TYPE_CHECKING:
+    from raftlog.processing.engine.step import Step
+
+LATE: Final = object()
+"""What :meth:`Operator.on_record` returns for a record that comes too late."""
+
+
+def entry_too_large(size: int, bytes_max: int) -> RecordTooLarge:
+    """Build the error for an entry that does not fit in a record of the state topic."""
+    return RecordTooLarge(
+        f"the key and its state have {size} bytes, but the limit is {bytes_max}",
+        hint="keep less for each key, or raise max_message_bytes of the state topic",
+    )
+
+
+class Effect(list[Output]):
+    """The outputs of a call, together with the entries that it changes."""
+
+    __slots__ = ("changes", "ran_user_code")
+    ran_user_code: bool
+    changes: dict[bytes, bytes | None] | None
+    """The new entry of each address, or None if the record was late."""
+    value: bytes | None = None
+    """Plain bytes that stand for the call's only output, as in ``Item.value``."""
+
+
+class Scope(Effect):
+    """The state of one key during one call.
+
+    Reads return the state as it was before the call. Writes are collected in ``changes``, which the engine
+    applies only if the call succeeds and is not a trial. A call without outputs returns it as its effect.
+    """
+
+    __slots__ = ("bytes_max", "deserialized", "key", "outputs_of", "part", "value", "watermark")
+    changes: dict[bytes, bytes | None]
+
+    def __init__(
+        self,
+        part: PartitionState,
+        key: bytes,
+        bytes_max: int,
+        deserialized: Callable[[Record], Record],
+        outputs_of: Callable[[Any, Record], Effect],
+    ) -> None:
+        self.part: Final = part
+        self.key: Final = key
+        self.watermark: Final = part.watermark
+        """All timers before this time have fired. Flink's watermark is one millisecond lower."""
+        self.deserialized: Final = deserialized
+        """Applies ``value_deserializer`` to a record."""
+        self.outputs_of: Final = outputs_of
+        """Converts what user code has returned for a record. An operator may return the result as it is."""
+        self.ran_user_code = True
+        """Whether a success of this call shows the failure policy that the user's code works."""
+        self.changes = {}
+        self.value = None
+        self.bytes_max = bytes_max
+
+    def get(self, slot: bytes) -> bytes | None:
+        """Return the value of an entry, or None if it has none."""
+        return value_of(self.part.store.entries.get(address_of(self.key, slot)))
+
+    def timer(self, slot: bytes) -> int | None:
+        """Return the timer of an entry, or None if it has none."""
+        return timer_of(self.part.store.entries.get(address_of(self.key, slot)))
+
+    def slots(
+        self, start: bytes = b"", stop: bytes | None = None, *, reverse: bool = False
+    ) -> Iterator[bytes]:
+        """Yield the key's slots from ``start`` up to but excluding ``stop``. This needs ``is_ordered``."""
+        slots = self.part.store.slots_of(self.key)
+        positions = range(bisect_left(slots, start), len(slots) if stop is None else bisect_left(slots, stop))
+        return map(slots.__getitem__, reversed(positions) if reverse else positions)
+
+    def put(self, slot: bytes, value: bytes | None, timer: int | None = None) -> None:
+        """Replace an entry's value and its timer. An entry with neither is deleted.
+
+        Raises:
+            RecordTooLarge: the entry does not fit in a record of the state topic.
+        """
+        if timer is None:
+            entry = b"" if value is None else b" " + value
+        else:
+            entry = b"%d" % timer if value is None else b"%d %s" % (timer, value)
+        self.put_entry(address_of(self.key, slot), entry)
+
+    def put_entry(self, address: bytes, entry: bytes) -> None:
+        """Do the same as :meth:`put` for an address and an entry that are already encoded."""
+        if len(entry) + len(address) > self.bytes_max:
+            raise entry_too_large(len(entry) + len(address), self.bytes_max)
+        self.changes[address] = entry or None
+
+    def delete(self, slot: bytes) -> None:
+        """Delete an entry and its timer."""
+        self.changes[address_of(self.key, slot)] = None
+
+
+class EntryCache(Protocol):
+    """Keeps parts of large entries decoded between the calls of a step. See ``held_sets``."""
+
+    def hold(self, store: Store, key: bytes, at: int) -> None:
+        """Take over the large parts of the entries that the call for a record will read."""
+
+    def size_error(self, effect: Effect | Raised, bytes_max: int) -> RecordTooLarge | None:
+        """Return an error if a call has made an entry too large, counting its cached parts."""
+
+    def write_back(self) -> None:
+        """Make the entries whole again."""
+
+
+class Operator(ABC):
+    """Turns the records and timers of a key into outputs and changes of its entries.
+
+    An operator keeps nothing between calls except through the :class:`Scope`, because any call may be
+    repeated or discarded. Its methods return what the function of ``log.process`` may return.
+
+    :meth:`on_record` and :meth:`on_timer` define what an operator does. It may also have *shortcuts*,
+    :meth:`consume_run` and :meth:`fire_run`, which process a *run* of consecutive records or timers faster.
+    A shortcut changes the partition itself, and adds its items to the step. It must commit the same bytes as
+    one call for each record and timer, and stops before anything unusual, which then gets such a call.
+    """
+
+    needs_new_format = False
+    """Whether the operator cannot run before ``raftlog upgrade``. Only the new format has slots."""
+    newest_format = NEW_FORMAT
+    """The format that the operator writes once the cluster's feature level allows it."""
+    is_ordered = False
+    """Whether the operator uses :meth:`Scope.slots`."""
+    output_delay_ms = 0
+    """How much older than the watermark, or than its timer, an output may be. The forwarded watermark is held
+    back by this much, so that the output is not late in the next stage.
+    """
+    advances_first = False
+    """Whether a record advances the watermark, and fires timers, before its own call and not after it."""
+    timers_have_outputs = True
+    """Whether the forwarded watermark must wait for timers."""
+    has_fixed_timers = False
+    """Whether a timer does the same at any watermark, so that one which is not yet due can be a witness."""
+    timer_kind = b"function"
+    """The value of the ``dead.timer`` header when one of this operator's timers is dead-lettered."""
+    has_window_serde: bool | None = None
+    """For a window, whether it has a serde of the user's, which changes the encoding of its entries."""
+    converts_main_entries = False
+    """Whether :meth:`convert` must be called for a key with a main entry, once the format is the new one."""
+    table_input: int | None = None
+    """The index of the source that the operator keeps as a table, with one row per key, or None. Such an
+    operator implements :meth:`delete_row` (see ``table_rebuild``).
+    """
+    batches_results = False
+    """Whether the outputs of records are early results, of which a commit writes only the latest."""
+
+    @property
+    @abstractmethod
+    def identity(self) -> str:
+        """Describes everything that gives the entries their meaning. State with another identity raises
+        ``StateMismatch``, so the text must stay the same in later releases.
+        """
+
+    def identity_for(self, sources: Sequence[str]) -> str:
+        """Return the identity to store. An operator for which the order of the sources matters adds them."""
+        return self.identity
+
+    @property
+    def state(self) -> State:
+        """The value for the setting ``state``, which marks the pipeline as keyed."""
+        return State()
+
+    def __call__(self, record: Record, state: KeyState) -> Any:
+        """Raise TypeError, because an operator is passed as ``fn`` but is not called like a function."""
+        raise TypeError(f"{self.identity} can only be passed to log.process, and cannot be called directly")
+
+    @property
+    def step_s(self) -> float:
+        """A step ends after this long, so that the results of a slow function are committed."""
+        return 1.0
+
+    @property
+    def expectations(self) -> Mapping[str, str]:
+        """Maps each event that should happen at least once, such as a join's match, to the warning to report
+        if it never does.
+
+        The operator counts the records that could have caused an event in ``part.chances``, and removes an
+        event from ``part.unseen`` when it happens.
+        """
+        return {}
+
+    @property
+    def run_fields(self) -> Sequence[Field] | None:
+        """The fields that :meth:`consume_run` reads from ``Step.columns``, or None if it reads no columns."""
+        return None
+
+    def new_cache(self) -> EntryCache | None:
+        """Return an empty cache for this thread's next calls, if the operator needs one."""
+        return None
+
+    def slowness(self, version: int) -> str | None:
+        """Return a warning if the operator is avoidably slow in a partition with this format."""
+        return None
+
+    def check(self, work: Work) -> None:  # noqa: B027  most operators accept all settings
+        """Raise ConfigError if the operator cannot run with these arguments of ``log.process``."""
+
+    @abstractmethod
+    def on_record(self, scope: Scope, record: Record) -> Any:
+        """Process a record, or return :data:`LATE`. Its timestamp is its event time, and its value is raw."""
+
+    @abstractmethod
+    def on_timer(self, scope: Scope, slot: bytes, at: int) -> Any:
+        """Process a timer. If the call does not write the entry, the engine clears the timer."""
+
+    def consume_run(self, step: Step, part: PartitionState) -> bool:
+        """Process up to ``step.count_max`` of the next records, and return whether there was at least one.
+
+        The step calls this only while no timer is due, and no record is a retried dead letter.
+        """
+        return False
+
+    def fire_run(self, step: Step, part: PartitionState) -> bool:
+        """Process up to ``step.count_max`` of the due timers, and return whether there was at least one."""
+        return False
+
+    def note_behind(self, part: PartitionState, at: int, *, is_late: bool) -> None:
+        """Count a record whose time ``at`` is behind the watermark, so that a report can name the lateness
+        that it needed. The record has not advanced the watermark yet.
+
+        Args:
+            is_late: whether the record goes to the topic for late records.
+        """
+        if is_late:
+            part.note_late(part.watermark - at, is_partly=False)
+
+    def delete_row(self, scope: Scope, tombstone: Record) -> bool:
+        """Delete the table row for a tombstone's key, and return whether such a row existed.
+
+        An implementation must not run user code.
+        """
+        return False
+
+    def on_failed_timer(self, scope: Scope, slot: bytes) -> None:
+        """Remove what a timer has failed to process for good. This must not run user code."""
+        scope.delete(slot)
+
+    def on_retried_window(self, scope: Scope, value: bytes) -> Any:
+        """Return the outputs for a dead-lettered window that the user has retried."""
+        raise InvalidRecord(f"only a window can write a retried window, but the group runs {self.identity}")
+
+    def failed_timer_value(self, scope: Scope, slot: bytes) -> bytes:
+        """Return what the dead letter of an entry's timer should hold. Changes to the scope are discarded."""
+        return self.dead_letter_value(slot, scope.get(slot) or b"")
+
+    def dead_letter_value(self, slot: bytes, value: bytes) -> bytes:
+        """Return the part of an entry's value that the dead letter of its timer should hold."""
+        return value
+
+    def adopts(self, value: bytes) -> bool:
+        """Return whether a value that release 1.1 has stored, without an identity, can be this operator's."""
+        return False
+
+    def convert(self, scope: Scope) -> None:  # noqa: B027  see converts_main_entries
+        """Move the key's main entry into slots. This must not run user code."""
+
+    def repaired(self, entry: bytes) -> bytes:
+        """Return what to load in place of a stored entry that has no timer."""
+        return entry

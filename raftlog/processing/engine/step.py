@@ -1,0 +1,545 @@
+"""Applies records and timers to keyed state. A *step* makes the calls for one batch.
+
+:meth:`Step.run` runs on the thread of the user's function, and has exclusive access to the partitions
+meanwhile. The watermark advances record by record, so the results do not depend on where one step ends and
+the next begins. A step pauses at a call that fails, and the module ``failures`` decides whether that call is
+retried or dead-lettered.
+
+``_consume`` and ``_fire`` can process any record and timer. Before each, the step lets the operator take a
+shortcut (see :class:`~.operator.Operator`), for which it has the methods in the section "for shortcuts".
+"""
+
+from __future__ import annotations
+
+from collections import Counter, deque
+from collections.abc import Callable, Container, Iterable
+from dataclasses import replace
+from functools import partial
+from itertools import chain, islice
+from operator import attrgetter
+from typing import Any, Final, NoReturn
+
+import msgspec
+
+from raftlog.client.work.dead_letters import TIMER_HEADER
+from raftlog.client.work.runner import Convert, Raised, unconverted
+from raftlog.client.work.work import Output
+from raftlog.errors import InvalidField, InvalidRecord
+from raftlog.processing.calling.call_watch import CallWatch
+from raftlog.processing.engine.call import StateCall
+from raftlog.processing.engine.columns import Columns
+from raftlog.processing.engine.early_results import keep_latest
+from raftlog.processing.engine.operator import Effect, EntryCache
+from raftlog.processing.engine.verdicts import Verdicts
+from raftlog.processing.event_time.inputs import Input
+from raftlog.processing.event_time.outliers import is_outlier
+from raftlog.processing.event_time.partition import PartitionState, TimerRecord
+from raftlog.processing.failures.evidence import Code, Success
+from raftlog.processing.item import Item
+from raftlog.processing.state.layout import KEY_PREFIX, NEW_FORMAT, forwarded_in, is_watermark
+from raftlog.processing.state.values import NeedsNewFormat
+from raftlog.record.pipeline_layout import late_topic_of
+from raftlog.record.types import Record
+from raftlog.stateful import FOREVER, NEVER
+
+_OUTPUTS: Final = attrgetter("outputs")
+_VALUE: Final = attrgetter("value")
+
+
+class _Paused(Exception):
+    """Unwinds :meth:`Step.run` when a call has failed."""
+
+
+class _Abandoned(Exception):
+    """Unwinds :meth:`Step.run` when the worker has stopped waiting for a call, such as after a timeout."""
+
+
+class Step:
+    """One step over some partitions.
+
+    Args:
+        call: calls the operator.
+        verdicts: the outcomes of calls that have failed before.
+        partitions: the partitions that have work.
+        reject: makes a dead letter of a record that cannot be passed to the operator.
+    """
+
+    def __init__(
+        self,
+        call: StateCall,
+        verdicts: Verdicts,
+        partitions: Iterable[PartitionState],
+        reject: Callable[[Item[Record], BaseException], None],
+    ) -> None:
+        config = call.work.config
+        self.items: Final[dict[PartitionState, list[Item[Record]]]] = {each: [] for each in partitions}
+        self.is_cut_short = False
+        """Set by the event loop, to make a slow step commit what it has."""
+        self.current: Item[Record]
+        """The item of the latest call."""
+        self.failure: Raised | None = None
+        """The failure at which the latest run has paused."""
+        self.successes = 0
+        """The number of calls that have succeeded in the latest run."""
+        self.call: Final = call
+        self.bulk_entries: Final = Counter[PartitionState]()
+        """For each partition, how many changed entries shortcuts have added to the next commit with items
+        that stand for many records or timers.
+        """
+        self.single_until: Final[dict[PartitionState, int]] = {}
+        """For each partition, the offset up to which :meth:`columns` offers no records. A shortcut sets it
+        after a failure that its next attempt would repeat.
+        """
+        self.fires_in_bulk = True
+        """Cleared by a shortcut that has failed to fire many timers at once, for the same reason."""
+        self._columns: dict[PartitionState, Columns] = {}
+        self._timer_successes = 0
+        self._timers_had_outputs = False
+        self._operator = call.operator
+        self._cache: EntryCache | None = None
+        self._verdicts = verdicts
+        self._reject = reject
+        self._late_topic = late_topic_of(call.work.pipeline)
+        self._has_state = config.state is not None
+        self._event_time = time = config.event_time
+        self.extracts_time: Final = time is not None and time.timestamp is not None
+        self._left = deque(self.items)
+        self._room = config.batch_records
+        self._permits = 0
+        self._converts = False
+        self._items: list[Item[Record]]
+        """The items of the partition that is being processed."""
+        self._call_in_partition: Callable[..., Effect]
+        self.watch: CallWatch
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether another run would make no call."""
+        return not self._left or self._room <= 0 or self.is_cut_short
+
+    @property
+    def is_full(self) -> bool:
+        """Whether the step has ``batch_records`` items, which suggests a backlog."""
+        return self._room <= 0
+
+    def run(self, watch: CallWatch, permits: int) -> None:
+        """Make up to this many calls, until the step is complete or a call fails. Another run continues.
+
+        Raises:
+            NeedsUpgrade: a call has stored a value that the old format cannot hold.
+        """
+        self.watch, self._permits, self.failure, self.successes = watch, permits, None, 0
+        self._timer_successes = 0
+        self._cache = self._operator.new_cache()
+        is_abandoned = False
+        try:
+            while self._left and self._run_partition(self._left[0]):
+                self._left.popleft()
+        except _Paused:
+            pass
+        except _Abandoned:
+            is_abandoned = True
+        finally:
+            # This is needed even after an error, because the work done so far is still committed.
+            if not is_abandoned:
+                self.write_back()
+
+    def write_back(self) -> None:
+        """Write the operator's cache back to the state. If :meth:`run` is abandoned in a call that hangs, the
+        caller must do this.
+        """
+        if self._cache is not None:
+            self._cache.write_back()
+
+    def success(self, known_outputs: Container[Code]) -> Success:
+        """Summarize the successful calls of the latest :meth:`run` for the failure policy.
+
+        Args:
+            known_outputs: the parts of the user's code that have produced outputs before. For these parts,
+                the items are not searched for outputs.
+        """
+        ran: list[Code] = ["timer"] if self._timer_successes else []
+        with_outputs: list[Code] = ["timer"] if self._timers_had_outputs else []
+        if self.successes > self._timer_successes:
+            ran += "function", "timestamp", "deserializer"
+            if "function" in known_outputs or self._records_had_outputs():
+                with_outputs.append("function")
+        return Success(tuple(ran), tuple(with_outputs), self.successes)
+
+    def _records_had_outputs(self) -> bool:
+        items = list(chain.from_iterable(self.items.values()))
+        # Return whether any input record has produced an output. Outputs are in ``item.value`` or in
+        # ``item.outputs``. With event time, ignore ``item.value``, because it then holds only the results of
+        # windows, which come from timers.
+        return (self._event_time is None and any(map(_VALUE, items))) or any(
+            item.kind == "record" and not item.is_dead for item in filter(_OUTPUTS, items)
+        )
+
+    def _run_partition(self, part: PartitionState) -> bool:
+        """Process a partition's timers and records, and return whether none are left."""
+        call, operator, verdicts = self.call, self._operator, self._verdicts
+        part.note_clock(call.now_ms)
+        call.warn_if_slow(part)
+        self._items = self.items[part]
+        self._converts = operator.converts_main_entries and part.version >= NEW_FORMAT
+        self._call_in_partition = partial(call.call, part)
+        consumes_runs = call.consumes_runs and not any(each.retried for each in part.inputs)
+        first_timer, has_next_record = part.store.first_timer, part.has_next_record
+        only = part.inputs[0] if len(part.inputs) == 1 else None
+        while self._room > 0 and self.successes < self._permits and not self.is_cut_short:
+            timer = first_timer(part.watermark)
+            if timer is not None:
+                if call.fires_runs and verdicts.are_all_used and operator.fire_run(self, part):
+                    continue
+                item = self._fire(part, *timer)
+            elif has_next_record():
+                may_run = consumes_runs and verdicts.are_all_used and part.watermark < FOREVER
+                if may_run and operator.consume_run(self, part):
+                    continue
+                item = self._consume(part, only or self._next_input(part))
+            else:
+                return True
+            if item is not None:
+                self._items.append(item)
+                self._room -= 1
+        return False
+
+    # -- for shortcuts ---------------------------------------------------------------------------------------
+
+    @property
+    def count_max(self) -> int:
+        """How many more records or timers the current call of :meth:`run` may process."""
+        return min(self._room, self._permits - self.successes)
+
+    def time_max(self, source: Input) -> int:
+        """Return the highest time with which an input's next record is valid, and certainly no outlier."""
+        return min(self.call.time_max, source.clock.ordinary_time_max)
+
+    def columns(self, part: PartitionState) -> tuple[Columns, int, int] | None:
+        """Return the waiting records as columns of ``Operator.run_fields``, with the start and the stop of
+        the next regular ones. Return None if the next record must be processed on its own.
+        """
+        parser, waiting = self.call.parser, part.inputs[0].waiting
+        if parser is None or waiting[0].offset <= self.single_until.get(part, -1):
+            return None
+        columns = self._columns.get(part)
+        if columns is None or waiting[0].offset > columns.records[-1].offset:
+            columns = self._columns[part] = parser.parse(list(islice(waiting, self.count_max)))
+        start = columns.position_of(waiting[0])
+        return columns, start, min(columns.next_irregular(start), start + self.count_max)
+
+    def add(self, item: Item[Record], successes: int) -> None:
+        """Add an item for which this many calls have succeeded. A successful timer must have an output."""
+        self._items.append(item)
+        self._room -= item.size
+        self.successes += successes
+        if item.kind == "timer" and successes:
+            self._timer_successes += successes
+            self._timers_had_outputs = True
+
+    def attempt(
+        self, function: Callable[[Record], Any], item: Item[Record], convert: Convert = unconverted
+    ) -> Any:
+        """Call user code for an item's record, and return its result or a ``Raised``. The function must not
+        return None.
+        """
+        self.current = item
+        # The call may be abandoned, and a later run may continue the step while this thread still hangs. The
+        # thread must not touch the step after that.
+        result = self.watch.call(function, item.record, convert)
+        if result is None:
+            raise _Abandoned
+        return result
+
+    def pause(self, failure: Raised | None) -> NoReturn:
+        """End :meth:`run`, because the call for the current item has failed, or with None was abandoned."""
+        if failure is None:
+            raise _Abandoned
+        self.failure = failure
+        raise _Paused
+
+    def time_of(self, source: Input) -> int | Raised:
+        """Return the time of an input's first record, or the failure to extract it."""
+        if not self.extracts_time or source.is_regrouped:
+            return source.waiting[0].timestamp_ms
+        if source.later_times and source.first_time is None and not source.retried:
+            source.first_time = source.later_times.pop(source.waiting[0].offset, None)
+        at = source.first_time
+        if at is None:
+            at = source.first_time = self.attempt(self.call.time_of, Item(source.waiting[0]))
+        return at
+
+    def age(self, source: Input) -> int:
+        """Return the key by which a join orders its inputs. Records without a time come first."""
+        if is_watermark(source.waiting[0]):
+            return NEVER
+        at = self.time_of(source)
+        return at if isinstance(at, int) else NEVER
+
+    def set_aside(self, part: PartitionState, item: Item[Record]) -> None:
+        """Send a late record to the topic for late records, with headers that say where it came from."""
+        record, item.kind = item.record, "late"
+        origin = {
+            "topic": record.topic,
+            "partition": record.partition,
+            "offset": record.offset,
+            "watermark": max(part.watermark, part.input_of(record.topic).clock.watermark),
+        }
+        headers = (*record.headers, *((f"late.{name}", str(each).encode()) for name, each in origin.items()))
+        item.outputs = [
+            Output(record.value, record.key, self._late_topic, headers, None, record.timestamp_ms)
+        ]
+
+    # -- records ---------------------------------------------------------------------------------------------
+
+    def _consume(self, part: PartitionState, source: Input) -> Item[Record] | None:
+        """Process an input's first record. Return None if it stays there, as when timers are due first."""
+        record = source.waiting[0]
+        item = Item(record)
+        if record.headers and (is_watermark(record) or type(record) is TimerRecord):
+            # A TimerRecord among the inputs is a dead-lettered window that the user has retried.
+            if type(record) is TimerRecord:
+                item.kind = "timer"
+                self._call_timer(part, item)
+            elif not self._accept_watermarks(part, source, item):
+                part.overrun = record
+                return None
+        elif record.key is None and self._has_state:
+            self._reject(
+                item,
+                InvalidRecord("a record needs a key to have state", hint="raftlog.regroup can give it one"),
+            )
+        elif part.watermark == FOREVER and not source.retried:
+            part.overrun = record
+            return None
+        elif self._event_time is None:
+            self._call(part, item, record.timestamp_ms)
+        elif not self._consume_timed(part, source, item):
+            return None
+        source.waiting.popleft()
+        source.first_time = None
+        if source.retried:
+            source.retried -= 1
+        else:
+            source.offset = record.offset + 1
+        return item
+
+    def _consume_timed(self, part: PartitionState, source: Input, item: Item[Record]) -> bool:
+        """Process a record with event time. Return False if it must wait for timers or for later records."""
+        at = self.time_of(source) if self.extracts_time else item.record.timestamp_ms
+        if not isinstance(at, int):
+            if not (self._adopt_verdict(part, item) or self._reject_if_witnessed(part, item, at)):
+                source.first_time, self.current = None, item
+                self.pause(at)
+            return True
+        if at == NEVER and self.extracts_time:
+            return (
+                True  # ``where`` has dropped a record without a time, which is no witness for the time field
+            )
+        if not 0 <= at <= self.call.time_max:
+            error = self.call.time_error(at, is_regrouped=source.is_regrouped)
+            if error is not None:
+                self._reject(item, error)
+                return True
+        # Retried dead letters are not in time order, so none of them is an outlier.
+        is_suspect = at > source.clock.ordinary_time_max and not source.retried
+        is_ahead = is_suspect and is_outlier(source, at, self._peek_time)
+        if is_ahead is None:
+            source.needs_successors = True
+            return False
+        if self._operator.advances_first:
+            part.note_time(source, at, is_ahead)
+            if part.store.first_timer(part.watermark) is not None:
+                return False
+            self._call(part, item, at)
+            if item.kind == "late":
+                part.note_late(max(part.watermark, source.clock.watermark) - at, is_partly=False)
+            return True
+        key = item.record.key or b""
+        if self._converts and KEY_PREFIX + key in part.store.entries:
+            self._convert(part, key)
+        if self._cache is not None:
+            self._cache.hold(part.store, key, at)
+        self._call(part, item, at)
+        if at < part.watermark and not item.is_dead:
+            if source is part.table:
+                self._report_late_row(part, item, at)
+            self._operator.note_behind(part, at, is_late=item.kind == "late")
+        part.note_time(source, at, is_ahead)
+        return True
+
+    def _reject_if_witnessed(self, part: PartitionState, item: Item[Record], failure: Raised) -> bool:
+        """Dead-letter a record with an invalid field at once, if a later record in the batch has valid
+        fields.
+
+        Return whether the record was dead-lettered. The failure policy would decide the same, but pausing the
+        batch to ask it costs as much as processing 1,000 records.
+        """
+        columns = self._columns.get(part)
+        is_invalid = item.kind == "record" and isinstance(failure.error, InvalidField)
+        if (
+            is_invalid
+            and self.call.work.waits_out_outages
+            and columns
+            and columns.has_valid_after(item.record)
+        ):
+            self._reject(item, failure.error)
+        return item.is_dead
+
+    def _peek_time(self, source: Input, record: Record) -> int | None:
+        """Return the event time of a record that is still waiting to be processed, or None if it has no valid
+        time.
+        """
+        if is_watermark(record) or (record.key is None and self._has_state):
+            return None
+        if self.extracts_time and record.offset not in source.later_times:
+            # Drop the cached event times of records that have already been processed. The fast paths that
+            # process records in bulk do not remove them, so the cache would keep growing.
+            first = source.waiting[0].offset
+            known = source.later_times = {n: at for n, at in source.later_times.items() if n > first}
+            # Cache None before calling the user's timestamp function. If that function hangs and the call is
+            # abandoned, the next attempt then does not hang on the same record again.
+            known[record.offset] = None
+            known[record.offset] = self.attempt(self.call.time_of, Item(record))
+        at = source.later_times[record.offset] if self.extracts_time else record.timestamp_ms
+        return at if isinstance(at, int) and 0 <= at <= self.call.time_max else None
+
+    def _next_input(self, part: PartitionState) -> Input:
+        """Return the input from which to take the next record, which is normally the one with the oldest
+        record.
+
+        A join's table takes priority while it is still being loaded, or has no watermark yet.
+        """
+        table = part.table
+        if (
+            table
+            and table.waiting
+            and (table.clock.load_until or (table.is_regrouped and table.clock.limit == NEVER))
+        ):
+            return table
+        return min((each for each in part.inputs if each.waiting), key=self.age)
+
+    def _accept_watermarks(self, part: PartitionState, source: Input, item: Item[Record]) -> bool:
+        """Apply the watermarks in a record from the previous stage. Return False if they show that a second
+        stage writes to the same topic.
+        """
+        item.kind = "watermark"
+        if self._event_time is not None and source.clock.lateness_ms is None:
+            try:
+                forwarded = forwarded_in(item.record)
+            except msgspec.DecodeError as error:
+                self._reject(item, error)
+                return True
+            if source.clock.has_other_writer(forwarded):
+                return False
+            part.follow_forwarded(source, forwarded, item.record.timestamp_ms)
+        return True
+
+    def _report_late_row(self, part: PartitionState, item: Item[Record], at: int) -> None:
+        """Report a late update of a join's table, if records may already have been joined without it."""
+        if any(each is not part.table and each.clock.newest >= at for each in part.inputs):
+            self.set_aside(part, item)
+
+    # -- timers ----------------------------------------------------------------------------------------------
+
+    def _fire(self, part: PartitionState, at: int, address: bytes) -> Item[Record] | None:
+        """Process a timer. Return None if its key had to be converted first, which replaces the timer."""
+        timer = self.call.timer_record(part, at, address)
+        if self._converts and self._convert(part, timer.key or b""):
+            return None
+        item: Item[Record] = Item(timer, kind="timer")
+        self._call_timer(part, item)
+        if item.is_dead:
+            if item.outputs and (letter := item.outputs[0]).headers[0][0] != TIMER_HEADER:
+                # The timer fired and deleted its state, but the producer then rejected its output, which
+                # became this dead letter. Retrying the dead letter needs that state, so copy it from the
+                # partition, to which the deletion has not been applied.
+                whole = self.call.with_value(part, timer)
+                item.outputs = [replace(letter, value=whole.value, headers=(*whole.headers, *letter.headers))]
+            self._apply(part, timer.key or b"", self.call.after_failed_timer(part, timer))
+        return item
+
+    def _call_timer(self, part: PartitionState, item: Item[Record]) -> None:
+        successes = self.successes
+        self._call(part, item, item.record.timestamp_ms)
+        if self.successes > successes:
+            self._timer_successes += 1
+            self._timers_had_outputs |= bool(item.outputs)
+
+    # -- calls -----------------------------------------------------------------------------------------------
+
+    def _adopt_verdict(self, part: PartitionState, item: Item[Record]) -> bool:
+        """Make the item a dead letter if its call was judged to be bad, and return whether it was."""
+        known = self._verdicts.take(part, item.record)
+        if known is not None and known.is_dead:
+            item.adopt_verdict(known)
+        return item.is_dead
+
+    def _call(self, part: PartitionState, item: Item[Record], at: int) -> None:
+        """Call the operator, unless the outcome of this call is known, and apply its effect."""
+        call = self.call
+        if not self._verdicts.is_empty and (known := self._verdicts.take(part, item.record)) is not None:
+            if known.is_dead:
+                item.adopt_verdict(known)
+                return
+            effect = known.outputs
+            assert isinstance(effect, Effect), "every call with state returns an Effect"
+        else:
+            self.current = item
+            function = (
+                partial(self._call_in_partition, at=at) if self.extracts_time else self._call_in_partition
+            )
+            effect = self.watch.call(function, item.record, call.checked)
+            if effect is None:  # see attempt, which is too slow for every record
+                raise _Abandoned
+            if self._cache is not None and (error := self._cache.size_error(effect, call.bytes_max)):
+                # Dead-letter the record at once, because each retry would decode the whole large entry and
+                # then fail in the same way.
+                self._reject(item, error)
+                return
+            if type(effect) is Raised:
+                if isinstance(effect.error, NeedsNewFormat):
+                    raise effect.error.error from None
+                if self._reject_if_witnessed(part, item, effect):
+                    return
+                self.pause(effect)
+            self.successes += effect.ran_user_code
+        if effect.changes is None:
+            self.set_aside(part, item)
+            return
+        if not effect:
+            item.value = effect.value
+        elif self._operator.batches_results and item.kind == "record":
+            for each in effect:
+                result = each.value, each.key, each.timestamp_ms or 0, each.headers
+                keep_latest(part, item.record.key or b"", result)
+        else:
+            item.outputs = effect
+        if self._verdicts.is_empty:
+            for address, entry in effect.changes.items():
+                part.store.put(address, entry)
+        else:
+            self._apply(part, item.record.key or b"", effect.changes)
+
+    def _apply(self, part: PartitionState, key: bytes, changes: dict[bytes, bytes | None]) -> None:
+        store = part.store
+        if not self._verdicts.is_empty and any(store.entries.get(each) != changes[each] for each in changes):
+            self._verdicts.note_changed(part, key)
+        for address, entry in changes.items():
+            store.put(address, entry)
+
+    def _convert(self, part: PartitionState, key: bytes) -> bool:
+        """Bring a key to the new format, and return whether that was necessary."""
+        if KEY_PREFIX + key not in part.store.entries:
+            return False
+        self._apply(part, key, self.call.converted(part, key))
+        return True
+
+    def failed_item(self, part: PartitionState) -> Item[Record]:
+        """Return the item at which the step has paused, ready to become a dead letter."""
+        record = self.current.record
+        if any(each.retried and each.waiting[0] is record for each in part.inputs):
+            self.current.was_judged = True
+        elif type(record) is TimerRecord:
+            self.current.record = self.call.with_value(part, record)
+        return self.current

@@ -1,0 +1,10 @@
+"""The rules by which watermarks advance, and by which a record is late.
+
+Start with ``clock``, which owns the watermark of one source partition, including its lateness. ``inputs``
+pairs each clock with the records that wait, and ``partition`` combines a partition's inputs with its state.
+``outliers`` recognizes a single record that is far ahead. ``idleness`` and ``mirrored_inputs`` decide when a
+watermark may advance without records, and ``forwarding`` when it is sent to the next stage.
+``window_bounds`` computes the windows to which a time belongs.
+
+The parts that need the state topic are ``peers``, ``drain`` and ``report`` in the package ``stateful``.
+"""

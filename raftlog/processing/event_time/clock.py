@@ -1,0 +1,336 @@
+"""The rules by which the watermark of one source partition advances. This module does no I/O.
+
+Five kinds of evidence reach an :class:`InputClock`:
+
+- A *record* advances the watermark to its time minus the lateness, unless it is an outlier (``outliers``).
+- A *lookup* that keeps finding the partition empty makes it idle, and then advances the watermark with the
+  clock (``idleness``).
+- A *break* is a period in which producers may have been unable to write: an outage of the brokers, of a
+  mirror (``mirrored_inputs``) or of the worker. It restarts the idle time, and begins a grace period.
+- *Forwarded watermarks* come from an earlier stage, and take the place of all of the above.
+- The end of a join's *table load* lets the watermark take effect.
+
+``partition`` combines the clocks of a partition's inputs.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from typing import Final
+
+from raftlog.processing.event_time.idleness import BUFFERED_MS_MAX, Lookup
+from raftlog.processing.state.layout import Forwarded, InputProgress
+from raftlog.stateful import FOREVER, NEVER
+
+JUMP_MS: Final = 3_600_000
+"""A record that is more than this far ahead of the records before it may be an outlier."""
+
+
+def highest(watermarks: Iterable[int | None]) -> int:
+    """Return the highest watermark, ignoring the infinite one that ``until="drain"`` sets."""
+    return max((each for each in watermarks if each is not None and each < FOREVER), default=NEVER)
+
+
+def combined(watermarks: Sequence[int], limits: Sequence[int], confirmed: int = FOREVER) -> int:
+    """Combine the watermarks of several inputs, or of several upstream partitions, into one.
+
+    The result is usually the lowest watermark, but idle inputs do not hold it back. If all inputs are idle,
+    the result is the highest finite watermark.
+
+    Args:
+        limits: how far each input allows the result to advance. For an active input, this is its watermark.
+            An idle input has a higher limit.
+        confirmed: the highest value to which the result may advance past an idle input.
+    """
+    return min(*limits, max(min(watermarks), min(highest(watermarks), confirmed)))
+
+
+class InputClock:
+    """The watermark of one source partition. Only the methods of this class change its attributes.
+
+    Args:
+        lateness_ms: how far the watermark stays behind the records, or None if it does not follow them.
+        idle_after_ms: the ``idle`` timeout, or None if silence does not advance this watermark.
+        bound: see :attr:`Work.silence_bound`.
+    """
+
+    def __init__(
+        self, lateness_ms: int | None, idle_after_ms: int | None, bound: Callable[[int], int] | None = None
+    ) -> None:
+        self._bound: Final = bound
+        self.lateness_ms: Final = lateness_ms
+        self._idle_after_ms: Final = idle_after_ms
+        self._watched_since_ms = NEVER
+        """Since when the worker has watched this input without a break."""
+        self.ceiling_ms = FOREVER
+        """The highest event time that may advance the watermark, which is normally FOREVER.
+
+        After an outage, a lower value holds the watermark back until producers have sent their buffered
+        records.
+        """
+        self._grace_until_ms = NEVER
+        self._grace_end: int | None = None
+        """The partition's end offset at the end of the grace period in which producers may send the records
+        that they buffered during an outage. The watermark does not advance until this offset has been
+        processed.
+        """
+
+    def restore(self, saved: InputProgress) -> None:
+        """Return to a committed state. Call this before any other method."""
+        self.watermark = saved.watermark
+        # Release 1.1 does not store ``newest``, so the watermark stands in for it. It must not replace a
+        # stored value, or silence would close one more window after each restart.
+        self.newest = saved.watermark if saved.newest == NEVER and saved.watermark < FOREVER else saved.newest
+        """The highest event time so far."""
+        self._deferred_ms = NEVER
+        """The highest event time that was capped by ``ceiling_ms``. The watermark catches up to it when the
+        cap is lifted.
+        """
+        self.quiet_since_ms = saved.quiet_since_ms
+        self._idle_ms = saved.idle_ms
+        self.load_until = saved.load_until
+        """While a join's table is being loaded, the offset that it must reach before the watermark may
+        advance. Otherwise 0.
+        """
+        self.checked_ms = FOREVER
+        """The wall-clock time at which this idle input was last found empty, or FOREVER if it is not idle.
+
+        For an input from an earlier stage, this is the oldest such time among that stage's idle partitions.
+        """
+        self._idle_limit = NEVER
+        """How far the partition's watermark may pass this input's own, because the input is idle."""
+        self.upstream: Forwarded | None = None
+        if saved.upstream is not None:
+            self.accept_forwarded(saved.upstream)
+
+    def progress(self, topic_id: str, offset: int) -> InputProgress:
+        """Return what :meth:`restore` needs, for an input that has been processed up to ``offset``."""
+        quiet = (None, 0) if self._idle_after_ms is None else (self.quiet_since_ms, self._idle_ms)
+        return InputProgress(
+            topic_id, offset, self.watermark, self.upstream, self.newest, *quiet, self.load_until
+        )
+
+    @property
+    def limit(self) -> int:
+        """The time up to which this input lets the partition's watermark advance."""
+        return NEVER if self.load_until else max(self.watermark, self._idle_limit)
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether this input has had no records for long enough to count as idle.
+
+        The value is always False for an input that is written by an earlier stage.
+        """
+        return self.lateness_ms is not None and self.limit == FOREVER
+
+    @property
+    def promised_limit(self) -> int:
+        """How far this input allows the next stage's watermark to advance.
+
+        The value must stay safe even if this stage stops now. An idle input may receive a record at any
+        moment, so its limit is based on the time at which it was last found empty.
+        """
+        if self.lateness_ms is None or not self.is_idle:
+            return self.limit
+        return max(self.watermark, self.checked_ms - self.lateness_ms)
+
+    @property
+    def highest_watermark(self) -> int:
+        """The highest watermark of this input or its upstream partitions, ignoring the infinite one that
+        ``until="drain"`` sets.
+        """
+        return highest([self.watermark, *(self.upstream.marks if self.upstream else ())])
+
+    # -- records ---------------------------------------------------------------------------------------------
+
+    @property
+    def ordinary_time_max(self) -> int:
+        """The highest time that the next record can have without being a possible outlier."""
+        # The records of a join's table are not in time order during its initial load.
+        if self.lateness_ms is None or self.load_until:
+            return FOREVER
+        return self.watermark + self.lateness_ms + JUMP_MS
+
+    def note_record(self, at: int, wall_ms: int, is_outlier: bool) -> bool:
+        """Advance the watermark for a record with the time ``at``, and return whether it has moved."""
+        if at > self.newest:
+            self.newest = at
+        if is_outlier or self.lateness_ms is None:
+            return False
+        # Cap the time at the worker's clock, so that a producer with a fast clock cannot advance the
+        # watermark and make other producers' records late.
+        if at > wall_ms:
+            at = wall_ms
+        if at > self.ceiling_ms:
+            self._deferred_ms, at = max(self._deferred_ms, at), self.ceiling_ms
+        # These lines repeat advance_to, which saves a call for each record of a window with a function.
+        watermark = at - self.lateness_ms
+        if watermark <= self.watermark:
+            return False
+        self.watermark = watermark
+        return True
+
+    def advance_to(self, watermark: int) -> bool:
+        """Raise the watermark to this value, and return whether it was lower."""
+        if has_moved := watermark > self.watermark:
+            self.watermark = watermark
+        return has_moved
+
+    def note_loaded(self) -> None:
+        """Note that a join's table has been read up to ``load_until``."""
+        self.load_until = 0
+
+    # -- runs of records -------------------------------------------------------------------------------------
+    # A shortcut processes many records before it notes any of them. These methods tell it beforehand what
+    # ``note_record`` will do, and so how far the run may go.
+
+    def watermark_after(self, at: int, wall_ms: int) -> int:
+        """Return what the watermark will be after a record with the time ``at``, which is not an outlier."""
+        if self.lateness_ms is None:
+            return self.watermark
+        return max(self.watermark, min(at, wall_ms, self.ceiling_ms) - self.lateness_ms)
+
+    def ordinary_time_max_after(self, at: int, wall_ms: int) -> int:
+        """Return what :attr:`ordinary_time_max` will be after such a record."""
+        return self.ordinary_time_max + self.watermark_after(at, wall_ms) - self.watermark
+
+    def time_reaching(self, watermark: int, wall_ms: int) -> int:
+        """Return the lowest time with which a record advances the watermark to this value, or FOREVER if no
+        record can do so at present.
+        """
+        if self.lateness_ms is None or watermark + self.lateness_ms > min(wall_ms, self.ceiling_ms):
+            return FOREVER
+        return watermark + self.lateness_ms
+
+    # -- lookups ---------------------------------------------------------------------------------------------
+
+    def note_active(self, now_ms: int) -> None:
+        """Note that the input has records, even if they cannot be read yet."""
+        self.quiet_since_ms, self._idle_ms = now_ms, 0
+        self._end_idleness()
+
+    def _end_idleness(self) -> None:
+        if self.upstream is None:
+            self._idle_limit, self.checked_ms = NEVER, FOREVER
+
+    def note_quiet(self, lookup: Lookup) -> bool:
+        """Note that a lookup has found no unread records, and return whether that must be committed.
+
+        If the input has had none for the whole ``idle`` timeout, mark it as idle and advance its watermark.
+        """
+        if self._idle_after_ms is None:
+            if self.checked_ms < FOREVER and self.has_upstream_ended:
+                # The previous stage has ended, so it no longer reports that its idle partitions are still
+                # empty. Use the time of this worker's own check of the end offset instead.
+                self.checked_ms = lookup.wall_ms
+            return False
+        is_first = self.quiet_since_ms is None
+        if self.quiet_since_ms is None:
+            self.quiet_since_ms = lookup.steady_ms
+        if lookup.steady_ms - max(self.quiet_since_ms, self._watched_since_ms) < self._idle_after_ms:
+            self._end_idleness()
+            return is_first
+        self._idle_limit, self.checked_ms = FOREVER, lookup.wall_ms
+        if NEVER < self.watermark < FOREVER:
+            # While an input is idle, its watermark advances with the clock. ``owed_ms`` is how far it still
+            # has to move: the time since the input went quiet, minus ``_idle_ms``, by which it has already
+            # been advanced. Time in which no worker checked the input counts too, because producers have
+            # since had the whole ``idle`` timeout to send any buffered records.
+            owed_ms = lookup.steady_ms - self.quiet_since_ms - self._idle_ms
+            limit = lookup.wall_ms - (self.lateness_ms or 0)
+            if self._bound is not None:
+                limit = min(limit, self._bound(self.newest))
+            step_ms = max(0, min(owed_ms, limit - self.watermark))
+            self.watermark += step_ms
+            self._idle_ms += step_ms
+        return is_first
+
+    # -- breaks ----------------------------------------------------------------------------------------------
+
+    def take_over(self, now: Lookup, *, is_break: bool) -> None:
+        """Note that a worker has loaded the partition.
+
+        Args:
+            is_break: whether the time without a worker counts as a break. The brokers may have been down
+                while the worker was, so producers may still have old records buffered.
+        """
+        if is_break:
+            break_ms = (
+                0 if self.watermark == NEVER else now.wall_ms - self.watermark - (self.lateness_ms or 0)
+            )
+            self.note_break(now.steady_ms, now.steady_ms + min(break_ms, self._idle_after_ms or 0), now)
+        if (self.quiet_since_ms or 0) + self._idle_ms > now.steady_ms:
+            # According to the stored state, the partition has been quiet until a time that is still in the
+            # future. The previous worker's clock must have been ahead, so start measuring the quiet time
+            # again.
+            self.quiet_since_ms, self._idle_ms = None, 0
+
+    def note_break(self, ended_ms: int, grace_until_ms: int, now: Lookup) -> None:
+        """Restart the idle time at ``ended_ms``, and keep the watermark where it is until all records that
+        arrive before ``grace_until_ms`` are processed. Both times are on the monotonic clock.
+
+        When an outage ends, the producers of a partition send their buffered records one after another. If
+        the watermark advanced as usual, the first producer's newest record would make the other producers'
+        older records late.
+        """
+        self._watched_since_ms = max(self._watched_since_ms, ended_ms)
+        if self.lateness_ms is not None and grace_until_ms > max(now.steady_ms, self._grace_until_ms):
+            self._grace_until_ms, self._grace_end = grace_until_ms, None
+            self.ceiling_ms = max(self.watermark + self.lateness_ms, now.wall_ms - BUFFERED_MS_MAX)
+
+    def end_grace_if_due(self, lookup: Lookup | None, end: int, processed: int) -> bool:
+        """End the grace period that follows a break, if the producers' buffered records have been processed.
+
+        The watermark is held back during that period. Return whether it has now advanced.
+
+        Args:
+            lookup: the request that has just found the end offset ``end``, if there was one.
+            processed: the offset of the first record that has not been processed.
+        """
+        if self.ceiling_ms == FOREVER:
+            return False
+        if self._grace_end is None and lookup is not None and lookup.steady_ms >= self._grace_until_ms:
+            self._grace_end = end
+        if self._grace_end is None or processed < self._grace_end:
+            return False
+        self.ceiling_ms = FOREVER
+        return self.advance_to(self._deferred_ms - (self.lateness_ms or 0))
+
+    # -- watermarks from upstream ----------------------------------------------------------------------------
+
+    def has_other_writer(self, new: Forwarded) -> bool:
+        """Return whether the watermarks in ``new`` show that two different stages write to this topic.
+
+        It does not count as a second writer if the same group has changed its sources, or if a new group with
+        the same sources has replaced the old one.
+        """
+        old = self.upstream
+        if old is None or None in (old.source, new.source):
+            return False
+        if new.group is not None and new.group in (old.group, old.former_group):
+            return new.group != old.group
+        return old.source != new.source
+
+    def accept_forwarded(self, new: Forwarded) -> None:
+        """Store the watermarks that the previous stage has sent. :meth:`follow_upstream` applies them."""
+        self.upstream = (self.upstream or Forwarded(0, {})).updated(new)
+        self._idle_limit, _ = self.upstream.slowest
+        self.checked_ms = min(self.upstream.checked.values(), default=FOREVER)
+
+    def follow_upstream(self, confirmed: int) -> None:
+        """Advance this input's watermark from those of the previous stage, once all that stage's partitions
+        have reported one.
+        """
+        if self.upstream is not None and self.upstream.watermarks:
+            marks = [NEVER if each is None else each for each in self.upstream.marks]
+            self.advance_to(combined(marks, [self._idle_limit], confirmed))
+
+    @property
+    def has_upstream_ended(self) -> bool:
+        """Whether the upstream stage has finished its last run, or is of a kind that would not say so."""
+        if (known := self.upstream) is None:
+            return self.newest > NEVER  # a forwarding stage writes watermarks with its first outputs
+        return known.source is None or (
+            known.first_missing is None
+            and all(index in known.ended or at == FOREVER for index, at in known.watermarks.items())
+        )

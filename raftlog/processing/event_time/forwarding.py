@@ -1,0 +1,120 @@
+"""Decides when a stage sends its watermarks to the next stage, and what it sends. This module does no I/O.
+
+Every partition of the next stage receives and stores what is sent. With one entry for each partition, that
+would cost the square of their number. From ``SUMMARY_LEVEL`` on, a worker therefore sends one *summary* for
+all its partitions, which lets the next stage advance exactly as far as the separate entries would.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from typing import Final
+
+from raftlog.client.work.work import Work
+from raftlog.processing.event_time.clock import highest
+from raftlog.processing.event_time.partition import PartitionState, Promise
+from raftlog.processing.state.layout import SUMMARY_LEVEL, Forwarded, Summary
+from raftlog.stateful import FOREVER
+
+FORWARD_S: Final = 1.0
+"""The minimum interval at which a worker sends watermarks to the next stage. Urgent changes, such as the end
+of idleness, are sent at once.
+"""
+
+
+def may_rest(work: Work, parts: Collection[PartitionState], partitions: int) -> bool:
+    """Return whether a worker may stop forwarding its checks once its watermarks have reached their bounds.
+
+    The next stage needs those checks as long as records may reach it from elsewhere. The worker must
+    therefore own all ``partitions`` of its stage, they must all be idle, and no other stage may read a topic
+    of the user's.
+    """
+    if work.silence_bound is None or len(parts) < partitions or not all(each.is_idle for each in parts):
+        return False
+    others = {name for stage in work.stages if stage.group != work.group for name in stage.source}
+    return others <= set(work.internal_topics)
+
+
+class Forwarder:
+    """Chooses the watermarks that one worker's transactions send to the next stage.
+
+    Args:
+        parts: the worker's partitions, by index.
+    """
+
+    def __init__(self, work: Work, parts: Mapping[int, PartitionState]) -> None:
+        self._work = work
+        self._parts = parts
+        self._forward_at = 0.0
+        self._summarised: set[int] = set()
+        """The partitions for which the last committed summary stands."""
+
+    def unsent(self, partitions: int, feature_level: int) -> dict[PartitionState, Promise]:
+        """Return the promises to send, if anything has changed since the last ones were sent. The stage has
+        this many partitions in total.
+        """
+        if (time := self._work.config.event_time) is None or not time.forward:
+            return {}
+        promises = {part: part.promise() for part in self._parts.values()}
+        changed = {part: each for part, each in promises.items() if each != part.forwarded}
+        if may_rest(self._work, promises, partitions) and _have_one_watermark(promises):
+            return {}
+        if feature_level < SUMMARY_LEVEL:
+            return changed
+        # The last summary may have the low watermark of a partition that has since moved to another worker.
+        # Unless it is replaced, the next stage keeps that watermark for the partitions that have stayed.
+        return promises if changed or self._summarised != self._parts.keys() else {}
+
+    def is_due(self, promises: Mapping[PartitionState, Promise], now: float) -> bool:
+        """Return whether the next transaction should send these promises."""
+        return now >= self._forward_at or any(part.must_forward_now(each) for part, each in promises.items())
+
+    def message(
+        self, promises: Mapping[PartitionState, Promise], partitions: int, feature_level: int
+    ) -> Forwarded:
+        """Return what to send for these promises."""
+        entries, summaries = {part.index: each for part, each in promises.items()}, {}
+        if feature_level >= SUMMARY_LEVEL and len(entries) > 1:
+            index, lowest = _lowest_of(entries)
+            mask = sum(1 << each for each in entries)
+            summaries[index] = Summary(f"{mask:x}", highest(each.watermark for each in entries.values()))
+            entries = {index: lowest}
+        return Forwarded(
+            partitions,
+            {index: each.watermark for index, each in entries.items()},
+            {index: each.idle_limit for index, each in entries.items() if each.idle_limit is not None},
+            [index for index, each in entries.items() if each.has_ended],
+            "+".join(self._work.source),
+            self._work.group,
+            checked={index: each.checked_ms for index, each in entries.items() if each.checked_ms < FOREVER},
+            idle_after_ms=max(part.idle_after_ms for part in promises),
+            summaries=summaries,
+        )
+
+    def note_committed(self, promises: Mapping[PartitionState, Promise], now: float) -> None:
+        """Note that a transaction has sent these promises."""
+        for part, each in promises.items():
+            part.forwarded = each
+        self._summarised, self._forward_at = {part.index for part in promises}, now + FORWARD_S
+
+
+def _have_one_watermark(promises: Mapping[PartitionState, Promise]) -> bool:
+    """Return whether all partitions have the same watermark, and the next stage has received it.
+
+    That stage then has no idle partition to pass, so it needs no further check, even after a restart.
+    """
+    both = [*promises.values(), *(part.forwarded for part in promises)]
+    return len({each and (each.watermark, each.has_ended) for each in both}) == 1
+
+
+def _lowest_of(promises: Mapping[int, Promise]) -> tuple[int, Promise]:
+    """Return the partition that holds the next stage back most, and a promise that all partitions keep."""
+    index = min(promises, key=lambda each: promises[each].limit)
+    marks = [each.watermark for each in promises.values() if each.watermark is not None]
+    mark, limit = min(marks) if len(marks) == len(promises) else None, promises[index].limit
+    return index, Promise(
+        mark,
+        None if limit == mark else limit,
+        all(each.has_ended or each.watermark == FOREVER for each in promises.values()),
+        min(each.checked_ms for each in promises.values()),
+    )

@@ -1,0 +1,81 @@
+"""The source partitions that feed a partition's state, and how far each has been read."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable
+from typing import Final
+
+from raftlog.client.work.runner import Raised
+from raftlog.processing.event_time.clock import InputClock
+from raftlog.processing.state.layout import InputProgress
+from raftlog.record.types import Record, TopicPartition
+
+
+class Input:
+    """The reading position and the clock of one source partition.
+
+    A join has several inputs for each partition of its state, one for each source topic.
+
+    Args:
+        is_regrouped: whether an earlier stage of the same pipeline writes the topic.
+    """
+
+    def __init__(
+        self, place: TopicPartition, saved: InputProgress, clock: InputClock, *, is_regrouped: bool
+    ) -> None:
+        self.place: Final = place
+        self.is_regrouped: Final = is_regrouped
+        self.clock: Final = clock
+        self.waiting: Final[deque[Record]] = deque()
+        self.end = 0
+        """The high watermark at the latest lookup."""
+        self.is_end_known = False
+        """Whether a lookup of the end has been applied since the partition was loaded."""
+        self.stop: int | None = None
+        """The offset at which a run with ``until`` stops reading."""
+        self.restore(saved)
+
+    def restore(self, saved: InputProgress) -> None:
+        """Return to a committed position, and drop the waiting records."""
+        self.topic_id = saved.topic_id
+        self.offset = saved.offset
+        self.clock.restore(saved)
+        self.waiting.clear()
+        self.retried = 0
+        """How many of the first waiting records are retried dead letters, which do not move the offset."""
+        self.first_time: int | Raised | None = None
+        """The time of the first waiting record, or why it has none. The value is None until it is needed."""
+        self.later_times: dict[int, int | Raised | None] = {}
+        """The event times of waiting records, by offset, that were extracted early to check for an outlier.
+        """
+        self.has_lag = False
+        self.has_unread = False
+        """Whether the partition has more records to poll, beyond those in ``waiting``."""
+        self.needs_successors = False
+        """Whether the next record's timestamp is suspiciously far ahead, and more records must be polled to
+        compare it with.
+        """
+
+    def receive(self, records: Iterable[Record], now_ms: int) -> None:
+        """Append records that have been polled."""
+        self.waiting.extend(records)
+        self.needs_successors = False
+        self.clock.note_active(now_ms)
+
+    def pass_records(self, count: int) -> None:
+        """Mark the first ``count`` waiting records as processed. None of them may be a retried dead
+        letter.
+        """
+        waiting = self.waiting
+        self.offset, self.first_time = waiting[count - 1].offset + 1, None
+        if count == len(waiting):
+            waiting.clear()
+        else:
+            for _ in range(count):
+                waiting.popleft()
+
+    def add_retried(self, records: list[Record]) -> None:
+        """Put retried dead letters ahead of the waiting records."""
+        self.waiting.extendleft(reversed(records))
+        self.retried, self.first_time = self.retried + len(records), None

@@ -1,0 +1,167 @@
+"""Prevents windows and joins from treating a partition as idle while its mirror is merely behind or down.
+
+A mirror regularly commits its *complete time*, up to which it has copied all of Kafka's records. A worker
+fetches that time before it looks up the partition's end offset, and treats the end offset as if it had been
+observed at that time.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import defaultdict
+from collections.abc import Iterable
+from typing import Final, TypeAlias
+
+from raftlog.client.cluster.cluster_client import ClusterClient
+from raftlog.client.cluster.metadata_cache import TopicView
+from raftlog.client.consumer.mirrors import fetch_notes
+from raftlog.errors import PermissionDenied
+from raftlog.processing.event_time.idleness import Lookup, Observation
+from raftlog.processing.event_time.inputs import Input
+from raftlog.record.mirror_notes import Note, mirror_group, position_after
+from raftlog.record.types import Record, TopicPartition
+
+log = logging.getLogger("raftlog.client")
+
+Notes: TypeAlias = dict[TopicPartition, Note | None]
+
+_TABLE_POLL_S: Final = 1.0
+_WARNING_S: Final = 10.0
+_DENIED_PAUSE_S: Final = 300.0
+"""After a request for a mirror's progress was denied, the worker waits this long before it tries again.
+Frequent attempts would flood the audit log.
+"""
+
+
+class Mirrors:
+    """Finds out which of a worker's source topics are mirrored from Kafka, and fetches the mirrors' progress.
+
+    A topic without a mirror costs one request, when the worker starts. The worker checks again only if it
+    reads a record that a mirror has written.
+    """
+
+    def __init__(
+        self, cluster: ClusterClient, group: str, observation: Observation, *, has_grace: bool
+    ) -> None:
+        self._watches: dict[TopicPartition, _Watch] = defaultdict(
+            lambda: _Watch(observation, has_grace=has_grace)
+        )
+        self._cluster = cluster
+        self._group = group
+        self._ordinary: set[str] = set()
+        self._with_copies: set[str] = set()
+        self._denied_until: dict[str, float] = {}
+        self._awaited: set[str] = set()
+        """The topics for which the worker has already logged that it is waiting for their mirror."""
+
+    def note_record(self, record: Record) -> None:
+        """Treat the record's topic as mirrored from now on if the record has a mirror's header."""
+        if record.topic in self._ordinary and position_after(record.headers):
+            self._ordinary.remove(record.topic)
+            self._with_copies.add(record.topic)
+
+    async def notes(self, topics: Iterable[TopicView]) -> Notes:
+        """Return the mirror's progress note for each mirrored partition of these topics. The value is None
+        for a partition whose mirror has not committed yet.
+        """
+        return {
+            TopicPartition(topic.name, view.index): notes.get(view.index)
+            for topic in topics
+            if (notes := await self._fetch(topic)) is not None
+            for view in topic.partitions
+        }
+
+    async def _fetch(self, topic: TopicView) -> dict[int, Note] | None:
+        name, now = topic.name, asyncio.get_running_loop().time()
+        if name in self._ordinary or now < self._denied_until.get(name, 0.0):
+            return None
+        try:
+            notes = await fetch_notes(self._cluster, topic)
+        except PermissionDenied as error:
+            # Brokers of release 1.3 deny this request even if the topic has no mirror. Therefore, warn only
+            # if a mirrored record has actually been seen in the topic.
+            notes = None
+            if name in self._with_copies:
+                self._denied_until[name] = now + _DENIED_PAUSE_S
+                log.warning(
+                    "group %s: records of %r may be late whenever its mirror is behind, because this user "
+                    "may not describe the mirror's group: %s",
+                    *(self._group, name, error),
+                )
+        if notes is None:
+            self._ordinary.add(name)
+        return notes
+
+    def apply(self, source: Input, notes: Notes, lookup: Lookup) -> Lookup | None:
+        """Return the time up to which an input is known to be complete, after a lookup of its end offset.
+
+        For an ordinary topic, this is the time of the lookup. For a mirrored topic, it is the time at which
+        the mirror last had all of Kafka's records, or None if the mirror has never caught up. If the mirror
+        was interrupted, also restart the input's idle timer and hold its watermark back, as after an outage.
+        """
+        if source.place not in notes:
+            return lookup
+        return self._watches[source.place].apply(source, notes[source.place], lookup)
+
+    async def wait_until_copied(self, table: TopicView, index: int) -> None:
+        """If a topic is mirrored from Kafka, wait until the mirror has caught up in partition ``index``."""
+        clock = asyncio.get_running_loop().time
+        warn_at = clock() + _WARNING_S
+        while (notes := await self._fetch(table)) is not None:
+            if index in notes and notes[index].complete_ms:
+                return
+            if clock() >= warn_at and table.name not in self._awaited:
+                self._awaited.add(table.name)
+                log.warning(
+                    "group %s: the worker is waiting until group %s has copied the whole topic from Kafka",
+                    *(self._group, mirror_group(table.name)),
+                )
+            await asyncio.sleep(_TABLE_POLL_S)
+
+
+class _Watch:
+    """Watches the progress of one mirrored partition. A period in which the mirror did not reach Kafka counts
+    as an outage.
+    """
+
+    def __init__(self, observation: Observation, *, has_grace: bool) -> None:
+        self._observation = observation
+        self._has_grace = has_grace
+        self._note: Note | None = None
+        self._due_ms = 0
+        """When the mirror's next progress note is expected, by the monotonic clock."""
+        self._overdue_ms = 0
+
+    def apply(self, source: Input, note: Note | None, lookup: Lookup) -> Lookup | None:
+        """Return ``lookup`` with its time set back to when the mirror last had all of Kafka's records.
+
+        Return None if the mirror has never caught up.
+        """
+        if note is None:
+            return None
+        previous, self._note = self._note, note
+        if previous is None:
+            self._due_ms = _dated_back(lookup, note.checked_ms).steady_ms + note.interval_ms
+        has_checked = previous is not None and note.checked_ms != previous.checked_ms
+        if previous is not None and has_checked:
+            break_ms = max(self._overdue_ms, note.unobserved_ms - previous.unobserved_ms)
+            self._due_ms, self._overdue_ms = lookup.steady_ms + note.interval_ms, 0
+        else:
+            break_ms = self._overdue_ms = lookup.steady_ms - self._due_ms
+        if break_ms > self._observation.patience_ms:
+            # The mirror has had an outage. Freeze the watermark for a while, so that the delayed records do
+            # not count as late when they arrive.
+            #
+            # ``has_checked`` means that the mirror has reported that it is back. Its records can arrive
+            # before that report, so freeze without the report too, unless this worker has a backlog. A mirror
+            # that stays down must not keep the backlog's windows open for ever.
+            has_grace = self._has_grace and (has_checked or not (source.has_lag or source.waiting))
+            grace_ms = self._observation.grace_ms(break_ms) if has_grace else 0
+            source.clock.note_break(lookup.steady_ms, lookup.steady_ms + grace_ms, lookup)
+        return _dated_back(lookup, note.complete_ms) if note.complete_ms else None
+
+
+def _dated_back(lookup: Lookup, wall_ms: int) -> Lookup:
+    age_ms = max(lookup.wall_ms - wall_ms, 0)
+    return Lookup(lookup.steady_ms - age_ms, lookup.wall_ms - age_ms)

@@ -1,0 +1,366 @@
+"""The state of one partition: its entries, its inputs and its watermark. This module does no I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Final, NamedTuple, Protocol
+
+from msgspec import UNSET
+from msgspec.structs import replace
+
+from raftlog.client.work.dead_letters import TIMER_OFFSET
+from raftlog.client.work.work import Work
+from raftlog.processing.event_time.clock import InputClock, combined, highest
+from raftlog.processing.event_time.idleness import Lookup, Sightings, SilenceBound
+from raftlog.processing.event_time.inputs import Input
+from raftlog.processing.state.layout import CONVERTED_FORMAT, NEW_FORMAT, Forwarded, InputProgress, Progress
+from raftlog.processing.state.store import Store
+from raftlog.record.time_status import LateRecords
+from raftlog.record.types import Record, TopicPartition
+from raftlog.stateful import FOREVER, NEVER
+from raftlog.util.units import CORRECTION_MS
+
+RETRIED_SLOT: Final = b"retried"
+"""A placeholder for the state slot (the name of a state entry) in a timer that emits a retried window.
+
+Such a window comes from a dead letter, so it has no real entry in the state.
+"""
+
+
+class OperatorTraits(Protocol):
+    """The parts of an :class:`~.operator.Operator` that a partition needs."""
+
+    is_ordered: bool
+    output_delay_ms: int
+    timers_have_outputs: bool
+    table_input: int | None
+
+    @property
+    def expectations(self) -> Mapping[str, str]: ...
+
+    def identity_for(self, sources: Sequence[str]) -> str: ...
+
+
+class TimerRecord(Record[bytes], frozen=True, gc=False):
+    """Stands for a timer wherever the failure policy expects a record."""
+
+    slot: bytes = b""
+
+
+class Promise(NamedTuple):
+    """What a partition tells the next stage about its future outputs. See :class:`~.layout.Forwarded`."""
+
+    watermark: int | None
+    idle_limit: int | None
+    has_ended: bool
+    checked_ms: int = FOREVER
+
+    @property
+    def limit(self) -> int:
+        """How far the partition lets the next stage advance."""
+        limit = self.watermark if self.idle_limit is None else self.idle_limit
+        assert limit is not None, "only an idle partition forwards no watermark"
+        return limit
+
+
+def _clock_for(work: Work, topic: str) -> InputClock:
+    if (time := work.config.event_time) is None or topic in work.regrouped:
+        return InputClock(None, None)
+    bound = None if work.silence_bound is None else SilenceBound(*work.silence_bound)
+    return InputClock(time.lateness_ms, time.idle_ms, bound)
+
+
+class PartitionState:
+    """The state of partition ``index``, as loaded into ``store`` and ``saved``."""
+
+    def __init__(
+        self, index: int, work: Work, operator: OperatorTraits, store: Store, saved: Progress
+    ) -> None:
+        self.index: Final = index
+        self.store: Final = store
+        self.inputs: Final = [
+            Input(
+                TopicPartition(name, index),
+                saved.inputs[name],
+                _clock_for(work, name),
+                is_regrouped=name in work.regrouped,
+            )
+            for name in work.source
+        ]
+        self.table: Final = None if operator.table_input is None else self.inputs[operator.table_input]
+        """The input that a join keeps as a table, if there is one."""
+        self.input_of: Final = {each.place.topic: each for each in self.inputs}.__getitem__
+        """Returns the input for a source topic."""
+        self.version = saved.version
+        """The format in which the partition is written."""
+        self.watermark = saved.watermark
+        self.is_changed = False
+        """Whether the next transaction must include this partition, even if it has no outputs."""
+        self.has_succeeded = False
+        """Whether the current version of the user's function has succeeded in this partition. This is tracked
+        only after the program has changed.
+        """
+        self.is_converted = False
+        """Whether the state was converted to new aggregates in memory, but has not been written back yet. See
+        ``aggregate_change``.
+        """
+        self._expected = frozenset(operator.expectations)
+        self.unseen: Final = set(self._expected).difference(saved.seen)
+        """The expected events, such as a join's first match, that have never happened in this partition."""
+        self.chances = 0
+        """The number of records that could have caused an expected event, such as a join's match, since the
+        partition was loaded. It is used to warn if that event never happens.
+        """
+        self.has_ended = False
+        """Whether a run with ``until`` has read all of its records."""
+        self.overrun: Record | None = None
+        """A record at which the worker must stop with an error, or None.
+
+        Either the record arrived after ``until="drain"`` had closed all windows, or it shows that a second
+        upstream stage writes to the same topic.
+        """
+        self.forwarded: Promise | None = None
+        """What this worker has last written to the sink."""
+        self.late: LateRecords | None = None
+        """The late records since the last commit, if there are any."""
+        self.saved = saved
+        """The progress of the last commit."""
+        self._clock_ms = FOREVER
+        self._sightings = Sightings()
+        self._confirmed = NEVER
+        """The highest value to which the watermark may advance without waiting for the idle inputs.
+
+        This is the highest watermark that had already been seen when those inputs were last found empty.
+        """
+        self._peers_watermark = NEVER
+        self._operator = operator
+        self._lateness_ms = work.lateness_ms
+        self._identity = operator.identity_for(work.source)
+        self._event_time = work.config.event_time
+
+    @classmethod
+    def empty(cls, index: int, work: Work, operator: OperatorTraits) -> PartitionState:
+        """Return a partition in the new format that has had no records."""
+        inputs = {name: InputProgress("", 0) for name in work.source}
+        saved = Progress(NEW_FORMAT, index + 1, NEVER, inputs, operator.identity_for(work.source))
+        return cls(index, work, operator, Store(is_ordered=operator.is_ordered), saved)
+
+    def timer_record(self, at: int, key: bytes, slot: bytes = b"", value: bytes | None = None) -> TimerRecord:
+        """Return the record that stands for a timer."""
+        return TimerRecord(self.inputs[0].place.topic, self.index, TIMER_OFFSET, at, key, value, (), slot)
+
+    # -- time ------------------------------------------------------------------------------------------------
+
+    @property
+    def newest(self) -> int:
+        """The highest event time so far."""
+        return max(each.clock.newest for each in self.inputs)
+
+    def note_clock(self, now_ms: int) -> None:
+        """Record the wall-clock time. Without event time, the watermark follows the clock, and so moves back
+        if the clock is corrected.
+        """
+        self._clock_ms = now_ms
+        if self._event_time is None and now_ms + CORRECTION_MS < self.watermark < FOREVER:
+            self.watermark = now_ms
+
+    def note_time(self, source: Input, at: int, is_outlier: bool = False) -> None:
+        """Advance the watermarks for a record of this input."""
+        if (clock := source.clock).note_record(at, self._clock_ms, is_outlier):
+            if len(self.inputs) > 1 or clock.load_until:
+                self.follow_inputs()
+            elif clock.watermark > self.watermark:
+                self.watermark = clock.watermark
+
+    def note_late(self, by_ms: int, *, is_partly: bool) -> None:
+        """Count a record that would have counted in full if the watermark had been ``by_ms`` lower."""
+        by_ms = 0 if self.watermark == FOREVER else by_ms  # no lateness would outlast a drain
+        lateness_ms = self._lateness_ms + by_ms if by_ms and self._lateness_ms is not None else 0
+        late = LateRecords(int(not is_partly), int(is_partly), by_ms, lateness_ms, self.idle_after_ms > 0)
+        self.late = late if self.late is None else self.late + late
+
+    def follow_inputs(self) -> None:
+        """Advance the watermark as far as the inputs allow."""
+        marks, limits = (
+            [each.clock.watermark for each in self.inputs],
+            [each.clock.limit for each in self.inputs],
+        )
+        self.watermark = max(self.watermark, combined(marks, limits, self._confirmed))
+
+    def follow_forwarded(self, source: Input, forwarded: Forwarded, written_ms: int) -> None:
+        """Apply the watermarks that the previous stage has sent in a record with the timestamp
+        ``written_ms``.
+        """
+        source.clock.accept_forwarded(forwarded)
+        # While an input is idle, a new watermark takes effect only after a later check finds that input still
+        # empty. The previous stage makes those checks, so compare them with the time at which it wrote the
+        # watermark. If we used the current time, the checks in a backlog would all seem too old.
+        self._follow_confirmed(highest(forwarded.marks), written_ms)
+
+    def follow_peers(self, watermark: int) -> None:
+        """Advance this idle partition to ``watermark``, which the group's other partitions have reached.
+
+        The change takes effect only after a later check has shown that this partition's inputs are still
+        empty.
+        """
+        self._peers_watermark = watermark
+        self._follow_confirmed(watermark, self._clock_ms)
+
+    def follow_clock(self, now_ms: int, quiet: Mapping[Input, Lookup] | None = None) -> None:
+        """Advance the watermark as time passes. With event time, this happens only if inputs are idle.
+
+        Args:
+            now_ms: the time of the wall clock.
+            quiet: the inputs that have no unread records, each with the time at which the worker requested
+                its end offset. By default, every input without buffered records counts as fully read at
+                ``now_ms``.
+        """
+        self.note_clock(now_ms)
+        if self._event_time is None:
+            self.watermark = max(self.watermark, now_ms)
+            return
+        if quiet is None:
+            quiet = dict.fromkeys(self.inputs, Lookup(now_ms, now_ms))
+        for each, lookup in quiet.items():
+            if not each.waiting:
+                self.is_changed |= each.clock.note_quiet(lookup)
+        self._follow_confirmed(max(each.clock.highest_watermark for each in self.inputs), now_ms)
+
+    def _follow_confirmed(self, seen: int, seen_ms: int) -> None:
+        """Record that the watermark ``seen`` was observed at ``seen_ms``, and advance the partition's
+        watermark.
+
+        The partition may pass its idle inputs only up to the highest watermark that was observed before those
+        inputs were last found empty.
+        """
+        if (checked_ms := self._checked_ms) == FOREVER or self.has_ended:
+            self._confirmed = FOREVER
+        else:
+            self._sightings = self._sightings.plus(seen, seen_ms, checked_ms)
+            self._confirmed = self._sightings.confirmed(checked_ms)
+        for each in self.inputs:
+            each.clock.follow_upstream(self._confirmed)
+        self.follow_inputs()
+        if self.is_idle:
+            self.watermark = max(self.watermark, min(self._peers_watermark, self._confirmed))
+        else:
+            self._peers_watermark = NEVER
+
+    @property
+    def _checked_ms(self) -> int:
+        return min(each.clock.checked_ms for each in self.inputs)
+
+    @property
+    def idle_after_ms(self) -> int:
+        """The longest ``idle`` timeout of this stage and all earlier stages, or 0 if none is set."""
+        earlier = [known.idle_after_ms for each in self.inputs if (known := each.clock.upstream) is not None]
+        return max([(self._event_time and self._event_time.idle_ms) or 0, *earlier])
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether all inputs are idle."""
+        return all(each.clock.is_idle for each in self.inputs)
+
+    def drain(self) -> None:
+        """Advance the watermark past all timers, for good."""
+        if self.watermark < FOREVER:
+            self.watermark, self.is_changed = FOREVER, True
+
+    @property
+    def is_drained(self) -> bool:
+        """Whether a drain has fired all timers."""
+        return self.watermark == FOREVER and self.store.first_timer(FOREVER) is None
+
+    def promise(self) -> Promise:
+        """Return the time before which this partition will have no more outputs, and whether it is idle."""
+        assert self._event_time is not None, "only a stage with event time forwards watermarks"
+        delay_ms = self._operator.output_delay_ms + self._event_time.hold_ms
+        # An idle partition still holds the next stage back for the outputs of its own timers.
+        timer = self.store.first_timer(FOREVER) if self._operator.timers_have_outputs else None
+        first = FOREVER if timer is None else timer[0]
+        limits = [each.clock.promised_limit for each in self.inputs]
+        mark, limit = (
+            at - delay_ms if NEVER < at < FOREVER else at
+            for at in (min(self.watermark, first), min(first, *limits))
+        )
+        if limit <= mark:
+            return Promise(mark, None, self.has_ended)
+        return Promise(None if mark == NEVER else mark, limit, self.has_ended, self._checked_ms)
+
+    def must_forward_now(self, promise: Promise) -> bool:
+        """Return whether this watermark update should be sent to the next stage at once, instead of at the
+        usual interval.
+        """
+        if promise == self.forwarded:
+            return False
+        if self.forwarded is None or self.has_ended or self.is_drained:
+            return True
+        # Report at once that an idle partition has become active. Until the next stage learns that, it
+        # advances its watermark without waiting for this partition.
+        return self.forwarded.idle_limit is not None and promise.idle_limit is None
+
+    def has_work(self) -> bool:
+        """Return whether a timer is due, or a record can be processed."""
+        return self.store.first_timer(self.watermark) is not None or self.has_next_record()
+
+    def has_next_record(self) -> bool:
+        """Return whether a record is waiting, and no other input is about to deliver an older one."""
+        inputs = self.inputs
+        if len(inputs) == 1:  # a step asks before each record, so the usual case avoids the loops below
+            return self.overrun is None and bool(inputs[0].waiting) and not inputs[0].needs_successors
+        if self.table is not None and self.table.clock.load_until:
+            # While a join's table is being loaded, read only the table. The stream's records could not be
+            # joined yet, and would pile up in the state.
+            inputs = [self.table]
+        return (
+            self.overrun is None
+            and any(each.waiting for each in inputs)
+            and not any(each.needs_successors if each.waiting else each.has_lag for each in inputs)
+        )
+
+    # -- transactions ----------------------------------------------------------------------------------------
+
+    @property
+    def needs_rewrite(self) -> bool:
+        """Whether the next transaction must write the partition's whole state, because it was converted to
+        new aggregates and has now changed.
+        """
+        entries = self.store.entries
+        return self.is_converted and any(entries.get(at) != old for at, old in self.store.undo.items())
+
+    def progress(self) -> Progress:
+        """Return the current progress. A watermark that only follows the clock is not kept."""
+        time = self._event_time
+        inputs = {each.place.topic: each.clock.progress(each.topic_id, each.offset) for each in self.inputs}
+        watermark = self.saved.watermark if time is None else self.watermark
+        is_rewritten = self.needs_rewrite
+        return replace(
+            self.saved,
+            version=max(self.version, CONVERTED_FORMAT) if is_rewritten else self.version,
+            watermark=watermark,
+            inputs=inputs,
+            identity=self.saved.identity if self.is_converted and not is_rewritten else self._identity,
+            seen=sorted(self._expected - self.unseen),
+            former=UNSET if self.has_succeeded or is_rewritten else self.saved.former,
+            is_drained=self.is_drained,
+            has_timers=self.store.first_timer(FOREVER) is not None,
+            is_idle=time is not None and time.forward and self.is_idle,
+            late=self.saved.late if self.late is None else (self.saved.late or LateRecords()) + self.late,
+        )
+
+    def note_committed(self, progress: Progress) -> None:
+        """Make the current state the one to which :meth:`roll_back` returns."""
+        self.saved, self.is_changed, self.late = progress, False, None
+        self.version = max(self.version, progress.version)
+        self.is_converted &= progress.identity != self._identity
+        self.store.clear_undo()
+
+    def roll_back(self) -> None:
+        """Return to the last committed state, including its timers and watermarks."""
+        self.store.roll_back()
+        self.watermark = self.saved.watermark
+        self.overrun, self.has_ended, self.has_succeeded = None, False, False
+        self._confirmed = self._peers_watermark = NEVER
+        self.late = None
+        for each in self.inputs:
+            each.restore(self.saved.inputs[each.place.topic])

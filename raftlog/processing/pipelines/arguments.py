@@ -1,0 +1,263 @@
+"""Validates the arguments of ``log.process``. All conflicts between settings are found here, before any
+worker starts.
+"""
+
+from __future__ import annotations
+
+import inspect
+import logging
+import uuid
+from collections.abc import Mapping, Sequence
+from typing import Any, Final
+
+from raftlog.client.work.work import Work
+from raftlog.config import FAILURES_MAX, ProcessConfig
+from raftlog.errors import ConfigError
+from raftlog.processing.calling.caller import is_async, is_callable_class
+from raftlog.processing.calling.regroup_functions import CopyRecord
+from raftlog.processing.engine.operator import Operator
+from raftlog.processing.windows.named_windows import BATCH_RECORDS, NamedWindows
+from raftlog.processing.windows.window_operators import FixedWindows, Window
+from raftlog.record.pipeline_layout import pipeline_of_stage
+from raftlog.util.names import validate_topic_name
+
+log = logging.getLogger("raftlog.client")
+
+_RESERVED: Final = frozenset(
+    {"group", "assign", "semantics", "transactional_id", "transaction_timeout_ms", "auto_commit"}
+    | {"on_assigned", "on_revoked", "on_lost", "key_serializer"}
+)
+"""The settings of the consumer and the producer that a worker must control."""
+
+
+def describe_work(
+    source: str | Sequence[str],
+    sink: str | None,
+    group: str,
+    fn: object,
+    until: str | None,
+    settings: Mapping[str, Any],
+    *,
+    actors: tuple[int, int] | None = None,
+    is_autoscaled: bool = False,
+) -> Work:
+    """Validate the arguments of ``log.process``, and return them as a :class:`Work`.
+
+    Args:
+        actors: the result of :func:`actor_range`.
+        is_autoscaled: whether ``workers`` is a pair.
+
+    Raises:
+        ConfigError, InvalidTopic.
+    """
+    if until not in (None, "end", "drain"):
+        raise ConfigError(f"until must be None, 'end' or 'drain', got {until!r}")
+    if not isinstance(group, str) or not group:
+        raise ConfigError(f"group must be a non-empty string, got {group!r}")
+    topics = (source,) if isinstance(source, str) else tuple(source)
+    for topic in (*topics, *(() if sink is None else (sink,))):
+        validate_topic_name(topic)
+    if sink in topics and until is None:
+        log.warning(
+            "group %s: the sink %r is also a source, so the group will process its own outputs", group, sink
+        )
+    settings = given = ProcessConfig.given_in(settings)
+    if (is_autoscaled or is_callable_class(fn)) and "failures_max" not in given:
+        settings = {**settings, "failures_max": FAILURES_MAX}
+    if isinstance(fn, Window | Operator):
+        if settings.get("event_time") is None or settings.get("state") is not None:
+            raise ConfigError(
+                'a window or a join requires event_time, such as raftlog.EventTime(lateness="10s"), and '
+                "brings its own state, so state= cannot be passed"
+            )
+        settings = {**settings, "state": fn.state}
+    config = ProcessConfig(**settings)
+    has_runs = isinstance(fn, NamedWindows) or (
+        isinstance(fn, CopyRecord) and fn.fields and config.is_stateful
+    )
+    if has_runs and "batch_records" not in given:
+        config = config.model_copy(update={"batch_records": BATCH_RECORDS})
+        # ``model_copy`` marks ``batch_records`` as set by the user, although we have only changed its
+        # default. Remove the mark, because it would stop the worker from combining several batches into one
+        # transaction.
+        config.model_fields_set.discard("batch_records")
+    _check_function(fn, config)
+    name = config.transactional_id or f"{(pipeline_of_stage(group) or group)[:200]}-{uuid.uuid4().hex}"
+    # These settings say exactly how many failures the caller accepts.
+    counts_retries = (
+        "retries" in given
+        or ("failures_max" in given and config.failures_max is not None)
+        or config.on_error == "raise"
+        or config.semantics == "at-most-once"
+    )
+    work = Work(
+        *(topics, sink, group, config, name, until is not None, until == "drain"),
+        waits_out_outages=not counts_retries,
+        finds_crashes=actors is not None and "failures_max" not in given,
+        lateness_ms=None if config.event_time is None else config.event_time.lateness_ms,
+        silence_bound=_silence_bound(fn, config),
+    )
+    _check_client_settings(config)
+    _check_order(work)
+    _check_stateful(fn, work, actors)
+    if isinstance(fn, Operator):
+        fn.check(work)
+    work.consumer_config()
+    work.producer_config()
+    return work
+
+
+def _silence_bound(fn: object, config: ProcessConfig) -> tuple[int, int, str | None, int] | None:
+    # A later stage may have windows of its own, which a forwarded watermark has to close too.
+    if (
+        isinstance(fn, FixedWindows)
+        and fn.is_tumbling
+        and config.event_time
+        and not config.event_time.forward
+    ):
+        return fn._size_ms, fn._offset_ms, fn._zone, 0
+    return None
+
+
+def actor_range(workers: Any) -> tuple[int, int] | None:
+    """Return the minimum and maximum number of actors, or None if the worker runs in the caller's process.
+
+    Raises:
+        ConfigError: ``workers`` is neither an integer nor a valid (min, max) pair.
+    """
+    if isinstance(workers, tuple | list):
+        if len(workers) == 2 and all(map(_is_integer, workers)):
+            minimum, maximum = map(int, workers)
+            if 0 <= minimum <= maximum > 0:
+                return minimum, maximum
+        raise ConfigError(
+            f"workers=(min, max) must be two integers with 0 <= min <= max and max >= 1, got {workers!r}"
+        )
+    if not _is_integer(workers):
+        raise ConfigError(f"workers must be a positive integer, got {workers!r}")
+    if workers < 1:
+        log.warning("workers=%d is below 1; running one worker in this process", workers)
+    return (int(workers), int(workers)) if workers > 1 else None
+
+
+def warn_if_actor_options(work: Work) -> None:
+    """Warn that ``actor_options`` has no effect on a worker in the caller's process."""
+    if work.config.actor_options:
+        log.warning(
+            "group %s: actor_options=%r is ignored, because this worker runs in the calling process: pass "
+            "workers=(1, 1) to raftlog.Log.process to run it as a Ray actor",
+            work.group,
+            work.config.actor_options,
+        )
+
+
+def _is_integer(value: object) -> bool:
+    return hasattr(value, "__index__") and not isinstance(value, bool)
+
+
+def _check_client_settings(config: ProcessConfig) -> None:
+    for name in (*config.consumer, *config.producer):
+        field = name.replace(".", "_")
+        if field in ("value_serializer", "value_deserializer"):
+            raise ConfigError(
+                f"{name} cannot be passed in the consumer or producer settings, because log.process sets it "
+                f"itself: pass {field}= to log.process"
+            )
+        if field in _RESERVED:
+            raise ConfigError(
+                f"{name} cannot be passed in the consumer or producer settings, because log.process sets it "
+                "itself"
+            )
+    # Programs that come from Kafka often turn this off, which is what log.process does anyway.
+    if str(config.consumer.get("enable.auto.commit", False)).lower() not in ("false", "0"):
+        raise ConfigError(
+            "enable.auto.commit cannot be turned on in the consumer settings, because log.process commits "
+            "the offsets itself"
+        )
+
+
+def _check_order(work: Work) -> None:
+    config = work.config
+    if config.is_stateful and (config.semantics != "exactly-once" or config.order != "partition"):
+        raise ConfigError(
+            "state and event_time require semantics='exactly-once' and order='partition', got "
+            f"{config.semantics!r} and {config.order!r}"
+        )
+    if config.order != "partition":
+        if len(work.source) != 1 or config.consumer:
+            raise ConfigError(
+                f"order={config.order!r} processes records as tasks, so it requires exactly one source "
+                "topic and does not accept consumer settings"
+            )
+        work.queue_config()
+
+
+def _check_stateful(fn: object, work: Work, actors: tuple[int, int] | None) -> None:
+    config, time = work.config, work.config.event_time
+    if work.drains and time is None:
+        raise ConfigError("until='drain' closes windows, so it requires event_time: use until='end'")
+    if time is not None and time.forward and work.sink is None:
+        raise ConfigError("EventTime(forward=True) writes watermarks to the sink, but no sink is set")
+    if not config.is_stateful:
+        return
+    if config.batch_size is not None or config.threads > 1:
+        raise ConfigError(
+            "state and event_time cannot be combined with batch_size or threads: use two stages, with a "
+            "topic between them"
+        )
+    if actors is not None and actors[0] == 0:
+        raise ConfigError(
+            f"state and event_time need a worker to fire timers, so min must be above 0, got {actors!r}"
+        )
+    if isinstance(fn, Window) and config.value_serializer is not None:
+        raise ConfigError("a window writes its results as JSON, so value_serializer cannot be passed")
+    if is_async(fn) or (config.state is not None and is_async(config.state.on_timer)):
+        raise ConfigError(
+            "state and event_time require regular functions: make async calls in a separate log.process "
+            "without event_time, with a topic between them"
+        )
+    if len(set(work.source)) < len(work.source):
+        raise ConfigError(f"the sources of a join must be different topics, got {work.source!r}")
+    consumer = work.consumer_config()
+    if len(work.source) > 1 and "assignor" in consumer.model_fields_set and consumer.assignor != "range":
+        raise ConfigError(f"a join needs the 'range' assignor, got {consumer.assignor!r}")
+
+
+def _check_function(fn: Any, config: ProcessConfig) -> None:
+    """Reject an ``fn`` that has the wrong signature, since it would fail for every record."""
+    if not callable(fn):
+        raise ConfigError(f"fn must be callable, got {fn!r}")
+    expected = "one record" if config.batch_size is None else "a list of records"
+    arguments: list[None] = [None]
+    if config.state is not None:
+        expected, arguments = "a record and its state", [None, None]
+        if (on_timer := config.state.on_timer) is not None:
+            check_signature(
+                on_timer, arguments, {}, f"on_timer={on_timer!r} cannot be called with a key and its state"
+            )
+    args, kwargs = config.fn_constructor_args, config.fn_constructor_kwargs
+    if is_callable_class(fn):
+        problem = f"fn={fn!r} cannot be constructed from fn_constructor_args and fn_constructor_kwargs"
+        check_signature(fn, args, kwargs, problem)
+        method = inspect.getattr_static(fn, "__call__")
+        if inspect.isfunction(method):
+            check_signature(method, [None, *arguments], {}, f"fn={fn!r} cannot be called with {expected}")
+    elif args or kwargs:
+        raise ConfigError(
+            "fn_constructor_args and fn_constructor_kwargs require fn to be a class that defines __call__, "
+            f"got {fn!r}"
+        )
+    else:
+        check_signature(fn, arguments, {}, f"fn={fn!r} cannot be called with {expected}")
+
+
+def check_signature(function: Any, args: Sequence[Any], kwargs: Mapping[str, Any], problem: str) -> None:
+    """Raise ConfigError, beginning with ``problem``, if the function does not accept these arguments."""
+    try:
+        signature = inspect.signature(function, follow_wrapped=False)
+    except (TypeError, ValueError):  # some C functions have no inspectable signature
+        return
+    try:
+        signature.bind(*args, **kwargs)
+    except TypeError as error:
+        raise ConfigError(f"{problem}: {error}") from None

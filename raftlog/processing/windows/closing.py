@@ -1,0 +1,173 @@
+"""The shortcuts for ``WindowOperator.on_timer``, which emit a window's result without decoding its state.
+
+If a window's aggregate is stored as plain JSON, its bytes are copied into the output as they are.
+
+Timers are grouped by their time (``timers``), so the same tumbling window of many keys closes in one step.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import TYPE_CHECKING, Final, Literal, TypeAlias
+
+import msgspec
+
+from raftlog.client.work.dead_letters import TIMER_OFFSET
+from raftlog.client.work.runner import Raised
+from raftlog.client.work.work import Output
+from raftlog.processing.aggregates.aggregates import TAG_START, result_of
+from raftlog.processing.engine.early_results import keep_latest
+from raftlog.processing.engine.step import Step
+from raftlog.processing.event_time.partition import PartitionState, TimerRecord
+from raftlog.processing.item import Item, OutputRun
+from raftlog.processing.state.layout import MAIN, SLOT_PREFIX, split_address, timer_of
+from raftlog.processing.state.store import EarlyResult
+from raftlog.processing.state.window_blocks import json_of_all, split_json
+from raftlog.record.types import Record
+
+if TYPE_CHECKING:
+    from raftlog.processing.windows.window_operators import WindowOperator
+
+_Closed: TypeAlias = tuple[bytes, bytes, bytes | None] | Literal[False]
+"""The result of closing a window: the output's value, its key, and the remaining state entry. False means
+that the shortcut does not apply, and ``on_timer`` must be called.
+"""
+
+_KEY_IN_ADDRESS: Final = slice(len(SLOT_PREFIX), -9)
+"""A window's address ends with a slot of eight bytes, and one byte for that length."""
+_OUTPUTS: Final = {
+    False: b'{"start":%d,"end":%d,"value":%s}',
+    True: b'{"start":%d,"end":%d,"value":%s,"final":true}',
+}
+"""The format of a closed window's result, depending on whether the window also has early results."""
+_encode: Final = msgspec.json.Encoder().encode
+_decode: Final = msgspec.json.Decoder().decode
+
+
+def close_all_keys(window: WindowOperator, step: Step, part: PartitionState) -> bool:
+    """Close the first due tumbling window for many keys at once, and return whether that was possible."""
+    store, due = part.store, part.store.first_timer(part.watermark)
+    assert due is not None, "the step offers timers only if one is due"
+
+    def close(addresses: list[bytes], entries: list[bytes]) -> OutputRun | None:
+        # A main entry has an earlier release's format. The addresses are sorted, so checking the prefix of
+        # the first and the last is enough.
+        if not (addresses[0].startswith(SLOT_PREFIX) and addresses[-1].startswith(SLOT_PREFIX)):
+            return None
+        found = json_of_all(entries)
+        if found is None:
+            return None
+        (start, end), aggregates = found
+        if window._is_named and TAG_START in b"".join(aggregates):
+            aggregates = [_encode(result_of(_decode(each))) for each in aggregates]
+        before, after = (_OUTPUTS[bool(window._early)] % (start, end, b"|")).split(b"|")
+        values = [before + each + after for each in aggregates]
+        keys = [each[_KEY_IN_ADDRESS] for each in addresses]
+        longest = max(map(len, values)) + max(map(len, keys))
+        if longest > step.call.output_bytes_max:
+            return None
+        return OutputRun(values, keys, [end - 1] * len(keys), [()] * len(keys), longest)
+
+    changed_before = len(store.undo)
+    run = store.delete_first_timers(step.count_max, close)
+    if run is None:
+        step.fires_in_bulk = False
+        return False
+    step.bulk_entries[part] += len(store.undo) - changed_before
+    timer = step.call.timer_record(part, *due)
+    step.add(Item(timer, outputs=run, kind="timer", size=len(run)), len(run))
+    return True
+
+
+def close_each(window: WindowOperator, step: Step, part: PartitionState) -> bool:
+    """Close the due windows one at a time, and return whether there was at least one."""
+    store, topic, accepts = part.store, part.inputs[0].place.topic, step.call.sink_accepts
+    has_closed = False
+
+    def close(_timer: Record) -> _Closed:
+        return _close(window, key, entry)
+
+    for _ in range(step.count_max):
+        due = store.first_timer(part.watermark)
+        if due is None or step.is_cut_short:
+            break
+        at, address = due
+        key, slot = split_address(address)
+        # A main entry has an earlier release's format, which only the general path can convert.
+        if slot == MAIN or not window._closes_alone(store, key, slot):
+            break
+        entry = store.entries[address]
+        timer = TimerRecord(topic, part.index, TIMER_OFFSET, at, key, None, (), slot)
+        item: Item[Record] = Item(timer, kind="timer")
+        # Copying plain JSON cannot fail or hang, so it needs no watched call.
+        closed = _close(window, key, entry, may_run_user_code=False) or step.attempt(close, item)
+        if isinstance(closed, Raised):
+            step.pause(closed)
+        if not closed:
+            break
+        value, new_key, rest = closed
+        if not accepts(value, new_key):
+            break
+        if new_key is key:
+            item.value = value
+        else:
+            item.outputs = [Output(value, new_key, timestamp_ms=at)]
+        store.replace_first_timer(window._entry_after_closing(slot, entry, rest))
+        step.add(item, 1)
+        has_closed = True
+    return has_closed
+
+
+def keep_early_results(
+    window: WindowOperator, step: Step, part: PartitionState, entries: Iterable[tuple[bytes, bytes]]
+) -> bool:
+    """Keep the early results of tumbling windows for the commit, given their addresses and new entries.
+
+    If one of the results cannot be written, keep none and return False.
+    """
+
+    def compute(_record: Record) -> list[tuple[bytes, EarlyResult]]:
+        results: list[tuple[bytes, EarlyResult]] = []
+        for address, entry in entries:
+            key = address[_KEY_IN_ADDRESS]
+            closed = _close(window, key, entry)
+            if not closed:
+                return []
+            value, new_key = closed[0].removesuffix(b"true}") + b"false}", closed[1]
+            if not step.call.sink_accepts(value, new_key):
+                return []
+            results.append((key, (value, new_key, timer_of(entry) or 0, ())))
+        return results
+
+    results = step.attempt(compute, Item(part.inputs[0].waiting[0]))
+    if type(results) is Raised or not results:
+        return False
+    for key, result in results:
+        keep_latest(part, key, result)
+    return True
+
+
+def _close(window: WindowOperator, key: bytes, entry: bytes, *, may_run_user_code: bool = True) -> _Closed:
+    """Close an entry's first window. The user's code is the window's serde, and its ``key`` function."""
+    if window._key is not None and not may_run_user_code:
+        return False
+    found = split_json(entry)
+    if found is not None:
+        (start, end), aggregate, rest = found
+        if window._is_named and aggregate.find(TAG_START) >= 0:
+            aggregate = _encode(result_of(_decode(aggregate)))
+        value = _OUTPUTS[bool(window._early)] % (start, end, aggregate)
+    elif not may_run_user_code:
+        return False
+    else:
+        found = window._codec.split_first(entry)
+        if found is None:
+            return False
+        (start, end), stored, rest = found
+        value = window._output_value(start, end, window._codec.load(stored))
+    if window._key is None:
+        return value, key, rest
+    new_key = window._output_key(key, start, end)
+    if type(new_key) is not bytes:
+        return False
+    return value, new_key, rest

@@ -1,0 +1,374 @@
+"""The shortcut that adds (*folds*) many records into windows with named aggregates at once.
+
+Each state entry is decoded and encoded only once for a whole run of records. A run must give exactly the same
+state as processing its records one at a time. It therefore ends before any record that might fail or whose
+timestamp might be an outlier. With fixed windows, it also ends after the first record that makes a timer due.
+
+A run in which a sum or an entry may become too large is discarded. The records are parsed ahead
+(``columns``), so an invalid one has its witness at once.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
+from itertools import chain
+from operator import itemgetter
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
+
+import msgspec
+
+from raftlog.processing.aggregates import held_sets
+from raftlog.processing.aggregates.aggregates import result_of
+from raftlog.processing.engine.columns import Columns
+from raftlog.processing.engine.step import Step
+from raftlog.processing.event_time.partition import PartitionState
+from raftlog.processing.item import Item
+from raftlog.processing.state.layout import SLOT_PREFIX, address_of, time_slot, timer_of
+from raftlog.processing.state.store import Store
+from raftlog.processing.state.window_blocks import (
+    Bounds,
+    bounds_in,
+    decode_windows,
+    encode_windows,
+    entry_of,
+    forms_in,
+)
+from raftlog.processing.windows.closing import keep_early_results
+from raftlog.stateful import FOREVER, NEVER
+
+if TYPE_CHECKING:
+    from raftlog.processing.windows.named_windows import NamedFixedWindows, NamedSessionWindows, NamedWindows
+
+_NUMBERS_BYTES_MAX: Final = 400
+"""An upper bound on the encoded size of the numbers in one accumulator.
+
+The size check reserves this much room, because a number may be longer midway through a batch than at its end.
+"""
+
+_Selection: TypeAlias = tuple[Sequence[bytes], Sequence[int], list[Sequence[Any]]]
+"""The keys, times and fields of the records that count in one window, in their order of arrival."""
+
+
+class SlotChanges(NamedTuple):
+    """The updated state entries of several record keys for the same group of windows."""
+
+    entries: dict[bytes, Any]
+    """The new entry of each address, or None for one that is deleted."""
+    timer: int | None
+    """The time at which the timers of all these entries fire. The value is None for hopping windows and
+    sessions, where each entry may have a different timer.
+    """
+
+
+class Folder(ABC):
+    """Folds one run of a partition's records. A subclass finds the run, and computes its changes."""
+
+    def __init__(self, window: NamedWindows, step: Step, part: PartitionState) -> None:
+        self._window = window
+        self._aggregates = window.aggregates
+        self._step = step
+        self._part = part
+        self._bytes_max = step.call.bytes_max
+        self._late: list[int] = []
+        """The positions of the run's late records."""
+        self._partly_late: list[list[int]] = []
+        """Lists with the positions of the records that miss some of their windows, but not all."""
+
+    @abstractmethod
+    def _find_run(self, columns: Columns, start: int, stop: int) -> int:
+        """Return the end of the longest run that begins at ``start``, which is at most ``stop``."""
+
+    @abstractmethod
+    def _changes(self, columns: Columns, run: slice) -> list[SlotChanges] | None:
+        """Return the changes that the run causes, or None if an entry may become too large.
+
+        Raises:
+            OverflowError: a sum has overflowed.
+            ValueError: a sum is an integer with too many digits for Python to encode.
+        """
+
+    def consume(self) -> bool:
+        """Fold as many waiting records as possible, and return whether there was at least one."""
+        step, part = self._step, self._part
+        held = held_sets.current.get() if self._aggregates.has_distinct else None
+        if held is not None and held.is_cheaper_than_folding(part.store):
+            return False
+        found = step.columns(part)
+        if found is None or part.inputs[0].clock.watermark > part.watermark:
+            return False
+        columns, start, stop = found
+        run = slice(start, self._find_run(columns, start, stop))
+        if run.stop == start:
+            return False
+        step.write_back()
+        changes = self._writable_changes(columns, run)
+        if changes is None:
+            step.single_until[part] = columns.records[run.stop - 1].offset
+            if held is not None:
+                # The sets of ``agg.distinct`` only grow, so every later run of the batch would fail too.
+                step.single_until[part] = columns.records[-1].offset
+            return False
+        if held is not None:
+            held.note_folded(part.store, chain.from_iterable(each.entries.values() for each in changes))
+        if part.unseen:
+            self._window.note_fields(part, [each[run] for each in columns.fields])
+        self._write(changes)
+        self._pass_records(columns, run)
+        return True
+
+    def _writable_changes(self, columns: Columns, run: slice) -> list[SlotChanges] | None:
+        """Return the run's changes and keep its early results. Return None if a record might fail."""
+        try:
+            changes = self._changes(columns, run)
+        except (OverflowError, ValueError):
+            return None
+        if changes is not None and self._window.batches_results:
+            entries = chain.from_iterable(each.entries.items() for each in changes)
+            if not keep_early_results(self._window, self._step, self._part, entries):
+                return None
+        return changes
+
+    def _write(self, changes: list[SlotChanges]) -> None:
+        store = self._part.store
+        changed_before = len(store.undo)
+        for entries, timer in changes:
+            if timer is not None:
+                store.update_all(timer, entries)
+            else:
+                for address, entry in entries.items():
+                    store.put(address, entry)
+        self._step.bulk_entries[self._part] += len(store.undo) - changed_before
+
+    def _pass_records(self, columns: Columns, run: slice) -> None:
+        """Advance the input and the watermark over the run, and add its items to the step."""
+        step, part, source = self._step, self._part, self._part.inputs[0]
+        # A late record is written to the late-records topic along with the watermark at which it arrived. To
+        # get that value, advance the watermark over the records up to the late one, instead of over the whole
+        # run at once.
+        late, noted = set(self._late), run.start
+        for position in sorted(chain(late, *self._partly_late)):
+            part.note_time(source, max(columns.times[noted : position + 1]))
+            self._window.note_behind(part, columns.times[position], is_late=position in late)
+            if position in late:
+                item = Item(columns.records[position])
+                step.set_aside(part, item)
+                step.add(item, 0)
+            noted = position
+        part.note_time(source, max(columns.times[noted : run.stop]))
+        source.pass_records(run.stop - run.start)
+        added = run.stop - run.start - len(late)
+        if added:
+            step.add(Item(columns.records[run.stop - 1], size=added), added)
+
+    def _has_room(
+        self, columns: Columns, old: Iterable[bytes | None], new: dict[bytes, bytes], windows: int
+    ) -> bool:
+        """Return whether entries, in each of which this many windows have changed, stay within the limit."""
+        # Only the final size of each state entry is known here, but an entry may have been larger in between,
+        # for example if it held a long string that a later record replaced. Processing the records one at a
+        # time could then exceed the size limit, and this bulk path must behave the same. So leave room for
+        # the largest value that may have been replaced.
+        replaced = (columns.value_bytes_max + _NUMBERS_BYTES_MAX) * len(self._aggregates) * windows
+        room = self._bytes_max - max(map(len, new)) - max(map(len, new.values())) - replaced
+        return room >= 0 and all(_results_bytes(each) <= room for each in old if each and len(each) > room)
+
+
+class FixedFolder(Folder):
+    """Folds a run of records during which no tumbling or hopping window closes."""
+
+    _window: NamedFixedWindows
+    _takes_late_records = True
+
+    def __init__(self, window: NamedFixedWindows, step: Step, part: PartitionState) -> None:
+        super().__init__(window, step, part)
+        self._grains: dict[int, list[int]] = {}
+        """The positions of the records, grouped by *grain*. A grain is a time interval that is so short that
+        all its timestamps belong to the same windows.
+        """
+        self._blocks: dict[bytes, dict[Bounds, list[int]]] = {}
+        """The open windows that receive records, each with its grains, grouped by the end of their address.
+        """
+
+    def _find_run(self, columns: Columns, start: int, stop: int) -> int:
+        part, call, times, grain_ms = self._part, self._step.call, columns.times, self._window.grain_ms
+        clock, time_max = part.inputs[0].clock, self._step.time_max(part.inputs[0])
+        timer = part.store.first_timer(FOREVER)
+        closing_at = FOREVER if timer is None else clock.time_reaching(timer[0] + 1, call.now_ms)
+        # Times in [low, high) take a fast path: they are valid, close no window, and belong to the same
+        # windows as the previous record.
+        low = high = 0
+        positions, watermark, noted = self._late, part.watermark, start
+        for position in range(start, stop):
+            if low <= times[position] < high:
+                positions.append(position)
+                continue
+            at = times[position]
+            if at > time_max and position > start:
+                time_max = min(call.time_max, clock.ordinary_time_max_after(times[position - 1], call.now_ms))
+            if not 0 <= at <= time_max:
+                return position
+            grain = at // grain_ms
+            if grain not in self._grains:
+                # ``_add_grain`` needs the current watermark to decide which of this record's windows are
+                # still open. For speed, the loop does not update the watermark for every record, so catch up
+                # now with the records since the last update.
+                newest, noted = max(times[noted : position + 1]), position
+                watermark = max(watermark, clock.watermark_after(newest, call.now_ms))
+                first_end = self._add_grain(grain, at, watermark)
+                closing_at = min(closing_at, clock.time_reaching(first_end, call.now_ms))
+            positions = self._grains[grain]
+            if positions is self._late and not self._takes_late_records:
+                return position
+            positions.append(position)
+            if at >= closing_at:
+                return position + 1
+            low = grain * grain_ms
+            high = min(low + grain_ms, closing_at, time_max + 1)
+        return stop
+
+    def _add_grain(self, grain: int, at: int, watermark: int) -> int:
+        """Add the time interval ``grain``, which includes the time ``at``, to each open window that contains
+        it.
+
+        Return the earliest end of those windows, or FOREVER if no window that contains the interval is open.
+        """
+        first_end, plan = FOREVER, self._window.plan(at)
+        for share in plan:
+            for bounds in share.bounds:
+                if bounds[1] > watermark:
+                    self._blocks.setdefault(share.address_end, {}).setdefault(bounds, []).append(grain)
+                    first_end = min(first_end, bounds[1])
+        self._grains[grain] = self._late if first_end == FOREVER else []
+        if plan[0].bounds[0][1] < first_end < FOREVER:
+            self._partly_late.append(self._grains[grain])
+        return first_end
+
+    def _changes(self, columns: Columns, run: slice) -> list[SlotChanges] | None:
+        changes = []
+        # Cache the records that are selected for a window, because overlapping windows often receive exactly
+        # the same records.
+        selections: dict[tuple[int, ...], _Selection] = {}
+        for address_end, grains_of in self._blocks.items():
+            added = {}
+            for bounds, listed in grains_of.items():
+                grains = tuple(listed)
+                if grains not in selections:
+                    selections[grains] = _select(columns, [self._grains[each] for each in grains])
+                added[bounds] = selections[grains]
+            different = {id(each): each[0] for each in added.values()}
+            keys = list(dict.fromkeys(chain.from_iterable(different.values())))
+            addresses = [SLOT_PREFIX + key + address_end for key in keys]
+            old = list(map(self._part.store.entries.get, addresses))
+            windows = decode_windows(keys, old)
+            for bounds, selection in added.items():
+                window = windows.setdefault(bounds, {})
+                stored = {key: window.get(key, self._aggregates.empty) for key in set(selection[0])}
+                window.update(self._aggregates.fold(stored, *selection))
+            new = dict(zip(addresses, encode_windows(keys, windows), strict=True))
+            if not self._has_room(columns, old, new, len(added)):
+                return None
+            timer = timer_of(new[addresses[0]]) if len(windows) == 1 else None
+            changes.append(SlotChanges(new, timer))
+        return changes
+
+
+def _select(columns: Columns, grains: list[list[int]]) -> _Selection:
+    positions = grains[0] if len(grains) == 1 else sorted(chain.from_iterable(grains))
+    pick: Callable[[list[Any]], Sequence[Any]]
+    if positions[-1] - positions[0] < len(positions):
+        pick = itemgetter(slice(positions[0], positions[-1] + 1))
+    else:
+        pick = itemgetter(*positions)
+    return pick(columns.keys), pick(columns.times), list(map(pick, columns.fields))
+
+
+def _results_bytes(entry: bytes) -> int:
+    return len(msgspec.json.encode(list(map(result_of, forms_in(entry)))))
+
+
+@dataclass(slots=True, eq=False)
+class _Session:
+    key: bytes
+    start: int
+    end: int
+    previous_end: int
+    """The end of the key's session before this one, or NEVER."""
+    address: bytes | None = None
+    """Where the session is stored, or None if it begins in this run."""
+
+
+class SessionFolder(Folder):
+    """Folds a run of records, each of which extends its key's latest session or begins a later one.
+
+    Sessions of different keys close all the time, so here a run continues while timers become due. That
+    changes no result, because the run ends before any record that touches a session which the watermark has
+    passed. It also ends before a record that is too old for its key's latest session, or could connect two
+    sessions.
+    """
+
+    def __init__(self, window: NamedSessionWindows, step: Step, part: PartitionState) -> None:
+        super().__init__(window, step, part)
+        self._gap_ms = window._gap_ms
+        self._sessions: list[Any] = []
+        """The session of each record."""
+
+    def _find_run(self, columns: Columns, start: int, stop: int) -> int:
+        part, gap, now_ms = self._part, self._gap_ms, self._step.call.now_ms
+        clock, time_max = part.inputs[0].clock, self._step.time_max(part.inputs[0])
+        latest: dict[bytes, _Session] = {}
+        # The watermark cannot pass ``newest``, so it need not be computed for a session that ends later.
+        newest = part.watermark
+        for position in range(start, stop):
+            key, at = columns.keys[position], columns.times[position]
+            session = latest.get(key) or _latest_session(part.store, key)
+            if session is None:
+                session = _Session(key, at, at + gap, NEVER)
+            elif at > session.end:
+                session = _Session(key, at, at + gap, session.end)
+            if not (session.previous_end < at and 0 <= at <= time_max and session.start <= at + gap):
+                return position
+            if session.end <= newest and session.end <= max(
+                part.watermark, clock.watermark_after(newest, now_ms)
+            ):
+                return position
+            if at < session.start:
+                session.start = at
+            elif at + gap > session.end:
+                session.end = at + gap
+            if at > newest:
+                newest = at
+            latest[key] = session
+            self._sessions.append(session)
+        return stop
+
+    def _changes(self, columns: Columns, run: slice) -> list[SlotChanges] | None:
+        stored = dict.fromkeys(self._sessions, self._aggregates.empty)
+        old = {}
+        for session in stored:
+            if session.address is not None:
+                old[session.address] = entry = self._part.store.entries[session.address]
+                stored[session] = forms_in(entry)[0]
+        fields = [each[run] for each in columns.fields]
+        folded: Any = self._aggregates.fold(stored, self._sessions, columns.times[run], fields)
+        new = {
+            address_of(each.key, time_slot(each.end)): entry_of(
+                each.end - 1, [(each.start, each.end)], [form]
+            )
+            for each, form in folded.items()
+        }
+        if not self._has_room(columns, old.values(), new, 1):
+            return None
+        # A session's address contains its end, so a session that has grown leaves its old address.
+        return [SlotChanges(dict.fromkeys(old.keys() - new.keys()) | new, None)]
+
+
+def _latest_session(store: Store, key: bytes) -> _Session | None:
+    slots = store.slots_of(key)
+    if not slots:
+        return None
+    address = address_of(key, slots[-1])
+    ((start, end),) = bounds_in(store.entries[address])
+    previous_end = int.from_bytes(slots[-2]) if len(slots) > 1 else NEVER
+    return _Session(key, start, end, previous_end, address)

@@ -1,0 +1,93 @@
+"""The shortcut for the records of a tumbling window that cannot be folded, such as one with a function.
+
+It still calls ``add`` for each record, but works on the window's entry directly, without a ``Scope``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from raftlog.processing.engine.operator import entry_too_large
+from raftlog.processing.engine.step import Step
+from raftlog.processing.event_time.partition import PartitionState
+from raftlog.processing.item import Item
+from raftlog.processing.state import values
+from raftlog.processing.state.layout import KEY_PREFIX, NEW_FORMAT, SLOT_PREFIX, is_watermark
+from raftlog.processing.windows.closing import keep_early_results
+from raftlog.record.types import Record
+from raftlog.stateful import FOREVER
+
+if TYPE_CHECKING:
+    from raftlog.processing.windows.window_operators import FixedWindows
+
+
+def update_each(
+    window: FixedWindows, step: Step, part: PartitionState, declines: Callable[[bytes], bool] | None = None
+) -> bool:
+    """Add the next records to their windows until a timer is due. Return whether there was at least one.
+
+    Args:
+        declines: returns whether an existing entry needs the general path.
+    """
+    if window._early is True or not window._is_json or part.version < NEW_FORMAT or len(part.inputs) > 1:
+        return False
+    source, store, call = part.inputs[0], part.store, step.call
+    waiting, entries, count_before = source.waiting, store.entries, len(source.waiting)
+    timer = store.first_timer(FOREVER)
+    due_at = FOREVER if timer is None else timer[0]
+    time_max, is_early = step.time_max(source), window.batches_results
+    start = end = 0
+
+    def add_deserialized(aggregate: Any, record: Record) -> Any:
+        return window._add(aggregate, call.deserialized(record))
+
+    def encode(aggregate: Any, _record: Record) -> Any:
+        entry = entry_start + window._encode_list([aggregate])
+        if len(entry) + len(address) > call.bytes_max:
+            raise entry_too_large(len(entry) + len(address), call.bytes_max)
+        return entry
+
+    add = window._add if call.work.config.value_deserializer is None else add_deserialized
+    for _ in range(min(len(waiting), step.count_max)):
+        record = waiting[0]
+        if record.key is None or (record.headers and is_watermark(record)):
+            break
+        at = step.time_of(source) if step.extracts_time else record.timestamp_ms
+        if type(at) is not int or not 0 <= at <= time_max:
+            break
+        if not start <= at < end:
+            _, bounds, address_end, entry_start = window.plan(at)[0]
+            start, end = bounds[0]
+        address = SLOT_PREFIX + record.key + address_end
+        # No timer is due, so a window that still has an entry is open.
+        old = entries.get(address)
+        if old is None:
+            # The record may be late, or its key's state may be in an earlier release's format.
+            if end <= part.watermark or KEY_PREFIX + record.key in entries:
+                break
+            aggregate, due_at = window._new_aggregate(), min(due_at, end - 1)
+        elif not old.startswith(entry_start) or (declines is not None and declines(old)):
+            break
+        else:
+            aggregate = values.decode(old.removeprefix(entry_start))[0]
+        item = step.current = Item(record)
+        if at != record.timestamp_ms:
+            record = msgspec.structs.replace(record, timestamp_ms=at)
+        # ``step.attempt`` would cost another call for each record.
+        entry = step.watch.call(partial(add, aggregate), record, encode)
+        if type(entry) is not bytes:
+            step.pause(entry)
+        if is_early and not keep_early_results(window, step, part, [(address, entry)]):
+            break
+        store.update(address, entry)
+        part.note_time(source, at)
+        waiting.popleft()
+        source.first_time, source.offset = None, record.offset + 1
+        step.add(item, 1)
+        if part.watermark > due_at or step.is_cut_short:
+            break
+    return len(waiting) < count_before

@@ -1,0 +1,587 @@
+"""The implementation of ``raftlog.windows``: adds records to a key's open windows, and closes them."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from bisect import insort
+from collections.abc import Callable
+from functools import cached_property, partial
+from itertools import groupby
+from math import gcd
+from typing import Any, Final, Literal, NamedTuple, TypeAlias
+
+import msgspec
+
+from raftlog import serde as serdes
+from raftlog.client.work.work import Output
+from raftlog.compat.former_paths import pickled_under, pickled_under_original_path, register_original_path
+from raftlog.errors import ConfigError
+from raftlog.processing.calling.output_check import encoded
+from raftlog.processing.engine.operator import LATE, Operator, Scope
+from raftlog.processing.engine.step import Step
+from raftlog.processing.event_time.partition import PartitionState
+from raftlog.processing.event_time.window_bounds import bounds_at
+from raftlog.processing.private_copies import IMMUTABLE, copy_of, fingerprint, fixed_bytes
+from raftlog.processing.state import values
+from raftlog.processing.state.layout import (
+    MAIN,
+    NEW_FORMAT,
+    SLOT_PREFIX,
+    address_of,
+    time_slot,
+)
+from raftlog.processing.state.store import Store
+from raftlog.processing.state.window_blocks import BlockCodec, Rows, by_end, empty_block, entry_start_of
+from raftlog.processing.windows.closing import close_all_keys, close_each
+from raftlog.processing.windows.updating import update_each
+from raftlog.record.encoding import encode_key
+from raftlog.record.types import Record
+from raftlog.stateful import KeyState, State, check_serde
+from raftlog.util.commands import UNKNOWN_CLUSTER, shell_command
+
+Add: TypeAlias = Callable[[Any, Record], Any]
+Rekey: TypeAlias = Callable[[bytes, int, int], bytes | str | int | None]
+Early: TypeAlias = bool | Literal["batch"]
+_Bounds: TypeAlias = list[tuple[int, int]]
+
+BLOCK_WINDOWS_MAX: Final = 64
+"""The number of hopping windows that share an entry. This is part of the stored format."""
+_PLANS_MAX: Final = 64
+_SLOW_STEPS: Final = 100
+OWN_CODE: Final = "a function or an aggregate of your own"
+_ZONE_GRAIN_MS: Final = 30_000
+"""Since 1970, the offsets of all time zones, and the times at which they change, are multiples of this."""
+
+
+@pickled_under_original_path
+class Window(ABC):
+    """A function for ``log.process`` that brings its own state. It requires ``event_time``.
+
+    Your own function may also call a window with a record and a ``KeyState``, and use ``state.on_timer`` to
+    close it. All open windows of the key are then one value, and the rules for your function apply.
+    """
+
+    _early: Early = False  # for instances that an older release has pickled
+    _as_json: Callable[[Any], bytes] = staticmethod(values.as_json)
+
+    def __init__(
+        self, add: Add, initial: Any, serde: serdes.Serde[Any], key: Rekey | None, early: Early = False
+    ) -> None:
+        for name, function in (("add", add), ("key", key or add)):
+            if not callable(function):
+                raise ConfigError(f"{name} must be callable, got {function!r}")
+        if not isinstance(early, bool) and early != "batch":
+            raise ConfigError(f"early must be True, False or 'batch', got {early!r}")
+        self._add = add
+        self._serde = check_serde(serde)
+        self._key = key
+        self._early = early
+        try:
+            self._initial = (
+                None if initial is None else fixed_bytes(values.serde_for(serde).serialize(initial))
+            )
+        except (TypeError, ValueError) as error:
+            raise ConfigError(f"the window's serde cannot serialize initial={initial!r}: {error}") from error
+        self._is_json = serde == serdes.json
+
+    @cached_property
+    def _codec(self) -> BlockCodec:
+        return BlockCodec(self._serde)
+
+    @property
+    def state(self) -> State:
+        """The state that this function needs."""
+        return State(self._close, serdes.json if self._is_json else serdes.Serde(self._encode, self._decode))
+
+    @abstractmethod
+    def __call__(self, record: Record, state: KeyState) -> Any:
+        """Add a record to its windows, and return the early results, if there are any."""
+
+    @staticmethod
+    def _result_of(stored: Any) -> Any:
+        """Convert a window's stored aggregate to the value for its output."""
+        return stored
+
+    def _new_aggregate(self) -> Any:
+        """Return a fresh copy of the initial value, because ``add`` may change it in place."""
+        if self._initial is None:
+            return None
+        return values.decode(self._initial) if self._is_json else self._serde.deserialize(self._initial)
+
+    def _encode(self, windows: Rows) -> bytes:
+        return self._codec.encode_list([[*at, self._codec.dump(each)] for *at, each in windows])
+
+    def _decode(self, data: bytes) -> Rows:
+        return [[*at, self._codec.load(each)] for *at, each in self._codec.decode_list(data)]
+
+    def _close(self, key: bytes, state: KeyState) -> list[Output]:
+        windows: Rows = state.value
+        closed = [each for each in windows if each[1] <= state.watermark_ms]
+        state.value = windows[len(closed) :] or None
+        if state.value is not None:
+            state.timer_ms = state.value[0][1] - 1
+        return [self._output(key, *each) for each in closed]
+
+    def _output(self, key: bytes, start: int, end: int, aggregate: Any, is_final: bool = True) -> Output:
+        value = self._output_value(start, end, aggregate, is_final)
+        return Output(value, self._output_key(key, start, end), timestamp_ms=end - 1)
+
+    def _output_key(self, key: bytes, start: int, end: int) -> Any:
+        return key if self._key is None else encoded(self._key(key, start, end), encode_key)
+
+    def _output_value(self, start: int, end: int, aggregate: Any, is_final: bool = True) -> bytes:
+        result = {"start": start, "end": end, "value": self._result_of(aggregate)}
+        if self._early:
+            result["final"] = is_final
+        try:
+            return self._as_json(result)
+        except TypeError:  # for example a pydantic model, whose own serde writes JSON
+            if self._is_json:
+                raise
+            result["value"] = serdes.json.deserialize(self._serde.serialize(aggregate))
+            return serdes.json.serialize(result)
+
+
+def _unchanged(aggregate: Any) -> Any:
+    return aggregate
+
+
+@pickled_under("raftlog.processing.state.window_operators")
+class WindowOperator(Window, Operator):
+    """Keeps windows in blocks, each of which has a timer for its first window."""
+
+    converts_main_entries = True
+    has_fixed_timers = True
+    timer_kind = b"window"
+    _encode_list: Callable[[list[Any]], bytes] = staticmethod(values.encode_list)
+    _is_named = False
+    """Whether the stored aggregates are the accumulators of ``raftlog.agg``."""
+    _block_ms = 1
+    """The windows in a block are those whose ends fall into one multiple of this span."""
+
+    @property
+    def has_window_serde(self) -> bool:  # type: ignore[override]
+        """Whether the window has a serde of the user's."""
+        return not self._is_json
+
+    @property
+    def batches_results(self) -> bool:  # type: ignore[override]
+        """Whether the window has ``early="batch"``."""
+        return self._early == "batch"
+
+    def _adder(self, scope: Scope, record: Record) -> tuple[Add, Record]:
+        """Return the function that adds a raw record to an aggregate, and the record to pass to it."""
+        return self._add, scope.deserialized(record)
+
+    def _slot_of(self, end: int) -> bytes:
+        return time_slot(end - end % self._block_ms)
+
+    def _store(self, scope: Scope, slot: bytes, rows: Rows) -> None:
+        if rows:
+            scope.put(slot, self._codec.encode(slot, rows, scope.part.version), rows[0][1] - 1)
+        else:
+            scope.delete(slot)
+
+    def _early_results(
+        self, key: bytes | None, rows: Rows, load: Callable[[Any], Any]
+    ) -> list[Output] | None:
+        if not self._early:
+            return None
+        return [self._output(key or b"", start, end, load(each), False) for start, end, each in rows]
+
+    def on_timer(self, scope: Scope, slot: bytes, at: int) -> list[Output]:
+        """Close the block's first window. The others have calls of their own, and so fail on their own."""
+        first, rest = self._split(self._codec.decode(slot, scope.get(slot)))
+        if first and first[0][1] > scope.watermark:  # see repaired()
+            first, rest = [], first + rest
+        scope.ran_user_code = bool(first)
+        self._store(scope, slot, rest)
+        return [self._output(scope.key, start, end, self._codec.load(each)) for start, end, each in first]
+
+    def fire_run(self, step: Step, part: PartitionState) -> bool:
+        """Close the due windows, each with less work than in :meth:`on_timer`."""
+        return close_each(self, step, part)
+
+    def _closes_alone(self, store: Store, key: bytes, slot: bytes) -> bool:
+        """Return whether the first row of an entry whose timer is due is the window's whole result."""
+        return True
+
+    def _entry_after_closing(self, slot: bytes, entry: bytes, rest: bytes | None) -> bytes | None:
+        """Return what becomes of such an entry. ``rest`` is the entry without its first row."""
+        return rest
+
+    @staticmethod
+    def _split(rows: Rows) -> tuple[Rows, Rows]:
+        """Split off the windows that end first. There are several only if sizes or clocks changed."""
+        count = sum(row[1] == rows[0][1] for row in rows)
+        return rows[:count], rows[count:]
+
+    def on_failed_timer(self, scope: Scope, slot: bytes) -> None:
+        """Delete a window from the state after its result could not be written. Its dead letter keeps its
+        data.
+        """
+        self._store(scope, slot, self._split(self._codec.decode(slot, scope.get(slot)))[1])
+
+    def dead_letter_value(self, slot: bytes, value: bytes) -> bytes:
+        """Return the failed window as a list of [start, end, aggregate]."""
+        return self._codec.encode_list(self._split(self._codec.decode(slot, value))[0])
+
+    def on_retried_window(self, scope: Scope, value: bytes) -> list[Output]:
+        """Return the outputs for a dead-lettered window that the user has retried."""
+        rows = self._codec.decode_list(value)
+        return [self._output(scope.key, start, end, self._codec.load(each)) for start, end, each in rows]
+
+    def adopts(self, value: bytes) -> bool:
+        """Return whether a value is a list of windows."""
+        try:
+            return bool(msgspec.convert(self._codec.decode(MAIN, value), list[tuple[int, int, Any]]))
+        except msgspec.DecodeError:
+            return False
+
+    def convert(self, scope: Scope) -> None:
+        """Spread the windows of the main entry over blocks."""
+        rows = sorted(self._codec.decode(MAIN, scope.get(MAIN)), key=by_end)
+        for slot, some in groupby(rows, lambda row: self._slot_of(row[1])):
+            self._store(scope, slot, list(some))
+        scope.delete(MAIN)
+
+    def repaired(self, entry: bytes) -> bytes:
+        """Give a timer back to windows that release 1.1 has left without one, after a failed output."""
+        return b"0" + entry
+
+
+class _ReusedAggregate(Exception):
+    """Raised if the user's ``add`` may have reused one aggregate object for several windows of a record."""
+
+
+class _Share(NamedTuple):
+    """The windows of a record that are in one block."""
+
+    slot: bytes
+    bounds: _Bounds
+    address_end: bytes
+    """What follows the key in the block's address."""
+    entry_start: bytes
+    """The timer and the header with which the block's entry begins if it has exactly these windows."""
+
+    @classmethod
+    def of(cls, slot: bytes, bounds: _Bounds) -> _Share:
+        address_end = address_of(b"", slot).removeprefix(SLOT_PREFIX)
+        return cls(slot, bounds, address_end, entry_start_of(bounds))
+
+
+@pickled_under_original_path
+class FixedWindows(WindowOperator):
+    """Tumbling and hopping windows."""
+
+    _offset_ms = 0
+    _zone: str | None = None
+    _needs_copies = False
+    """Whether the user's ``add`` mutates shared objects, so that each window needs its own copy of a record's
+    value.
+    """
+
+    def __init__(self, size_ms: int, step_ms: int, offset_ms: int, zone: str | None, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        self._size_ms = size_ms
+        self._step_ms = step_ms
+        self._offset_ms = offset_ms % step_ms
+        self._zone = zone
+
+    @property
+    def identity(self) -> str:
+        """The kind of window, and the arguments that decide its bounds."""
+        text = f"tumbling(size={self._size_ms}ms"
+        if self._step_ms != self._size_ms:
+            text = f"hopping(size={self._size_ms}ms, step={self._step_ms}ms"
+        if self._offset_ms:
+            text += f", offset={self._offset_ms}ms"
+        return text + (")" if self._zone is None else f", timezone={self._zone})")
+
+    @cached_property
+    def is_tumbling(self) -> bool:
+        """Whether each time belongs to only one window."""
+        return self._size_ms == self._step_ms
+
+    @cached_property
+    def _block_ms(self) -> int:  # type: ignore[override]
+        count = min(self._size_ms // self._step_ms, BLOCK_WINDOWS_MAX)
+        return 1 if count == 1 else count * self._step_ms
+
+    @cached_property
+    def grain_ms(self) -> int:
+        """All times within one multiple of this span belong to the same windows."""
+        return gcd(self._size_ms, self._step_ms, self._offset_ms, 0 if self._zone is None else _ZONE_GRAIN_MS)
+
+    @cached_property
+    def _plans(self) -> dict[int, list[_Share]]:
+        return {}
+
+    def _bounds_at(self, at: int) -> _Bounds:
+        return bounds_at(at, self._size_ms, self._step_ms, self._offset_ms, self._zone)
+
+    def plan(self, at: int) -> list[_Share]:
+        """Return the windows that contain this time, block by block."""
+        if (plan := self._plans.get(grain := at // self.grain_ms)) is None:
+            if len(self._plans) >= _PLANS_MAX:
+                self._plans.clear()
+            span = self._block_ms
+            blocks = [list(some) for _, some in groupby(self._bounds_at(at), lambda each: each[1] // span)]
+            plan = [_Share.of(self._slot_of(each[0][1]), each) for each in blocks]
+            self._plans[grain] = plan
+        return plan
+
+    def __call__(self, record: Record, state: KeyState) -> list[Output] | None:
+        """Add a record to its windows, and return the early results, if there are any."""
+        if self._early == "batch":
+            raise ConfigError(
+                "a window with early='batch' cannot be called by a function",
+                hint="pass the window itself to log.process, or use early=True",
+            )
+        rows: Rows = state.value or []
+        bounds = self._bounds_at(record.timestamp_ms)
+        add = self._add if len(bounds) == 1 else self._add_copy
+        changed = self._add_to(rows, bounds, add, record, _unchanged, _unchanged)
+        state.value, state.timer_ms = rows, rows[0][1] - 1
+        return self._early_results(record.key, changed, _unchanged)
+
+    def _add_copy(self, aggregate: Any, record: Record) -> Any:
+        """Call ``add`` with a copy of the record's value, and return a copy of the new aggregate."""
+        if type(record.value) not in IMMUTABLE:
+            record = msgspec.structs.replace(record, value=copy_of(record.value))
+        return copy_of(self._add(aggregate, record))
+
+    def _add_to(
+        self,
+        rows: Rows,
+        bounds: _Bounds,
+        add: Add,
+        record: Record,
+        load: Callable[[Any], Any],
+        dump: Callable[[Any], Any],
+    ) -> Rows:
+        """Add a record to these windows of a block, opening those that are missing. Return their rows."""
+        known, changed = {(row[0], row[1]): row for row in rows}, []
+        for each in bounds:
+            if (row := known.get(each)) is None:
+                insort(rows, row := [*each, dump(add(self._new_aggregate(), record))], key=by_end)
+            else:
+                row[2] = dump(add(load(row[2]), record))
+            changed.append(row)
+        return changed
+
+    def on_record(self, scope: Scope, record: Record) -> Any:
+        """Add a record to those of its windows that are open. It is late if there is none."""
+        plan = self._plans.get(record.timestamp_ms // self.grain_ms) or self.plan(record.timestamp_ms)
+        if plan[-1].bounds[-1][1] <= scope.watermark:
+            return LATE
+        if self._size_ms <= self._step_ms:
+            return self._add_to_plan(scope, plan, self._add, scope.deserialized(record))
+        if not self._needs_copies:
+            # The record belongs to several windows, and copying its value for each window would be slow.
+            # First try passing the same value to all of them. If the user's ``add`` mutates the value or
+            # reuses an aggregate object, process this record again with copies, and use copies from then on.
+            shared = scope.deserialized(record)
+            before = None if type(shared.value) in IMMUTABLE else fingerprint(shared.value)
+            try:
+                results = self._add_to_plan(scope, plan, self._add, shared)
+            except Exception as error:
+                if type(error) is not _ReusedAggregate and before in (None, fingerprint(shared.value)):
+                    raise
+            else:
+                if before is None or before == fingerprint(shared.value):
+                    return results
+            self._needs_copies = True
+        return self._add_to_plan(scope, plan, partial(self._add_raw, scope), record)
+
+    def _add_raw(self, scope: Scope, aggregate: Any, record: Record) -> Any:
+        """Call the user's ``add`` with a freshly deserialized value, and return an aggregate that later calls
+        cannot mutate.
+        """
+        aggregate = self._add(aggregate, scope.deserialized(record))
+        # No copy is needed if the aggregate is immutable, or if a custom serde serializes it before ``add``
+        # is called again.
+        if not self._is_json or type(aggregate) in IMMUTABLE:
+            return aggregate
+        return values.decode(values.encode(aggregate, scope.part.version))
+
+    def _add_to_plan(self, scope: Scope, plan: list[_Share], add: Add, record: Record) -> list[Output] | None:
+        """Add a record to its open windows, and return the early results, if there are any."""
+        part = scope.part
+        if part.version < NEW_FORMAT:
+            bounds = [each for share in plan for each in share.bounds]
+            return self._add_to_block(scope, MAIN, bounds, add, record) or None
+        results = []
+        for slot, bounds, address_end, entry_start in plan:
+            # Usually the block has exactly the record's windows, so all of them are open, and only the
+            # aggregates change. This path is most of the cost of a record, so it works on the raw entry.
+            entry = part.store.entries.get(address := SLOT_PREFIX + scope.key + address_end)
+            if entry is None and self._is_json and bounds[0][1] > scope.watermark:
+                entry = self._empty_block(entry_start, len(bounds))
+            if entry is None or self._early or (data := entry.removeprefix(entry_start)) == entry:
+                results += self._add_to_block(scope, slot, bounds, add, record)
+            elif not self._is_json:
+                codec = self._codec
+                stored = [codec.dump(add(codec.load(each), record)) for each in codec.decode_list(data)]
+                scope.put_entry(address, entry_start + codec.encode_list(stored))
+            else:
+                stored = values.decode(data)
+                first = add(stored[0], record)
+                before = None if type(first) in IMMUTABLE or len(stored) == 1 else fingerprint(first)
+                stored = [first, *[add(each, record) for each in stored[1:]]]
+                if before is not None and add is self._add and before != fingerprint(first):
+                    raise _ReusedAggregate
+                scope.put_entry(address, entry_start + self._encode_list(stored))
+        return results or None
+
+    def _empty_block(self, entry_start: bytes, count: int) -> bytes | None:
+        """Return an entry with this many empty windows, or None if the initial value is not plain JSON."""
+        if (initial := self._initial or b"null").startswith(values.TYPED):
+            return None
+        return empty_block(entry_start, initial, count)
+
+    def consume_run(self, step: Step, part: PartitionState) -> bool:
+        """Add the next records to a tumbling window, each with less work than in :meth:`on_record`."""
+        return self.is_tumbling and update_each(self, step, part)
+
+    def fire_run(self, step: Step, part: PartitionState) -> bool:
+        """Close the due windows, for many keys at once if they are tumbling and need no user code."""
+        is_plain = self.is_tumbling and self._is_json and self._key is None
+        if is_plain and step.fires_in_bulk and close_all_keys(self, step, part):
+            return True
+        return super().fire_run(step, part)
+
+    def note_behind(self, part: PartitionState, at: int, *, is_late: bool) -> None:
+        """Count a record that is late, or that has missed some of its hopping windows."""
+        if self._zone is not None:
+            first_end = self.plan(at)[0].bounds[0][1]
+        else:
+            # Listing the windows would take a millisecond if there are 1,440 of them.
+            first_end = at - (at - self._offset_ms - self._size_ms) % self._step_ms + self._step_ms
+        if is_late or part.watermark >= first_end:
+            part.note_late(part.watermark - first_end + 1, is_partly=not is_late)
+
+    def obstacles_to_panes(self) -> list[str]:
+        """Return the arguments because of which a hopping window adds each record to all its windows."""
+        obstacles = self._obstacles_in_add() | {
+            "early results": bool(self._early),
+            "a time zone": self._zone is not None,
+            "a size that is not a multiple of its step": self._size_ms % self._step_ms != 0,
+        }
+        return [name for name, applies in obstacles.items() if applies]
+
+    def _obstacles_in_add(self) -> dict[str, bool]:
+        return {OWN_CODE: True}
+
+    def slowness(self, version: int) -> str | None:
+        """Say why a hopping window with many steps has to add each record to all its windows."""
+        steps, causes = self._size_ms // self._step_ms, self.obstacles_to_panes()
+        if version < self.newest_format:
+            upgrade = shell_command("raftlog upgrade", cluster=UNKNOWN_CLUSTER)
+            causes.append(f"the state format of release 1.4, until you run {upgrade}")
+        if steps <= _SLOW_STEPS or not causes:
+            return None
+        return (
+            f"the hopping window is slow, because it adds each record to {steps} windows. It would add it "
+            f"only once if it did not have {' and '.join(causes)}. A longer step also helps"
+        )
+
+    def _add_to_block(
+        self, scope: Scope, slot: bytes, bounds: _Bounds, add: Add, record: Record
+    ) -> list[Output]:
+        """Add a record to each window in ``bounds`` that is still open, and return any early results."""
+        if bounds[0][1] <= scope.watermark:
+            bounds = [each for each in bounds if each[1] > scope.watermark]
+        if not bounds:
+            return []
+        rows = self._codec.decode(slot, scope.get(slot))
+        changed = self._add_to(rows, bounds[:1], add, record, self._codec.load, self._codec.dump)
+        if len(bounds) > 1:
+            before = fingerprint(first := changed[0][2])
+            changed += self._add_to(rows, bounds[1:], add, record, self._codec.load, self._codec.dump)
+            if add is self._add and before != fingerprint(first):
+                raise _ReusedAggregate
+        self._store(scope, slot, rows)
+        return self._early_results(scope.key, self._completed(scope, changed), self._codec.load) or []
+
+    def _completed(self, scope: Scope, rows: Rows) -> Rows:
+        """Return the rows of a block for early results, with anything that their windows have elsewhere."""
+        return rows
+
+
+@pickled_under_original_path
+class SessionWindows(WindowOperator):
+    """Windows that grow and merge. As in Flink, two sessions also merge if they only touch."""
+
+    is_ordered = True
+
+    def __init__(self, gap_ms: int, merge: Callable[[Any, Any], Any], *arguments: Any) -> None:
+        super().__init__(*arguments)
+        if not callable(merge):
+            raise ConfigError(f"merge must be callable, got {merge!r}")
+        if self._early == "batch":
+            raise ConfigError(
+                "a session cannot have early='batch', because its start and end change, so a later result "
+                "would not replace the earlier ones",
+                hint="use early=True, or a tumbling or hopping window",
+            )
+        self._gap_ms = gap_ms
+        self._merge = merge
+
+    @property
+    def identity(self) -> str:
+        """The kind of window, and its gap."""
+        return f"session(gap={self._gap_ms}ms)"
+
+    def _partition(self, rows: Rows, at: int) -> tuple[Rows, Rows]:
+        """Return the sessions that a record of this time touches, and the others."""
+        touched: Rows = []
+        others: Rows = []
+        for row in rows:
+            (touched if row[0] <= at + self._gap_ms and at <= row[1] else others).append(row)
+        return touched, others
+
+    def _merged(
+        self, touched: Rows, add: Add, record: Record, load: Callable[[Any], Any]
+    ) -> tuple[int, int, Any]:
+        start, end = record.timestamp_ms, record.timestamp_ms + self._gap_ms
+        if not touched:
+            return start, end, add(self._new_aggregate(), record)
+        aggregate = add(load(touched[0][2]), record)
+        for row in touched[1:]:
+            aggregate = self._merge(aggregate, load(row[2]))
+        return min(start, touched[0][0]), max(end, touched[-1][1]), aggregate
+
+    def __call__(self, record: Record, state: KeyState) -> list[Output] | None:
+        """Add a record to its session, and return the early result, if there is one."""
+        touched, rows = self._partition(state.value or [], record.timestamp_ms)
+        insort(rows, row := list(self._merged(touched, self._add, record, _unchanged)), key=by_end)
+        state.value, state.timer_ms = rows, rows[0][1] - 1
+        return self._early_results(record.key, [row], _unchanged)
+
+    def on_record(self, scope: Scope, record: Record) -> Any:
+        """Add a record to its session. It is late if it touches no open one, and its own would be closed."""
+        at, codec, is_old = record.timestamp_ms, self._codec, scope.part.version < NEW_FORMAT
+        touched: Rows = []
+        blocks: dict[bytes, Rows] = {}
+        for slot in (MAIN,) if is_old else scope.slots(time_slot(at)):
+            some, others = self._partition(codec.decode(slot, scope.get(slot)), at)
+            if not (some or is_old):
+                break  # sessions do not overlap, so the later ones begin even later
+            touched += some
+            blocks[slot] = others
+        if not touched and at + self._gap_ms <= scope.watermark:
+            return LATE
+        start, end, aggregate = self._merged(touched, *self._adder(scope, record), codec.load)
+        row = [start, end, codec.dump(aggregate)]
+        insort(blocks.setdefault(MAIN if is_old else self._slot_of(end), []), row, key=by_end)
+        for slot, rows in blocks.items():
+            self._store(scope, slot, rows)
+        return self._early_results(scope.key, [row], codec.load)
+
+    def note_behind(self, part: PartitionState, at: int, *, is_late: bool) -> None:
+        """Count a late record. It would have counted until its own session had closed."""
+        super().note_behind(part, at + self._gap_ms - 1, is_late=is_late)
+
+
+register_original_path(__name__)

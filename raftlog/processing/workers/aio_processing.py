@@ -1,0 +1,114 @@
+"""Implements ``log.process`` for ``raftlog.aio``, with one worker that runs as an asyncio task."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from types import TracebackType
+from typing import Any, Self
+
+from raftlog.client.cluster.cluster_client import ClusterClient
+from raftlog.client.cluster.handle import leaving
+from raftlog.client.work.work import ProcessStats, Work
+from raftlog.compat.former_paths import pickled_under_original_path, register_original_path
+from raftlog.errors import RequestTimeout
+from raftlog.processing.calling.caller import Caller
+from raftlog.processing.pipelines.stages import PlannedStage
+from raftlog.processing.source import MakeSource
+from raftlog.processing.workers.gating import gated_outcome
+from raftlog.processing.workers.meter import showing_progress
+from raftlog.processing.workers.outcome import STOP_S, log_failure
+from raftlog.processing.workers.process_loop import ProcessLoop
+
+
+@pickled_under_original_path
+class AioProcessing:
+    """The asyncio version of :class:`raftlog.Processing`, bound to the event loop on which it was started.
+
+    Args:
+        cluster: the cluster client of that event loop.
+        work: the arguments of ``log.process``.
+        function: the user's function or class. It may be asynchronous. Unless ``threads`` is above 1, a
+            regular function runs on the event loop, and should return quickly.
+        make_source: creates the source of the records.
+        checked: the stages to validate during a deploy, before the old version is stopped.
+    """
+
+    def __init__(
+        self,
+        cluster: ClusterClient,
+        work: Work,
+        function: Callable[..., Any],
+        make_source: MakeSource,
+        checked: Sequence[PlannedStage] = (),
+    ) -> None:
+        self._work = work
+        self._loop = ProcessLoop(cluster, work, make_source, Caller(function, work, may_use_loop=True))
+        self._event_loop = asyncio.get_running_loop()
+        self._loop.join_gate(self._stop_from_thread, checked)
+        self._run = self._event_loop.create_task(self._loop.run())
+
+    def _stop_from_thread(self) -> None:
+        with suppress(RuntimeError):  # the event loop is closed
+            self._event_loop.call_soon_threadsafe(self.request_stop)
+
+    @property
+    def closed(self) -> bool:
+        """Whether the worker has ended, like :meth:`done`."""
+        return self.done()
+
+    @property
+    def stats(self) -> ProcessStats:
+        """The worker's counters so far. See :attr:`raftlog.Processing.stats`."""
+        return self._loop.stats
+
+    def done(self) -> bool:
+        """Return whether the worker has ended. See :meth:`raftlog.Processing.done`."""
+        return self._run.done()
+
+    @property
+    def has_reached_end(self) -> bool:
+        """Whether the worker has finished because it has processed all records up to the end set by
+        ``until``.
+        """
+        return self._run.done() and self._loop.has_reached_end
+
+    def request_stop(self) -> None:
+        """Ask the worker to end after its current calls, without waiting for it."""
+        self._loop.stop()
+
+    async def wait(self, timeout: float | None = None) -> ProcessStats:
+        """Wait until the worker has ended. See :meth:`raftlog.Processing.wait`."""
+        with showing_progress(self._work, self._loop.stats, self._loop.meter):
+            await asyncio.wait([self._run], timeout=timeout)
+        return gated_outcome(self._loop.gated, self._run, timeout, expects_end=self._work.until_end)
+
+    async def stop(self, timeout: float | None = STOP_S) -> ProcessStats:
+        """Stop the worker after its current batch. See :meth:`raftlog.Processing.stop`."""
+        self._loop.stop()
+        await asyncio.wait([self._run], timeout=timeout)
+        try:
+            return gated_outcome(self._loop.gated, self._run, timeout)
+        except RequestTimeout:
+            self._run.cancel()
+            raise
+
+    async def close(self) -> None:
+        """Stop the worker, and log its error instead of raising it. See :meth:`raftlog.Processing.close`."""
+        try:
+            await self.stop()
+        except Exception as failure:  # noqa: BLE001  the user's function may have raised anything
+            log_failure(failure)
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        with leaving(error):
+            await self.stop()
+
+
+register_original_path(__name__)

@@ -1,0 +1,151 @@
+"""Connects ``log.process`` to the deployment that runs the program (``raftlog.client.work.gate``).
+
+In a deployed program, ``log.process`` waits until the previous version has stopped, and reports its progress
+to the deployment.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import concurrent.futures
+import logging
+from collections.abc import Callable, Sequence
+
+from raftlog.client.cluster.cluster_client import ClusterClient
+from raftlog.client.cluster.retry import BACKOFF
+from raftlog.client.work import gate
+from raftlog.client.work.gate import GatedLoop, Progress
+from raftlog.client.work.protocol import LoopId
+from raftlog.client.work.topic_lookup import look_up_topics
+from raftlog.client.work.work import ProcessStats, Work
+from raftlog.errors import RaftlogError
+from raftlog.processing.pipelines.reshaping import preview_pipeline
+from raftlog.processing.pipelines.stages import PlannedStage
+from raftlog.processing.workers.meter import Meter
+from raftlog.processing.workers.outcome import outcome
+from raftlog.record.mirror_notes import mirrored_topic
+
+log = logging.getLogger("raftlog.client")
+
+
+def join_gate(
+    work: Work,
+    stop: Callable[[], object],
+    stats: ProcessStats,
+    meter: Meter,
+    last_error: Callable[[], str | None],
+    obstacle: Callable[[], str | None] = lambda: None,
+) -> GatedLoop | None:
+    """Register a call of ``log.process`` with the program's deployment, and return its handle. Return None
+    outside a deployment.
+
+    Args:
+        stop: Makes the workers end after their current calls. It must be thread-safe.
+        stats: The counters that the workers keep up to date.
+        meter: Measures the lag of the workers' sources.
+        last_error: Returns the workers' latest error. It must be thread-safe.
+        obstacle: Returns why no worker can start yet. It must be thread-safe.
+    """
+
+    def progress() -> Progress:
+        error = last_error()
+        # The workers do not count a failed call until they have repeated it or given up on it.
+        failed_calls = max(stats.retries + stats.dead_letters, int(error is not None))
+        idle_checks = None if meter.backlog is None else meter.idle_samples
+        if mirrored_topic(work.group) in work.source:
+            # This worker is a mirror. The deployment judges its health from the two values below.
+            #
+            # Never report ``idle_checks`` as None. The deployment would then use the group's lag instead,
+            # which is out of date while Kafka is unreachable.
+            #
+            # Reset ``failed_calls`` to 0 whenever the lag can be measured. Otherwise, a mirror that has
+            # recovered would seem broken until it copies another record, which can take long on a quiet
+            # topic.
+            idle_checks, failed_calls = meter.idle_samples, failed_calls if meter.backlog is None else 0
+        counts = stats.succeeded, failed_calls, stats.dead_letters
+        only_regroups = work.group != work.pipeline and work.config.state is None and not stats.routed
+        return Progress(
+            *counts,
+            error or obstacle(),
+            stats.late,
+            stats.timers_fired,
+            idle_checks,
+            only_regroups,
+            stats.moving,
+        )
+
+    return gate.join(loop_id_of(work), stop, progress)
+
+
+async def check_before_start(
+    cluster: ClusterClient,
+    gated: GatedLoop | None,
+    work: Work,
+    stages: Sequence[PlannedStage],
+    is_stopped: Callable[[], bool],
+) -> None:
+    """Raise if a pipeline's topics are missing or its stored state is incompatible.
+
+    This check runs before a deploy stops the old version of the program, and before a pipeline grows.
+
+    Args:
+        work: the stage that is about to start.
+        stages: all stages of its pipeline.
+    """
+    # In a deployment, the first stage checks them all. With ``until``, the later stages start only after the
+    # old version has stopped, which is too late for them to check themselves.
+    if not stages or (gated is not None and work.group != stages[0].work.group):
+        return
+    # Any stage may add partitions to the others. That is final, so a program that would fail must not do it.
+    if gated is None and not any(each.partitions for each in work.stages):
+        return
+    await look_up_topics(cluster, [name for each in stages for name in topics_of(each.work)], is_stopped)
+    while not is_stopped():
+        try:
+            warnings = tuple(await preview_pipeline(cluster, stages))
+        except RaftlogError as error:
+            if not error.retriable:
+                log.warning("group %s cannot start: %s", stages[-1].work.group, error)
+                raise
+            await asyncio.sleep(BACKOFF.most_s)
+        else:
+            if gated is not None:
+                gated.warnings = warnings
+            return
+
+
+def loop_id_of(work: Work) -> LoopId:
+    """Return the id that identifies this ``log.process`` call within its deployment."""
+    return LoopId("process", work.group, work.source, "" if work.pipeline == work.group else work.pipeline)
+
+
+def topics_of(work: Work) -> tuple[str, ...]:
+    """Return the topics that must exist before a processor can start.
+
+    Internal topics are left out, because the processor creates them itself.
+    """
+    names = work.source if work.sink is None else (*work.source, work.sink)
+    return tuple(name for name in names if name not in work.internal_topics)
+
+
+def gated_outcome(
+    gated: GatedLoop | None,
+    run: asyncio.Task[ProcessStats] | concurrent.futures.Future[ProcessStats],
+    timeout: float | None,
+    *,
+    expects_end: bool = False,
+) -> ProcessStats:
+    """Return or raise like :func:`outcome`, and tell the gate that the program has seen the result.
+
+    Args:
+        expects_end: Whether the caller will assume that the workers have reached the end of their input.
+    """
+    try:
+        stats = outcome(run, timeout)
+    except BaseException as error:
+        if gated is not None and run.done() and not run.cancelled() and error is run.exception():
+            gated.note_retrieved()
+        raise
+    if gated is not None and expects_end:
+        gated.exit_if_stopped()
+    return stats

@@ -1,0 +1,521 @@
+"""The loop of ``log.process``: take, transform, produce, commit.
+
+::
+
+    take ---> calls of fn ---> collect ---> write ---> finish ---> take
+      ^          | raises: retry, wait, or    |
+      |          | write a dead letter        | a step fails
+      +------------- give the records back ---+
+
+A :class:`~raftlog.processing.source.Source` supplies the records. To *finish* a record is to commit
+its offset or acknowledge its task. With *exactly-once*, one transaction writes the outputs and dead letters
+and finishes the records. The transaction begins only after ``fn`` has returned, so slow user code does not
+keep it open, and nothing has to be undone if ``fn`` raises. With *at-least-once*, all outputs are
+acknowledged before the records are finished. With *at-most-once*, records are finished when they are taken.
+
+The loop never waits for a call. While :class:`~raftlog.processing.calling.calls.Calls` keeps ``fn`` busy, the
+loop follows the group's rebalances, takes more records and commits those that are done. While it waits for a
+commit, the calls for at most one further batch may run.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Sequence
+from contextlib import AsyncExitStack
+from typing import Any, Final, TypeAlias
+
+from raftlog.client.admin.kept_offsets import start_keeping_offsets
+from raftlog.client.cluster.cluster_client import ClusterClient
+from raftlog.client.cluster.retry import BACKOFF
+from raftlog.client.consumer.mirrors import warn_if_half_copied
+from raftlog.client.consumer.offsets import LOOKUP_TIMEOUT_S
+from raftlog.client.producer.aio_producer import Producer, Transaction
+from raftlog.client.work.dead_letters import DeadLetterTopics
+from raftlog.client.work.gate import GatedLoop
+from raftlog.client.work.work import ProcessStats, Work
+from raftlog.errors import (
+    Closed,
+    CommitInDoubt,
+    DeliveryFailed,
+    InvalidRecord,
+    ProcessingFailed,
+    RaftlogError,
+    TransactionAborted,
+    UnknownTopic,
+)
+from raftlog.processing.calling.caller import Caller
+from raftlog.processing.calling.calls import Calls
+from raftlog.processing.calling.output_check import FailedResult, OutputCheck
+from raftlog.processing.failures.evidence import Findings
+from raftlog.processing.failures.failure_report import (
+    LOGGED_DEAD_LETTERS_MAX,
+    WAITING_AFTER_S,
+    reason_of,
+    warn_of_dead_letters,
+)
+from raftlog.processing.growth.growing import Grower
+from raftlog.processing.item import Item, OutputRun
+from raftlog.processing.pipelines.internal_topics import Trimmer
+from raftlog.processing.pipelines.reshaping import prepare_pipeline
+from raftlog.processing.pipelines.stage_start import check_destinations, write_start
+from raftlog.processing.pipelines.stages import PlannedStage
+from raftlog.processing.source import POLL_S, MakeSource, RejectedOutput
+from raftlog.processing.stateful.source import StateSource
+from raftlog.processing.windows.window_operators import Window
+from raftlog.processing.workers.gating import check_before_start, join_gate
+from raftlog.processing.workers.meter import Meter, measure_backlog
+from raftlog.processing.workers.sending import MarkerPrompt, send_outputs
+from raftlog.processing.workers.status_reporter import reporting_status
+from raftlog.record.mirror_notes import mirrored_topic
+from raftlog.record.time_status import TimeStatus
+from raftlog.record.worker_status import Activity
+
+log = logging.getLogger("raftlog.client")
+
+_Items: TypeAlias = Sequence[Item[Any]]
+OVERLAPPED_CALLS_S_MAX: Final = 0.25
+"""Calls overlap with a commit only if those of the previous batch took less than this. Slower calls gain
+little, and would keep the transaction open if they block the event loop or hold the interpreter's lock.
+"""
+_SEND_ITERATIONS: Final = 2
+"""The iterations of the event loop that the producer needs to put its requests on the network."""
+
+
+class ProcessLoop:
+    """One worker of ``log.process``.
+
+    Args:
+        cluster: the client on whose event loop everything runs.
+        work: the arguments of ``log.process``.
+        make_source: creates the source of the records.
+        caller: calls the user's function. The loop closes it at the end.
+        is_in_pool: whether a supervisor runs this worker. It then measures the lag and reports the totals.
+    """
+
+    def __init__(
+        self,
+        cluster: ClusterClient,
+        work: Work,
+        make_source: MakeSource,
+        caller: Caller,
+        *,
+        is_in_pool: bool = False,
+    ) -> None:
+        self.stats = ProcessStats()
+        self.meter = Meter(
+            self.stats, work.group, lambda: asyncio.create_task(measure_backlog(cluster, work))
+        )
+        self._is_in_pool = is_in_pool
+        self._cluster = cluster
+        self._work = work
+        self._config = work.config
+        self._check = OutputCheck(work.sink)
+        has_windows = isinstance(caller.function, Window)
+        self._calls = Calls(
+            work, caller, self._check, self.stats, cluster.runtime.random, has_windows=has_windows
+        )
+        self._report = self._calls.report
+        self._source = make_source(cluster, work, self._calls)
+        if isinstance(self._source, StateSource):
+            self._source.stats = self.stats
+        self._writing_s = 0.0
+        """The time spent writing full transactions, not counting the calls that ran in the meantime."""
+        self._stopping = asyncio.Event()
+        self._grower = Grower(cluster, work, self.stats, self._stopping.is_set)
+        if work.stages:
+            self._calls.after_joining = self._grower.check_after_joining
+        self._dead_letter_topics = DeadLetterTopics(cluster, work.source)
+        self._has_begun = False
+        self._failures = 0
+        """The number of consecutive failures, for backoff. A written batch or an empty poll resets it."""
+        self._failing_since: float | None = None
+        """The time of the first failure to write a batch since one was written."""
+        self._warned_at_count = 0
+        self._may_overlap = False
+        """Whether calls may start during a commit. The first commit after a start or a failure runs alone, so
+        a record that kills or stalls the process cannot keep the batch before it from ever committing.
+        """
+        self._busy_at_commit_s = 0.0
+        """The total duration of all calls at the time of the last commit."""
+        self._marker_prompt = MarkerPrompt(cluster)
+        self.gated: GatedLoop | None = None
+        self._checked: Sequence[PlannedStage] = ()
+        """The pipeline stages that this worker validates during a deploy, before the old version is
+        stopped.
+        """
+        self.has_reached_end = False
+        """Whether the worker has processed all records up to the end set by ``until``."""
+
+    def join_gate(self, stop: Callable[[], object], checked: Sequence[PlannedStage]) -> None:
+        """In a deployment, make the loop wait at the gate. ``stop`` must call :meth:`stop` thread-safely."""
+        self._checked = checked
+        self.gated = join_gate(self._work, stop, self.stats, self.meter, self.last_error)
+
+    def last_error(self) -> str | None:
+        """Return the worker's latest error. Thread-safe."""
+        return self._report.last_error()
+
+    def stop(self) -> None:
+        """Make the loop end after the current calls. Must be called on the event loop."""
+        self._stopping.set()
+        self._calls.changed.set()
+
+    def busy_s(self) -> float:
+        """Return for how long the worker has been busy so far. Must be called on the event loop."""
+        return self._calls.running.busy_s(asyncio.get_running_loop().time()) + self._writing_s
+
+    def findings(self) -> Findings:
+        """Return what the worker has found out about the user's code. Must be called on the event loop."""
+        return self._calls.policy.findings(asyncio.get_running_loop().time(), is_idle=self._calls.is_idle)
+
+    def note_peers(self, peers: Findings) -> None:
+        """Note what the other workers of the pool have found. Thread-safe."""
+        self._calls.policy.peers = peers
+
+    def activity(self) -> Activity:
+        """Return what the worker is doing. Must be called on the event loop."""
+        now = asyncio.get_running_loop().time()
+        self._update_status(now)
+        return self._report.activity(now)
+
+    def time_status(self) -> TimeStatus | None:
+        """Return the worker's watermarks and late records, or None if it has no event time."""
+        if isinstance(self._source, StateSource) and self._config.event_time is not None:
+            return self._source.report.status(asyncio.get_running_loop().time())
+        return None
+
+    def _update_status(self, now: float) -> None:
+        if self._calls.update_status(now):
+            return
+        if self._failing_since is not None and now - self._failing_since >= WAITING_AFTER_S:
+            self._report.note_waiting(None, self._failing_since, now)
+        else:
+            self._report.note_working(now, is_stopping=self._calls.is_winding_down)
+
+    async def run(self) -> ProcessStats:
+        """Process batches until stopped or, with ``until="end"``, until all records present at the start are
+        processed.
+
+        Raises:
+            RaftlogError: the error cannot be fixed by retrying, for example because another worker has the
+                same transactional id or a topic was deleted.
+        """
+        async with AsyncExitStack() as stack:
+            if self.gated is not None:
+                stack.enter_context(self.gated.ending(is_retrieved=False))
+                # The brokers hear nothing before the gate, because the group's status belongs to the version
+                # that is still running.
+                if not await self._wait_at_gate(self.gated):
+                    return self.stats
+            else:
+                await check_before_start(
+                    self._cluster, None, self._work, self._checked, self._stopping.is_set
+                )
+            reporting = reporting_status(
+                self._cluster, self._work, self._calls.caller.function, self, self._stopping.is_set
+            )
+            await stack.enter_async_context(reporting)
+            stack.push_async_exit(self._close_function)
+            await self._calls.caller.load()
+            self.stats.workers = 1
+            stack.callback(setattr, self.stats, "workers", 0)
+            if not self._is_in_pool:
+                stack.callback(warn_of_dead_letters, self._work, self.stats)
+                stack.callback(asyncio.create_task(self.meter.run()).cancel)
+            await self._run_when_reachable()
+        self._warn_if_all_failed()
+        await self.meter.finish(has_reached_end=not (self._is_in_pool or self._stopping.is_set()))
+        return self.stats
+
+    async def _wait_at_gate(self, gated: GatedLoop) -> bool:
+        """Load the user's class and wait for the gate to open. Return False if the loop is stopped first."""
+        async with AsyncExitStack() as stack:
+            stack.push_async_exit(self._close_function)
+            await check_before_start(self._cluster, gated, self._work, self._checked, self._stopping.is_set)
+            await self._calls.caller.load()
+            await gated.wait_async(self._stopping.is_set)
+            if self._stopping.is_set():
+                return False
+            stack.pop_all()
+            return True
+
+    async def _close_function(self, _kind: object, error: BaseException | None, _trace: object) -> None:
+        """Close the user's object, unless the worker was cancelled or a call may still be using it."""
+        caller = self._calls.caller
+        if (error is None or isinstance(error, Exception)) and not caller.busy_threads:
+            await caller.close()
+        else:
+            caller.abandon()
+
+    async def _run_when_reachable(self) -> None:
+        failures = 0
+        while not self._stopping.is_set():
+            try:
+                await self._run()
+            except RaftlogError as error:
+                if self._has_begun or not (
+                    error.retriable or isinstance(error, TransactionAborted | CommitInDoubt)
+                ):
+                    if not isinstance(error, Closed):  # log it, because the user may never call wait()
+                        log.warning(
+                            "group %s: a log.process worker stopped with an error: %s",
+                            self._work.group,
+                            error,
+                        )
+                    raise
+                # A worker that starts while the cluster is down waits for it, just as running workers do.
+                failures += 1
+                log.info("group %s: a worker cannot start yet, and will retry: %s", self._work.group, error)
+                await asyncio.sleep(BACKOFF.delay(failures, self._cluster.runtime.random))
+            else:
+                break
+
+    def _warn_if_all_failed(self) -> None:
+        """Warn if every record so far was dead-lettered, which suggests a bug in the function rather than bad
+        records.
+        """
+        if self.stats.dead_letters == self.stats.records_in > self._warned_at_count:
+            self._warned_at_count = self.stats.records_in
+            log.warning(
+                "group %s: all %d records so far have become dead letters and count as processed: fix the "
+                "function and retry them, or use on_error='raise' to stop at the first failure",
+                self._work.group,
+                self._warned_at_count,
+            )
+
+    async def _run(self) -> None:
+        async with AsyncExitStack() as stack:
+            work, cluster = self._work, self._cluster
+            if not await prepare_pipeline(cluster, work, self._grower, self._stopping.is_set):
+                return
+            if work.regrouped:
+                await Trimmer(cluster, work).start(stack)
+            if work.sink is not None:
+                await cluster.topic(work.sink, timeout=LOOKUP_TIMEOUT_S)
+            producer = await stack.enter_async_context(Producer(cluster, work.producer_config()))
+            await self._check.open(producer._core)
+            if work.group != work.pipeline:
+                await write_start(cluster, work, producer)
+            # A drain waits for a mirror instead, and a mirror's own source is the topic that it writes.
+            if work.until_end and not work.drains and mirrored_topic(work.group) is None:
+                await warn_if_half_copied(cluster, work.source)
+            await self._source.open(stack)
+            stack.callback(self._calls.close)
+            stack.callback(self._marker_prompt.close)
+            if self._config.order == "partition":  # the position of a queue never expires
+                await start_keeping_offsets(cluster, work.group, stack)
+            self._has_begun = True
+            await self._process(producer)
+
+    async def _process(self, producer: Producer) -> None:
+        calls, source, clock = self._calls, self._source, asyncio.get_running_loop().time
+        idle_since = clock()
+        while True:
+            calls.changed.clear()
+            self._update_status(clock())
+            # What has finished before a record stops the worker is still committed, so that a restart
+            # makes progress.
+            if calls.error is not None and not isinstance(calls.error, ProcessingFailed | InvalidRecord):
+                raise calls.error
+            is_stopping = self._stopping.is_set() or calls.error is not None
+            if is_stopping:
+                calls.wind_down()
+            is_last = is_stopping and (calls.is_idle or calls.error is not None)
+            items = None
+            try:
+                if not is_last:
+                    await source.take(is_stopping=is_stopping)
+                items = source.collect()
+                if items is not None:
+                    await self._write_and_finish(producer, items)
+                    self._failures, self._failing_since, idle_since = 0, None, clock()
+                elif not is_last:
+                    # A queue's check takes a request. A worker that has done nothing yet may be about to
+                    # inherit the partitions of a predecessor that has just died.
+                    may_check_end = self._config.order == "partition" and self.stats.records_in > 0
+                    if clock() - idle_since >= POLL_S:
+                        self._failures, idle_since, may_check_end = 0, clock(), True
+                        if calls.is_idle:
+                            self._failing_since = None
+                    if may_check_end and self._work.until_end and await source.is_over():
+                        self.has_reached_end = not is_stopping
+                        break
+                    await self._wait_for_change()
+            except RaftlogError as error:
+                await self._try_again(items or [], error)
+                idle_since = clock()
+            if is_last:
+                break
+        if calls.error is not None:
+            raise calls.error
+
+    async def _wait_for_change(self) -> None:
+        changed = self._calls.changed
+        timer = asyncio.get_running_loop().call_later(POLL_S, changed.set)
+        try:
+            await changed.wait()
+        finally:
+            timer.cancel()
+
+    async def _try_again(self, items: _Items, error: RaftlogError) -> None:
+        """Return the records to the source for another attempt, or re-raise the error if retrying cannot
+        help.
+        """
+        if error.fatal or not (error.retriable or error.abortable or isinstance(error, DeliveryFailed)):
+            raise error
+        log.info("group %s: retrying a batch: %s", self._work.group, error)
+        now = asyncio.get_running_loop().time()
+        self._report.note_error(reason_of(error), now)
+        self._failing_since = now if self._failing_since is None else self._failing_since
+        self.stats.rewinds += 1
+        self._failures += 1
+        self._may_overlap = False
+        await self._source.give_back(items, BACKOFF.delay(self._failures, self._cluster.runtime.random))
+
+    async def _write_and_finish(self, producer: Producer, items: _Items) -> None:
+        """Write the outputs and dead letters of these records, finish the records, and update the
+        counters.
+        """
+        self._work.note_step("transformed")
+        clock = asyncio.get_running_loop().time
+        started_at = clock()
+        calls_busy_s = self._calls.running.busy_s(started_at)
+        self._marker_prompt.cancel()
+        await self._write(producer, items)
+        await self._source.finish(items)
+        self._work.note_step("committed")
+        busy_before_s, self._busy_at_commit_s = self._busy_at_commit_s, self._calls.running.busy_s(clock())
+        count = len(items) if self._config.event_time is None else sum([item.size for item in items])
+        batches = max(count / self._config.batch_records, 1)
+        self._may_overlap = (self._busy_at_commit_s - busy_before_s) / batches < OVERLAPPED_CALLS_S_MAX
+        if count >= self._config.batch_records:
+            self._writing_s += clock() - started_at - (self._busy_at_commit_s - calls_busy_s)
+        elif self._config.semantics == "exactly-once" and not self._work.pace_s:
+            self._marker_prompt.schedule(producer._manager.partitions_awaiting_markers)
+        self._count(items)
+
+    def _count(self, items: _Items) -> None:
+        others = [item for item in items if item.value is None]
+        stats = self.stats
+        plain, timers = len(items) - len(others), 0
+        # ``plain`` is the number of items that hold their result in ``item.value``. Without event time, these
+        # items are input records. With event time, they are windows that a timer has closed, so count them as
+        # timers.
+        if self._config.event_time is not None:
+            plain, timers = 0, plain
+        stats.records_in += plain
+        stats.records_out += plain + timers
+        stats.succeeded += plain
+        stats.timers_fired += timers
+        for item in others:
+            if item.kind in ("record", "late"):
+                stats.records_in += item.size
+            if item.is_dead:
+                stats.dead_letters += 1
+                self._report.log_dead_letter(item, asyncio.get_running_loop().time())
+            elif item.kind == "late":
+                stats.late += 1
+            else:
+                stats.records_out += len(item.outputs)
+                stats.succeeded += item.size if item.kind == "record" else 0
+                stats.timers_fired += item.size if item.kind == "timer" else 0
+        if stats.records_in >= LOGGED_DEAD_LETTERS_MAX and not self._warned_at_count:
+            self._warn_if_all_failed()
+
+    # -- from outputs to the log -----------------------------------------------------------------------------
+
+    async def _write(self, producer: Producer, items: _Items) -> None:
+        """Write all outputs. A record whose outputs cannot be written becomes a dead letter."""
+        write = (
+            self._in_transaction if self._config.semantics == "exactly-once" else self._without_transaction
+        )
+        while True:
+            for name in {str(item.outputs[0].topic) for item in items if item.is_dead}:
+                await self._dead_letter_topics.create(name)
+            refused = await write(producer, items)
+            if refused is None:
+                return
+            item, error = refused
+            if item.is_dead and isinstance(error, UnknownTopic):
+                self._dead_letter_topics.forget()
+            elif item.is_dead:
+                item.outputs = [
+                    await self._dead_letter_topics.fix_rejected(item.outputs[0], item.record, error)
+                ]
+            else:
+                await self._handle_rejection(item, error)
+
+    async def _handle_rejection(self, item: Item[Any], error: RaftlogError) -> None:
+        """Deal with an output that passed its check after the call, but that the producer has rejected."""
+        if type(item.outputs) is OutputRun:
+            # The producer has rejected one of several outputs that are stored together, and we cannot tell
+            # which. They fitted when they were checked, so the sink's size limit must have been lowered
+            # since. Abort the transaction, so that the records are processed again and checked against the
+            # new limit.
+            raise TransactionAborted(f"the topic of an output has changed: {error}") from error
+        if not self._calls.policy.is_counting:
+            outputs = list(item.all_outputs())
+            try:
+                await self._check.check_after_lookup(outputs)
+            except FailedResult:
+                # The topic has changed, which may affect all records. The repeated calls will fail their
+                # checks, and the failure policy decides about them.
+                raise TransactionAborted(f"the topic of an output has changed: {error}") from error
+        self._report.make_dead_letter(item, error, attempts=1)
+        self._source.note_rejected(item, error)
+
+    async def _in_transaction(self, producer: Producer, items: _Items) -> RejectedOutput | None:
+        """Write the outputs and finish the records in one transaction."""
+        txn = producer.transaction()
+        try:
+            async with txn:
+                refused = await self._send(producer, items)
+                if refused is not None:
+                    await txn.abort()
+                    return refused
+                self._work.note_step("sent")
+                self._source.finish_in_transaction(producer, items)
+                await self._take_ahead()
+        except CommitInDoubt:
+            await self._wait_for_outcome(txn)
+        return None
+
+    async def _without_transaction(self, producer: Producer, items: _Items) -> RejectedOutput | None:
+        """Write the outputs, and wait until they are acknowledged."""
+        refused = await self._send(producer, [item for item in items if not item.is_sent])
+        if refused is None:
+            await self._take_ahead()
+            await producer.flush()
+            self._work.note_step("sent")
+        return refused
+
+    async def _wait_for_outcome(self, txn: Transaction) -> None:
+        """Retry the commit until the outcome of the transaction is known."""
+        while True:
+            try:
+                await txn.commit()
+            except CommitInDoubt as error:
+                log.warning("group %s: %s", self._work.group, error)
+            else:
+                return
+
+    async def _send(self, producer: Producer, items: _Items) -> RejectedOutput | None:
+        """Send the outputs of all records. If one is permanently rejected, stop and return its record and the
+        error.
+        """
+        sent = items
+        if self._config.is_stateful:  # most records of a window have no output
+            sent = [item for item in items if item.outputs or item.value is not None]
+        if self._work.group != self._work.pipeline:
+            self.stats.routed += await check_destinations(self._work, producer, sent)
+        refused = await send_outputs(producer, self._work.sink, sent)
+        return refused or await self._source.send_results(producer, items)
+
+    async def _take_ahead(self) -> None:
+        """Start the calls for the next batch, so that they run while the brokers write this one."""
+        if self._may_overlap and not self._stopping.is_set():
+            for _ in range(_SEND_ITERATIONS):
+                await asyncio.sleep(0)
+            self._source.take_ahead()

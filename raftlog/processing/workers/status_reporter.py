@@ -1,0 +1,224 @@
+"""Tells the brokers what a worker of ``log.process`` is doing, for ``describe_group``, health and metrics.
+
+Reporting is a side activity. It runs in tasks of its own, and a report that fails is simply followed by the
+next one. It never searches for a leader or closes a connection, so it cannot disturb the worker's requests.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import re
+from collections import deque
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, suppress
+from functools import partial
+from typing import Any, Final, Protocol
+
+from msgspec.structs import astuple, replace
+
+from raftlog.client.cluster.cluster_client import ClusterClient
+from raftlog.client.cluster.coordinators import GROUPS_TOPIC, coordinator
+from raftlog.client.work.dead_letters import format_error
+from raftlog.client.work.work import ProcessStats, Work
+from raftlog.errors import IncompatibleVersion, PermissionDenied, RaftlogError
+from raftlog.net.connection import RpcConnection
+from raftlog.net.rpc_processors import ReportWorkerRequest
+from raftlog.processing.calling.regroup_functions import CopyRecord, Filtered
+from raftlog.processing.engine.operator import Operator
+from raftlog.record.time_status import TimeStatus
+from raftlog.record.worker_status import (
+    FAILED,
+    FINISHED,
+    REPORT_INTERVAL_S,
+    SOURCES_MAX,
+    STOPPED,
+    TEXT_CHARS_MAX,
+    Activity,
+    ProcessorSetup,
+    WorkerReport,
+)
+from raftlog.util.units import format_quantity
+
+log = logging.getLogger("raftlog.client")
+
+_CHECK_INTERVAL_S: Final = 1.0
+"""How often the reporter checks whether the worker's state has changed."""
+_RATE_SAMPLES: Final = 20
+"""Rates are averaged over this many checks, so that they cover several commits of a slow function."""
+_TIMEOUT_S: Final = 30.0
+_LAST_REPORT_TIMEOUT_S: Final = 1.0
+"""The longest time by which the last report may delay the end of a worker."""
+_DENIED_PAUSE_S: Final = 300.0
+"""How long to send nothing to a broker that has denied a report, since each denial is audited."""
+
+
+class ReportedWorker(Protocol):
+    """What the reporter reads from a worker."""
+
+    stats: ProcessStats
+
+    def activity(self) -> Activity: ...
+    def time_status(self) -> TimeStatus | None: ...
+    def busy_s(self) -> float: ...
+
+
+@asynccontextmanager
+async def reporting_status(
+    cluster: ClusterClient,
+    work: Work,
+    function: object,
+    worker: ReportedWorker,
+    is_stopping: Callable[[], bool],
+) -> AsyncIterator[None]:
+    """Report the worker's activity while the block runs, and then report how the block has ended.
+
+    Args:
+        function: The ``fn`` of the worker's stage.
+        is_stopping: Returns whether the worker was told to stop.
+    """
+    reporter = _Reporter(cluster, work, function, worker)
+    try:
+        yield
+    except Exception as error:
+        await reporter.report_end(FAILED, error)
+        raise
+    else:
+        await reporter.report_end(STOPPED if is_stopping() else FINISHED)
+    finally:
+        reporter.close()  # after a cancellation, the brokers notice the silence
+
+
+class _Reporter:
+    """Sends one worker's reports to every broker that could become the coordinator of its group."""
+
+    def __init__(self, cluster: ClusterClient, work: Work, function: object, worker: ReportedWorker) -> None:
+        self._cluster = cluster
+        self._work = work
+        self._worker = worker
+        self._samples: deque[tuple[float, ...]] = deque(maxlen=_RATE_SAMPLES)
+        """The time, the records in and out, and the busy seconds, at each of the latest checks."""
+        is_queue = work.config.order != "partition"
+        self._setup = ProcessorSetup(
+            work.source[:SOURCES_MAX],
+            is_queue,
+            work.config.dead_letters,
+            is_queue or work.consumer_config().auto_offset_reset == "earliest",
+            work.sink,
+            _wire_text(name_of_function(function)),
+        )
+        self._sending: dict[int, asyncio.Task[None]] = {}
+        """The latest report to each broker, which may still be in flight."""
+        self._outdated: dict[int, RpcConnection] = {}
+        """The connections to brokers of an older release. An upgraded broker gets a new connection."""
+        self._paused_until: dict[int, float] = {}
+        self._task = cluster.spawn(self._run())
+
+    def close(self) -> None:
+        """Stop reporting."""
+        for task in (self._task, *self._sending.values()):
+            task.cancel()
+
+    async def report_end(self, state: str, error: Exception | None = None) -> None:
+        """Send the worker's last report."""
+        self.close()
+        try:
+            async with asyncio.timeout(_LAST_REPORT_TIMEOUT_S):
+                last = self._current_report()
+                if error is None:
+                    report = WorkerReport(state, error=last.error, error_age_s=last.error_age_s)
+                else:
+                    report = WorkerReport(state, error=_wire_text(format_error(error)))
+                report = replace(report, skipped=last.skipped, skipped_stored=last.skipped_stored)
+                report = replace(report, has_scattered_keys=last.has_scattered_keys)
+                await asyncio.gather(*(self._send(each, report) for each in await self._brokers()))
+        except (RaftlogError, TimeoutError) as failure:
+            log.debug("group %s: a worker cannot report its end: %r", self._work.group, failure)
+        except Exception:  # a bug in reporting must not change the outcome of the worker
+            log.exception("group %s: a worker cannot report its end", self._work.group)
+
+    async def _run(self) -> None:
+        clock = asyncio.get_running_loop().time
+        sent_state, due = None, clock()
+        while True:
+            try:
+                brokers = await self._brokers()
+                report = self._current_report()
+                if report.state != sent_state or clock() >= due:
+                    sent_state, due = report.state, clock() + REPORT_INTERVAL_S
+                    for broker_id in brokers:
+                        if broker_id not in self._sending or self._sending[broker_id].done():
+                            self._sending[broker_id] = self._cluster.spawn(self._send(broker_id, report))
+            except RaftlogError as error:
+                log.debug("group %s: a worker cannot report its status: %s", self._work.group, error)
+                await asyncio.sleep(_DENIED_PAUSE_S if isinstance(error, PermissionDenied) else 0)
+            except Exception:  # a bug in reporting must not stop the worker
+                log.exception("group %s: a worker has stopped reporting its status", self._work.group)
+                return
+            await asyncio.sleep(_CHECK_INTERVAL_S)
+
+    async def _brokers(self) -> list[int]:
+        view = await coordinator(self._cluster, GROUPS_TOPIC, self._work.group, timeout=_TIMEOUT_S)
+        return list(view.replicas)
+
+    def _current_report(self) -> WorkerReport:
+        now = self._worker.activity()
+        return replace(
+            WorkerReport(*astuple(now), *self._measure_rates()),
+            for_s=max(now.for_s, 0.0),
+            record=_wire_text(now.record),
+            error=_wire_text(now.error),
+            error_age_s=max(now.error_age_s, 0.0),
+            doubt=_wire_text(now.doubt),
+        )
+
+    def _measure_rates(self) -> list[float]:
+        """Return the recent records in and out per second and the busy share, or nothing at the start."""
+        stats, now = self._worker.stats, asyncio.get_running_loop().time()
+        latest = (stats.records_in, stats.records_out, self._worker.busy_s())
+        self._samples.append((now, *latest))
+        since, *earliest = self._samples[0]
+        if now - since < _CHECK_INTERVAL_S:
+            return []
+        rates = [max(last - first, 0) / (now - since) for first, last in zip(earliest, latest, strict=True)]
+        return [*rates[:2], min(rates[2], 1.0)]
+
+    async def _send(self, broker_id: int, report: WorkerReport) -> None:
+        clock, work = asyncio.get_running_loop().time, self._work
+        if clock() < self._paused_until.get(broker_id, 0.0):
+            return
+        request = ReportWorkerRequest(
+            work.group, work.name[-TEXT_CHARS_MAX:], self._setup, report, self._worker.time_status()
+        )
+        with suppress(RaftlogError):  # the next report follows within seconds
+            connection = await self._cluster.connections.to(broker_id)
+            if self._outdated.get(broker_id) is connection:
+                return
+            try:
+                await connection.call(request, timeout=REPORT_INTERVAL_S)
+            except IncompatibleVersion:
+                self._outdated[broker_id] = connection
+            except PermissionDenied:
+                self._paused_until[broker_id] = clock() + _DENIED_PAUSE_S
+
+
+def name_of_function(function: Any) -> str:
+    """Describe the ``fn`` of a stage in a few words. Its arguments are left out, as they may be secret."""
+    if isinstance(function, Filtered):
+        return name_of_function(function._function)
+    if isinstance(function, partial):
+        return name_of_function(function.func)
+    if isinstance(function, CopyRecord):
+        return function.name
+    if isinstance(function, Operator):
+        # The identity of a window may begin with a long list of aggregates, and has times such as "60000ms".
+        kind = function.identity.rpartition(" of ")[2]
+        return re.sub(r"(\d+)ms", lambda span: format_quantity("ms", int(span[1])), kind)
+    return str(getattr(function, "__name__", type(function).__name__))
+
+
+def _wire_text(text: str | None) -> str | None:
+    """Shorten a string to what a report may hold, and escape characters that UTF-8 cannot encode."""
+    if text is None:
+        return None
+    return text[:TEXT_CHARS_MAX].encode(errors="backslashreplace").decode()[:TEXT_CHARS_MAX]

@@ -1,0 +1,218 @@
+"""Tests in virtual time for functions of ``log.process`` that take and return columns."""
+
+from __future__ import annotations
+
+import json
+from datetime import datetime
+
+import numpy as np
+import pyarrow as pa
+import pytest
+from pydantic import BaseModel
+
+from raftlog import regroup
+from raftlog.errors import ConfigError, InvalidRecord, ProcessingFailed
+from raftlog.serde import json as json_serde
+from tests.client.transaction_kit import OTHER, TOPIC
+from tests.processing.workers.test_process_loop import GROUP, ProcessWorld
+
+pytestmark = pytest.mark.filterwarnings("ignore:::ray")
+
+DEAD = f"{TOPIC}.dead"
+FORMATS = ["numpy", "pandas", "pyarrow"]
+
+
+class Text(BaseModel):
+    text: str
+    likes: int | None = None
+    at: datetime | None = None
+
+
+class ColumnWorld(ProcessWorld):
+    def send(self, values):
+        """Write the values to one partition, each with its position as the key and with a header."""
+
+        async def send():
+            async with self.log() as log, log.producer() as producer:
+                for at, value in enumerate(values):
+                    raw = json.dumps(value).encode() if isinstance(value, dict) else value
+                    headers = {"trace": b"%d" % at} if at % 2 else ()
+                    await producer.send(TOPIC, raw, key=b"%d" % at, partition=0, headers=headers)
+
+        self.run(send())
+
+    def call(self, function, source=TOPIC, sink=OTHER, **given):
+        settings = {"batch_size": 8, "batch_format": "numpy", "schema": Text} | given
+
+        async def work():
+            async with self.log() as log:
+                return await log.process(source, sink, GROUP, function, until="end", **settings).wait()
+
+        return self.run(work())
+
+    def results(self):
+        return {int(each.key): each.value and json.loads(each.value) for each in self.records(OTHER)}
+
+
+@pytest.fixture
+def world():
+    with ColumnWorld() as world:
+        yield world
+
+
+def texts(count):
+    return [{"text": "x" * number} for number in range(count)]
+
+
+def lengths(batch):
+    return {"length": np.array([len(text) for text in batch["text"]])}
+
+
+@pytest.mark.parametrize("order", ["partition", "none", "key"])
+def test_each_row_is_written_under_the_key_of_its_record(world, order):
+    world.send(texts(20))
+    world.call(lengths, order=order)
+    assert world.results() == {number: {"length": number} for number in range(20)}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("batch_size", [1, 8])
+@pytest.mark.parametrize("record_columns", [None, ["key", "timestamp", "headers", "value"]])
+@pytest.mark.parametrize("batch_format", FORMATS)
+def test_a_returned_batch_keeps_its_fields_and_drops_the_records_columns(
+    world, batch_format, record_columns, batch_size
+):
+    world.send([{"text": "é", "likes": 3, "at": "2027-01-01T00:00:00Z"}, {"text": "b"}])
+    world.call(
+        lambda batch: batch, batch_format=batch_format, record_columns=record_columns, batch_size=batch_size
+    )
+    assert world.results() == {
+        0: {"text": "é", "likes": 3, "at": "2027-01-01T00:00:00.000000Z"},
+        1: {"text": "b", "likes": None, "at": None},
+    }
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("bad", [[0], [5], range(0, 30, 2), range(1, 30)])
+def test_a_record_that_does_not_match_is_a_dead_letter_alone(world, bad):
+    seen = []
+    world.send([b"not json" if at in bad else each for at, each in enumerate(texts(30))])
+    world.call(lambda batch: seen.extend(batch["text"]) or lengths(batch))
+    assert world.results() == {at: {"length": at} for at in range(30) if at not in bad}
+    dead = world.records(DEAD)
+    assert sorted(int(each.key) for each in dead) == list(bad)
+    assert b"does not match the schema" in b"".join(value for _, value in dead[0].headers)
+    assert None not in seen
+
+
+@pytest.mark.slow
+def test_a_misspelt_schema_consumes_nothing(world):
+    class Misspelt(BaseModel):
+        txet: str
+
+    world.send(texts(40))
+    with pytest.raises(ProcessingFailed, match="txet"):
+        world.call(lengths, schema=Misspelt)
+    world.call(lengths)
+    assert len(world.results()) == 40
+
+
+@pytest.mark.slow
+def test_a_row_that_json_cannot_hold_is_a_dead_letter_alone(world):
+    world.send(texts(8))
+    world.call(lambda batch: {"raw": [b"\xff" if text == "xxx" else b"ok" for text in batch["text"]]})
+    assert (sorted(world.results()), [each.key for each in world.records(DEAD)]) == (
+        [0, 1, 2, 4, 5, 6, 7],
+        [b"3"],
+    )
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("function", "message"),
+    [
+        (lambda batch: {"n": [1]}, "1 rows, but must return one row for each of 4 records"),
+        (lambda batch: {"n": [1] * 5}, "5 rows"),
+        (lambda batch: list(batch["text"]), "type list, but with batch_format it must return columns"),
+        (lambda batch: None, "type NoneType"),
+        (lambda batch: {"topic": ["sport"] * 4, "n": [1] * 4}, "other values in the column 'topic'"),
+        (
+            lambda batch: {name: column[::-1] for name, column in batch.items()},
+            "keep the rows in their order",
+        ),
+        (lambda batch: {"key": batch["key"]}, "only the record's own columns"),
+    ],
+)
+def test_a_wrong_result_stops_the_worker_and_consumes_nothing(world, function, message):
+    world.send(texts(4))
+    with pytest.raises(InvalidRecord, match=message):
+        world.call(function)
+    world.call(lengths)
+    assert len(world.results()) == 4
+
+
+@pytest.mark.slow
+def test_without_a_schema_the_function_gets_the_raw_values(world):
+    world.send([b"ab", b"c"])
+    with pytest.raises(InvalidRecord, match="column 'value'"):
+        world.call(lambda batch: {"value": [each.upper() for each in batch["value"]]}, schema=None)
+    world.call(lambda batch: batch | {"size": [len(each) for each in batch["value"]]}, schema=None)
+    assert world.results() == {0: {"size": 2}, 1: {"size": 1}}
+
+
+@pytest.mark.slow
+def test_inferred_columns_stay_for_later_batches(world):
+    world.send([{"text": "a", "likes": 1}, {"text": "b"}, b"[]"])
+    world.call(lambda batch: batch, schema="json", batch_size=1)
+    assert world.results() == {0: {"text": "a", "likes": 1}, 1: {"text": "b", "likes": None}}
+    assert world.read(DEAD) == [b"[]"]
+
+
+@pytest.mark.slow
+def test_a_tombstone_is_passed_on_with_its_column(world):
+    world.send([{"text": "a"}, None])
+    world.call(lambda batch: batch, schema=pa.schema({"text": pa.string()}), record_columns=["tombstone"])
+    assert world.results() == {0: {"text": "a"}, 1: None}
+
+
+@pytest.mark.slow
+def test_async_classes_generators_and_regroup_work(world):
+    closed = []
+
+    class Model:
+        async def __call__(self, batch):
+            return ({"length": [len(text)]} for text in batch["text"])
+
+        async def aclose(self):
+            closed.append(True)
+
+    world.loop.on_step = None  # The simulator's checks do not expect a regroup to delete records.
+    world.send([*texts(5), b"{}"])
+    world.call(Model, source=regroup(TOPIC), threads=2)
+    assert (world.results(), closed) == ({at: {"length": at} for at in range(5)}, [True])
+
+
+@pytest.mark.parametrize("columns", [{}, {"batch_format": None, "schema": None}])
+def test_a_batch_function_without_a_sink_may_return_none(world, columns):
+    calls = []
+    world.send(texts(5))
+    stats = world.call(calls.append, sink=None, **columns)
+    assert (len(calls), stats.records_in, stats.dead_letters) == (1, 5, 0)
+
+
+@pytest.mark.parametrize(
+    ("settings", "message"),
+    [
+        ({"batch_format": "polars"}, "must be 'numpy', 'pandas' or 'pyarrow'"),
+        ({"batch_format": None}, "requires batch_format"),
+        ({"batch_size": None}, "requires batch_size"),
+        ({"schema": dict}, "must be a pydantic model"),
+        ({"schema": None, "record_columns": ["key"]}, "requires schema"),
+        ({"value_serializer": json_serde}, "cannot be passed"),
+        ({"num_gpus": 1}, r'actor_options=\{"num_gpus"'),
+        ({"concurrency": 2}, "pass workers="),
+    ],
+)
+def test_conflicting_arguments_are_rejected(world, settings, message):
+    with pytest.raises(ConfigError, match=message):
+        world.call(lengths, **settings)

@@ -1,0 +1,76 @@
+"""Mistakes in the function or the arguments of ``log.process`` cause an error or a warning."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+import pytest
+
+from raftlog.errors import ConfigError, ProcessingFailed, UnknownTopic
+from tests.client.transaction_kit import OTHER, TOPIC
+from tests.processing.workers.test_process_loop import GROUP, ProcessWorld, expected, upper
+
+
+def broken(record):
+    return record.valeu
+
+
+@pytest.mark.quick_cases("settings1-3-none")
+@pytest.mark.parametrize("order", ["partition", "none"])
+@pytest.mark.parametrize(("settings", "times"), [({}, 1), ({"retries": 2}, 3)])
+def test_at_most_once_calls_once_unless_retries_are_asked_for(order, settings, times):
+    calls = Counter()
+
+    def mail(record):
+        calls[record.value] += 1
+        raise TimeoutError
+
+    with ProcessWorld() as world:
+        world.fill(3)
+        world.process(mail, semantics="at-most-once", order=order, **settings)
+    assert list(calls.values()) == [times] * 3
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("order", ["partition", "none"])
+def test_on_error_raise_stops_at_the_record_and_a_fixed_function_resumes_there(order):
+    with ProcessWorld() as world:
+        world.fill(20)
+        with pytest.raises(ProcessingFailed, match=r"offset 0: AttributeError.*valeu") as caught:
+            world.process(broken, on_error="raise", order=order)
+        assert isinstance(caught.value.__cause__, AttributeError)
+        assert world.process(upper, order=order).dead_letters == 0
+        assert sorted(world.read(OTHER)) == expected(20)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("good", "is_told"), [(None, True), (b"1", False)])
+def test_a_warning_is_logged_if_every_record_has_failed(caplog, good, is_told):
+    with ProcessWorld() as world:
+        world.fill(3)
+        world.process(lambda record: None if record.value == good else broken(record), retries=0)
+    assert ("all 3 records so far have become dead letters" in caplog.text) == is_told
+    assert caplog.text.count("in broken") == 1, "only the first failure should be logged with a traceback"
+
+
+def test_returning_a_tuple_of_key_and_value_causes_a_warning(caplog):
+    with ProcessWorld() as world:
+        world.fill(3)
+        assert world.process(lambda record: (record.key, record.value)).records_out == 6
+    assert caplog.text.count("raftlog.Output(value, key)") == 1
+
+
+def test_wrong_arguments_raise_or_warn(caplog):
+    async def start(source, sink, function):
+        async with world.log() as log:
+            await log.process(source, sink, GROUP, function).wait(5)
+
+    with ProcessWorld() as world:
+        with pytest.raises(ConfigError, match="cannot be called with one record"):
+            world.run(start(TOPIC, OTHER, lambda key, value: value))
+        with pytest.raises(UnknownTopic):
+            world.run(start("nowhere", "nowhere", upper))
+    assert "will process its own outputs" in caplog.text
+    assert "a log.process worker stopped with an error: there is no topic" in caplog.text, (
+        "the error should also be logged, for callers that never call wait()"
+    )
