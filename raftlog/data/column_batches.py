@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import pandas as pd
@@ -18,6 +19,7 @@ from ray.data.block import BlockAccessor
 from raftlog.data.naming import (
     ERROR,
     PLAIN_COLUMNS,
+    TOMBSTONE,
     TOMBSTONE_COLUMN,
     VALUE,
     check_record_columns,
@@ -45,11 +47,13 @@ class DecodedBatch(NamedTuple):
     """The records of one call, as columns."""
 
     rows: pa.Table
-    """One row for each record that matches the schema."""
+    """One row for each record that the function gets."""
     own_columns: Collection[str]
     """The columns that describe the records themselves, such as ``key``."""
-    misfits: dict[int, str]
-    """The reason why each other record does not match, by its position in the call."""
+    left_out: Mapping[int, str | None]
+    """Maps the position of each other record to the reason why it does not match the schema, or to None for a
+    tombstone that is passed on.
+    """
 
 
 class ColumnBatches:
@@ -80,7 +84,7 @@ class ColumnBatches:
             marks_nans=batch_format == "numpy",
         )
 
-    def decode(self, records: Sequence[Record]) -> DecodedBatch:
+    def decode(self, records: Sequence[Record], *, has_sink: bool) -> DecodedBatch:
         """Convert records to the rows that ``read_topic`` would return."""
         table, typed = table_of([columns_of(records)]), self._typed
         if typed is None:
@@ -91,16 +95,23 @@ class ColumnBatches:
                 typed = typed.with_seen(typed.seen)
         for field in () if self.has_matched else typed.naming.displaced:
             warn_of_displaced(field)
-        rows, misfits = typed.convert_matching(table)
+        tombstones: list[int] = []
+        # Without one of these columns, the function could not recognize a tombstone, and would turn it into
+        # a live record. Its nulls would also make NumPy convert the integers of the other rows to floats.
+        if has_sink and {TOMBSTONE, "value"}.isdisjoint(typed.marked):
+            tombstones = [at for at, record in enumerate(records) if record.value is None]
+        rows, misfits = typed.convert_matching(table, tombstones)
         self.has_matched |= len(rows) > 0
-        return DecodedBatch(rows, typed.naming.record, misfits)
+        return DecodedBatch(rows, typed.naming.record, dict.fromkeys(tombstones) | misfits)
 
     def argument_of(self, batch: DecodedBatch) -> Any:
         """Return the rows in the format that the function takes."""
         return BlockAccessor.for_block(batch.rows).to_batch_format(self._format)
 
-    def encode(self, returned: Any, batch: DecodedBatch) -> list[bytes | None]:
+    def encode(self, returned: Any, batch: DecodedBatch) -> list[bytes | None] | None:
         """Encode what the function has returned as one value for each row, which is None for a tombstone.
+
+        Return None if the function seems to have reordered the rows.
 
         Raises:
             ConfigError: The function is wrong. The message describes what it has returned.
@@ -112,6 +123,8 @@ class ColumnBatches:
                 f"{len(rows)} rows, but must return one row for each of {len(batch.rows)} records, in the "
                 "same order: to filter or to split records, use a function without batch_format"
             )
+        if _is_reordered(returned, rows, batch.rows):
+            return None
         own = [name for name in rows.column_names if name in batch.own_columns and name != TOMBSTONE_COLUMN]
         for name in own:
             _check_unchanged(name, rows, batch.rows)
@@ -135,23 +148,41 @@ def _as_table(returned: Any) -> pa.Table:
                 f"a value of type {type(part).__name__}, but with batch_format it must return columns: a "
                 "dict of arrays or lists, a pandas.DataFrame or a pyarrow.Table"
             )
-        tables.append(pa.table(BlockAccessor.for_block(BlockAccessor.batch_to_block(part)).to_arrow()))
+        for name, column in part.items() if isinstance(part, Mapping) else ():
+            if isinstance(column, str | bytes | Mapping):
+                raise ConfigError(f"a {type(column).__name__} as the column {name!r}, which must be a list")
+        table = pa.table(BlockAccessor.for_block(BlockAccessor.batch_to_block(part)).to_arrow())
+        tables.append(pa.table({name: plain_column(table, name) for name in table.column_names}))
     return pa.concat_tables(tables, promote_options="permissive") if tables else pa.table({})
+
+
+def _is_reordered(returned: Any, rows: pa.Table, given: pa.Table) -> bool:
+    """Return whether a DataFrame's index, or a column that the function has kept, is in another order."""
+    if isinstance(returned, pd.DataFrame):
+        positions = list(range(len(rows)))
+        if {*returned.index} == {*positions} and list(returned.index) != positions:
+            return True
+    for name in {*rows.column_names} & {*given.column_names}:
+        # A column that has a new type, or that cannot be sorted, says nothing about the order.
+        with suppress(pa.ArrowException):
+            before, after = given[name], rows[name].cast(given[name].type)
+            if not after.equals(before) and after.sort().equals(before.sort()):
+                return True
+    return False
 
 
 def _check_unchanged(name: str, returned: pa.Table, given: pa.Table) -> None:
     """Raise ConfigError if the function has changed one of the record's own columns.
 
     These columns are not written. A result under such a name, such as a predicted ``topic``, would therefore
-    be lost. Rows in another order would be written under the keys of other records.
+    be lost.
     """
-    before = given.column(name).combine_chunks()
     try:
-        is_unchanged = plain_column(returned, name).cast(before.type).equals(before)
+        is_unchanged = returned[name].cast(given[name].type).equals(given[name])
     except pa.ArrowException:
         is_unchanged = False
     if not is_unchanged:
         raise ConfigError(
             f"other values in the column {name!r}, which describes the input record and is not written: "
-            "give a result another name, and keep the rows in their order"
+            "give the result another name"
         )

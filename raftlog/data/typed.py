@@ -230,10 +230,13 @@ class TypedValues:
         found = self._output_table(table, columns, keys, invalid_rows)
         return _without(found, invalid_rows) if self.on_error == "dead-letters" else found
 
-    def convert_matching(self, table: pa.Table) -> tuple[pa.Table, dict[int, str]]:
-        """Convert only the records that match the schema. Also return the error of each other row."""
+    def convert_matching(self, table: pa.Table, skipped: Sequence[int]) -> tuple[pa.Table, dict[int, str]]:
+        """Convert the records that match the schema and are not skipped. Also return the error of each row
+        that does not match.
+        """
         columns, keys, invalid_rows = self.decode(table)
-        return _without(self._output_table(table, columns, keys, invalid_rows), invalid_rows), invalid_rows
+        found = self._output_table(table, columns, keys, invalid_rows)
+        return _without(found, [*invalid_rows, *skipped]), invalid_rows
 
     def _output_table(
         self, table: pa.Table, columns: pa.StructArray, keys: pa.Array | None, invalid_rows: dict[int, str]
@@ -414,7 +417,8 @@ def plain_column(table: pa.Table, name: str) -> pa.Array:
             return pa.array(array.to_pylist())
         except (pa.ArrowException, TypeError, ValueError):
             raise InvalidRecord(
-                f"column {name!r} has type {array.type}, which cannot be encoded; {USE_PYARROW_HINT}"
+                f"column {name!r} has type {array.type}, which cannot be encoded; convert its objects to "
+                f"numbers, strings, lists or dicts, or if it comes from the input, {USE_PYARROW_HINT}"
             ) from None
     if len(shape) > 1:
         return pa.array([None if each is None else np.asarray(each).tolist() for each in array.to_pylist()])

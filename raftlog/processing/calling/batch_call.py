@@ -74,30 +74,36 @@ class ColumnCall(BatchCall):
     def call(self, records: list[Record]) -> Any:
         """Call the function with the records that match the schema, unless there are none."""
         columns = self._work.columns
-        self._batch = columns.decode([stored_record(record) for record in records])
-        if len(self._batch.misfits) == len(records):
+        self._batch = columns.decode(list(map(stored_record, records)), has_sink=self._work.sink is not None)
+        if len(self._batch.left_out) == len(records):
             return None
         return self._function(columns.argument_of(self._batch))
 
     def convert(self, made: Any, records: list[Record]) -> list[CallResult]:
         """Return each record's row as an output, or the reason why the record does not match the schema."""
-        misfits = self._batch.misfits
-        matching = [record for at, record in enumerate(records) if at not in misfits]
-        if matching and (made is not None or self._work.sink is not None):
+        left_out = self._batch.left_out
+        passed = [record for at, record in enumerate(records) if at not in left_out]
+        outputs: list[Output | None] = [None] * len(passed)
+        if passed and (made is not None or self._work.sink is not None):
             try:
                 values = self._work.columns.encode(made, self._batch)
             except ConfigError as error:
                 raise InvalidReturnValue(error.message) from error
-            made = [Output(value, record.key) for value, record in zip(values, matching, strict=True)]
-        else:
-            made = [None] * len(matching)
-        results = self._converter.results_of(made, matching)
-        for at, reason in sorted(misfits.items()):
-            misfit = DeserializationError(f"the value does not match the schema: {reason}", hint="")
-            # Until some record has matched, the schema itself may be wrong, for example by a typo.
-            blame(misfit, "deserializer", is_proven=self._work.columns.has_matched)
-            results.insert(at, Raised(FailedResult(misfit)))
+            if values is None:  # After this has happened twice, the records are passed one at a time.
+                raise Reordered(list(range(len(records))))
+            outputs = [Output(value, record.key) for value, record in zip(values, passed, strict=True)]
+        results = self._converter.results_of(outputs, passed)
+        for at, reason in sorted(left_out.items()):
+            results.insert(at, self._result_without_call(records[at], reason))
         return results
+
+    def _result_without_call(self, record: Record, reason: str | None) -> CallResult:
+        if reason is None:
+            return self._converter.results_of([Output(None, record.key)], [record])[0]
+        misfit = DeserializationError(f"the value does not match the schema: {reason}", hint="")
+        # Until some record has matched, the schema itself may be wrong, for example by a typo.
+        blame(misfit, "deserializer", is_proven=self._work.columns.has_matched)
+        return Raised(FailedResult(misfit))
 
 
 register_original_path(__name__)

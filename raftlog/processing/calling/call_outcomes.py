@@ -151,7 +151,7 @@ class CallOutcomes:
         A function that sorts leaves a sorted list as it is, so the two orders are then the same. For any
         other function, the records are passed one at a time.
         """
-        advice = "sort a copy with sorted(), and return the results in the order of the list that you receive"
+        advice = "sort a copy, and return the results in the order in which you receive the records"
         if not self._may_repeat:
             problem = (
                 f"results after reordering its list, so it is unclear which record each belongs to: {advice}"
@@ -161,7 +161,7 @@ class CallOutcomes:
             self._has_warned_of_order = True
             log.warning(
                 "group %s: the function has reordered its list of records, so it is unclear which record "
-                "each result belongs to, and such batches are processed twice: %s",
+                "each result belongs to, and such batches are processed again: %s",
                 *(self._group, advice),
             )
         self._stats.retries += len(items)

@@ -38,7 +38,6 @@ from raftlog.record.types import Record
 
 log = logging.getLogger("raftlog.client")
 
-Function: TypeAlias = Callable[[Record], Any]
 CallResult: TypeAlias = bytes | list[Output] | Raised
 """The bytes or outputs that the function returned for one record, or the reason why the record failed."""
 
@@ -242,6 +241,8 @@ class Converter:
             inner = takes_objects and not isinstance(made, tuple)
             return [output for each in made for output in self._encoded(each, record, takes_objects=inner)]
         if takes_objects and isinstance(made, Record):
+            if (raw := self._bytes_if_unchanged(made.value, record)) is not None:
+                return [Output(raw, made.key)]
             # A value that was read as JSON stays JSON, even if it is a string or a number.
             if self._reads_json and not isinstance(made.value, _BYTES):
                 return self._serialized(made, record, serde.encode_with_models)
@@ -267,6 +268,16 @@ class Converter:
                 "or a list of these: convert the value, or pass a value_serializer such as raftlog.serde.json"
             )
         raise InvalidReturnValue(f"a value of type {type(made).__name__}, {advice}")
+
+    def _bytes_if_unchanged(self, value: Any, record: Record) -> bytes | None:
+        """Return the input's bytes if they deserialize to this value. Encoding the value again would make a
+        filter drop the fields that the deserializer ignores, and rename those with an alias.
+        """
+        raw = stored_record(record).value
+        if self._deserializer is None or raw is None:
+            return None
+        is_equal = call_guarded(lambda deserialize: deserialize(raw) == value, self._deserializer)
+        return raw if is_equal is True else None
 
     def _serialized(self, made: Any, record: Record, serializer: Callable[[Any], bytes]) -> list[Output]:
         """Convert a return value whose values are objects. A list is one value, and a generator several."""

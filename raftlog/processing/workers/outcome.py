@@ -67,7 +67,7 @@ class Processing(ABC):
 
         Raises:
             RequestTimeout: the workers have not ended in time. They keep running.
-            ProcessingFailed: Ctrl-C has stopped a call with ``until`` during an earlier ``wait``.
+            ProcessingFailed: Ctrl-C or ``stop_processors`` has stopped a call with ``until``.
             RaftlogError: the error that ended a worker.
         """
         try:
@@ -76,11 +76,11 @@ class Processing(ABC):
             # In a notebook, the process outlives the interrupt, and the caller often has no handle. The
             # workers would keep their share of the records when the edited function starts.
             if not self.done():
-                self._stop_after_interrupt()
+                self._interrupt()
             raise
         if self._was_interrupted and self._work.until_end:
             raise ProcessingFailed(
-                f"group {self._work.pipeline} was stopped by Ctrl-C before the end of its input",
+                f"group {self._work.pipeline} was interrupted, so its results may be incomplete",
                 hint="start it again: it resumes from the group's committed offsets",
                 topic=None,
                 partition=None,
@@ -88,7 +88,7 @@ class Processing(ABC):
             )
         return stats
 
-    def _stop_after_interrupt(self) -> None:
+    def _interrupt(self) -> None:
         self._was_interrupted = True
         try:
             self._stop(INTERRUPTED_STOP_S)

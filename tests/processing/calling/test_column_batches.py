@@ -6,7 +6,9 @@ import json
 from datetime import datetime
 
 import numpy as np
+import pandas as pd
 import pyarrow as pa
+import pyarrow.compute as pc
 import pytest
 from pydantic import BaseModel
 
@@ -136,10 +138,7 @@ def test_a_row_that_json_cannot_hold_is_a_dead_letter_alone(world):
         (lambda batch: list(batch["text"]), "type list, but with batch_format it must return columns"),
         (lambda batch: None, "type NoneType"),
         (lambda batch: {"topic": ["sport"] * 4, "n": [1] * 4}, "other values in the column 'topic'"),
-        (
-            lambda batch: {name: column[::-1] for name, column in batch.items()},
-            "keep the rows in their order",
-        ),
+        (lambda batch: {"n": [1] * 4, "model": "tiny"}, "a str as the column 'model'"),
         (lambda batch: {"key": batch["key"]}, "only the record's own columns"),
     ],
 )
@@ -216,3 +215,40 @@ def test_a_batch_function_without_a_sink_may_return_none(world, columns):
 def test_conflicting_arguments_are_rejected(world, settings, message):
     with pytest.raises(ConfigError, match=message):
         world.call(lengths, **settings)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("batch_format", "function"),
+    [
+        ("pandas", lambda rows: rows.sort_values("likes").assign(y=lambda each: each.likes * 10)[["y"]]),
+        ("pandas", lambda rows: pd.DataFrame({"likes": [1, 2, 3], "y": [10, 20, 30]}).merge(rows[["likes"]])),
+        ("pyarrow", lambda rows: rows.append_column("y", pc.multiply(rows["likes"], 10)).sort_by("likes")),
+    ],
+)
+def test_reordered_rows_are_not_written_under_other_keys(world, batch_format, function):
+    world.send([{"text": "", "likes": likes} for likes in (3, 1, 2)])
+    world.call(function, batch_format=batch_format)
+    assert {at: row["y"] for at, row in world.results().items()} == {0: 30, 1: 10, 2: 20}
+
+
+@pytest.mark.slow
+def test_a_tombstone_bypasses_a_function_that_cannot_recognize_it(world):
+    world.send([{"text": "a", "likes": 2**60 + 1}, None, b"bad"])
+    world.call(lambda batch: {"user": batch["likes"]})
+    assert (world.results(), world.read(DEAD)) == ({0: {"user": 2**60 + 1}, 1: None}, [b"bad"])
+
+
+@pytest.mark.slow
+def test_without_a_sink_the_function_gets_tombstones(world):
+    seen = []
+    world.send([{"text": "a"}, None])
+    world.call(lambda batch: seen.extend(batch["text"]), sink=None)
+    assert seen == ["a", None]
+
+
+@pytest.mark.slow
+def test_nulls_in_lists_survive_numpy(world):
+    world.send([{"ids": [1, None]}, {"ids": [2, 3]}])
+    world.call(lambda batch: batch, schema=pa.schema({"ids": pa.list_(pa.int64())}))
+    assert world.results() == {0: {"ids": [1, None]}, 1: {"ids": [2, 3]}}

@@ -104,6 +104,11 @@ def test_a_returned_record_passes_its_key_and_value_on(names, value):
     assert outputs(lambda record: record, value, **dict.fromkeys(names, serde.json)) == [(b"k", value)]
 
 
+def test_a_filter_keeps_the_fields_that_its_deserializer_ignores():
+    for value, reader in ((b'{"n": 1, "address": "x"}', serde.pydantic(Order)), (b"null", serde.json)):
+        assert outputs(lambda record: record, value, value_deserializer=reader) == [(b"k", value)]
+
+
 def test_a_returned_record_whose_value_was_deserialized_is_serialized():
     def change(record):
         record.value.n += 1

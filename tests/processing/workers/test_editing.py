@@ -101,7 +101,7 @@ def test_a_hung_call_is_cancelled_after_a_while_or_at_a_second_ctrl_c(
     finally:
         may_return.set()
     assert "cancelled the workers" in caplog.text
-    with pytest.raises(ProcessingFailed, match="stopped by Ctrl-C"):
+    with pytest.raises(ProcessingFailed, match="was interrupted"):
         old.wait()
     log.process(source, "out", "g", lambda record: b"new", until="end").wait()
     assert results(log) == [b"new"] * 10
@@ -111,7 +111,7 @@ def test_a_hung_call_is_cancelled_after_a_while_or_at_a_second_ctrl_c(
 def test_an_interrupted_run_with_an_end_is_not_taken_for_a_whole_one(log):
     half = log.process("in", "out", "g", lambda record: record.value, until="end", rate_limit=0.001)
     interrupt(half, lambda: half.stats.records_out)
-    with pytest.raises(ProcessingFailed, match=r"stopped by Ctrl-C.*start it again"):
+    with pytest.raises(ProcessingFailed, match=r"was interrupted.*start it again"):
         half.wait()
     assert half.stop().records_out == 1
     log.process("in", "out", "g", lambda record: record.value, until="end").wait()
