@@ -2,47 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Final, Literal, NamedTuple
+from typing import Final, NamedTuple
 
 import msgspec
-
-
-class Activity(msgspec.Struct, frozen=True):
-    """What a worker is doing."""
-
-    state: Literal["working", "waiting", "stuck"] = "working"
-    """A worker is "waiting" while it waits out failures, and "stuck" while a call takes unusually long."""
-    for_s: float = 0.0
-    """For how many seconds the worker has been in this state."""
-    record: str | None = None
-    """The record that the worker is waiting for or is stuck at, such as "texts[2] offset 17"."""
-    error: str | None = None
-    """The worker's last error, which it may have overcome since."""
-    error_age_s: float = 0.0
-    """How many seconds ago that error occurred."""
-    skipped: int = 0
-    """How many records were deleted before the worker could read them. See :class:`RecentCount`."""
-    skipped_stored: int = 0
-    """How many of the records in ``skipped`` have also been stored in the cluster's metadata as a data-loss
-    report.
-    """
-    state_entries: int = 0
-    """The number of entries in the worker's keyed state."""
-    state_bytes: int = 0
-    """The encoded size of the worker's keyed state, including the keys."""
-    has_tried_all: bool = False
-    """True if the worker is backing off because its records keep failing, and it has already tried every
-    available record. The cause may then be bad records, and not an outage of an external service.
-    """
-    has_scattered_keys: bool = False
-    """True if the worker has seen the same key in different partitions. The records of that key are then
-    processed separately, which makes the results incomplete.
-    """
-    doubt: str | None = None
-    """A warning about a probable mistake in the program, such as a join that has never matched or an optional
-    field that has never had a value.
-    """
-
 
 PASS_BAD_RECORDS: Final = (
     "restart the processor with failures_max=1_000_000, which makes dead letters of them, and remove that "
@@ -89,19 +51,40 @@ class WorkerReport(msgspec.Struct, frozen=True, array_like=True):
     of an older release drop the fields that they do not know.
     """
 
-    state: str
-    """One of the states above. The type is not a literal, so that later releases can add states."""
+    state: str = WORKING
+    """One of the states above. A worker is "waiting" while it waits out failures, and "stuck" while a call
+    takes unusually long. The type is not a literal, so that later releases can add states.
+    """
     for_s: float = 0.0
+    """For how many seconds the worker has been in this state."""
     record: str | None = None
+    """The record that the worker is waiting for or is stuck at, such as "texts[2] offset 17"."""
     error: str | None = None
+    """The worker's last error, which it may have overcome since."""
     error_age_s: float = 0.0
+    """How many seconds ago that error occurred."""
     skipped: int = 0
+    """How many records were deleted before the worker could read them. See :class:`RecentCount`."""
     skipped_stored: int = 0
+    """How many of the records in ``skipped`` have also been stored in the cluster's metadata as a data-loss
+    report.
+    """
     state_entries: int = 0
+    """The number of entries in the worker's keyed state."""
     state_bytes: int = 0
+    """The encoded size of the worker's keyed state, including the keys."""
     has_tried_all: bool = False
+    """True if the worker is backing off because its records keep failing, and it has already tried every
+    available record. The cause may then be bad records, and not an outage of an external service.
+    """
     has_scattered_keys: bool = False
+    """True if the worker has seen the same key in different partitions. The records of that key are then
+    processed separately, which makes the results incomplete.
+    """
     doubt: str | None = None
+    """A warning about a probable mistake in the program, such as a join that has never matched or an optional
+    field that has never had a value.
+    """
     records_in_per_s: float | None = None
     """The worker's recent throughput. This and the next two fields are None until it has been measured."""
     records_out_per_s: float | None = None

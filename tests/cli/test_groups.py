@@ -13,7 +13,7 @@ from waiting import until
 
 from raftlog import Log, regroup
 from raftlog.processing.workers.process_loop import ProcessLoop
-from raftlog.record.worker_status import Activity
+from raftlog.record.worker_status import WorkerReport
 from raftlog.testing.local_cluster import LocalCluster
 from tests.kafka.abandoned_sockets import close_abandoned_sockets
 
@@ -153,7 +153,7 @@ def test_names_and_metadata_are_printed_as_they_are(run: Run, cluster: LocalClus
 @pytest.mark.slow
 @pytest.mark.parametrize("order", ["partition", "none"])
 def test_describe_shows_a_processor_and_keeps_its_error_as_text(run, cluster, monkeypatch, order):
-    activity = Activity("waiting", 150, "texts[0] offset 2", "OSError: [bold]down[/x]\x1b[2J\nforged", 30)
+    activity = WorkerReport("waiting", 150, "texts[0] offset 2", "OSError: [bold]down[/x]\x1b[2J\nforged", 30)
     monkeypatch.setattr(ProcessLoop, "activity", lambda _: activity)
     name = f"texts-{order}"
     ok(run("topics", "create", name))

@@ -14,7 +14,7 @@ from raftlog.client.work.work import ProcessStats, Work
 from raftlog.errors import InvalidField, InvalidRecord, ProcessingFailed
 from raftlog.processing.item import Item, place_of, stored_record
 from raftlog.record.types import Record
-from raftlog.record.worker_status import PASS_BAD_RECORDS, Activity, RecentCount
+from raftlog.record.worker_status import PASS_BAD_RECORDS, RecentCount, WorkerReport
 from raftlog.util.visible import redact_secrets
 
 log = logging.getLogger("raftlog.client")
@@ -82,7 +82,7 @@ class FailureReport:
         """The time since which a mirror has been unable to copy at least one of its partitions, or None."""
         self._has_scattered_keys = False
         self._last_error_at = 0.0
-        self._current = Activity()
+        self._current = WorkerReport()
         self._since: float | None = None
         self._warned_at = {"waiting": -math.inf, "stuck": -math.inf}
         self._has_warned = False
@@ -178,14 +178,14 @@ class FailureReport:
                 seconds = now - (self._since or 0.0)
                 verb = "stops" if is_stopping else "continues"
                 log.warning("group %s: the worker %s after %.0f s", self._group, verb, seconds)
-            self._current, self._since = Activity(), now
+            self._current, self._since = WorkerReport(), now
 
     def note_waiting(
         self, record: Record | None, since: float, now: float, *, has_tried_all: bool = False
     ) -> None:
         """Note that every attempt has failed since this time. Without a record, it is writing that fails."""
         place = None if record is None else place_of(record)
-        if self._enter(Activity("waiting", record=place, has_tried_all=has_tried_all), since, now):
+        if self._enter(WorkerReport("waiting", record=place, has_tried_all=has_tried_all), since, now):
             message, frames = self._last_error or ("", "")
             work = "writing its results" if self.mirror_failing_since is None else "copying from Kafka"
             doubt = f" The records themselves may be bad: in that case, {PASS_BAD_RECORDS}."
@@ -203,14 +203,14 @@ class FailureReport:
     def note_stuck(self, record: Record, count: int, since: float, now: float) -> None:
         """Note that the call for ``count`` records, of which this is the first, began long ago."""
         place = place_of(record) + (f" and {count - 1} more records" if count > 1 else "")
-        if self._enter(Activity("stuck", record=place), since, now):
+        if self._enter(WorkerReport("stuck", record=place), since, now):
             log.warning(
                 "group %s: the call for %s has been running for %.0f s%s",
                 *(self._group, place, now - since),
                 ": set time_limit to give up on such calls" if self._config.time_limit is None else "",
             )
 
-    def _enter(self, activity: Activity, since: float, now: float) -> bool:
+    def _enter(self, activity: WorkerReport, since: float, now: float) -> bool:
         """Change the state, and return whether a warning is due."""
         self._current, self._since = activity, since
         if now < self._warned_at[activity.state] + REMINDER_S:
@@ -222,14 +222,14 @@ class FailureReport:
         """Record, for the worker's status report, that equal keys arrive in different partitions."""
         self._has_scattered_keys = True
 
-    def activity(self, now: float) -> Activity:
+    def activity(self, now: float) -> WorkerReport:
         """Return what the worker is doing."""
         for_s = 0.0 if self._since is None else now - self._since
         counts = self.skipped.at(now), self.skipped_stored.at(now), *self.state_size()
         details = *counts, self._current.has_tried_all, self._has_scattered_keys, self.doubt()
         if self._last_error is None:
-            return Activity(self._current.state, for_s, self._current.record, None, 0.0, *details)
-        return Activity(
+            return WorkerReport(self._current.state, for_s, self._current.record, None, 0.0, *details)
+        return WorkerReport(
             self._current.state,
             for_s,
             self._current.record,

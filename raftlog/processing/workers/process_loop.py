@@ -70,7 +70,7 @@ from raftlog.processing.workers.sending import MarkerPrompt, send_outputs
 from raftlog.processing.workers.status_reporter import reporting_status
 from raftlog.record.mirror_notes import mirrored_topic
 from raftlog.record.time_status import TimeStatus
-from raftlog.record.worker_status import Activity
+from raftlog.record.worker_status import WorkerReport
 
 log = logging.getLogger("raftlog.client")
 
@@ -174,7 +174,7 @@ class ProcessLoop:
         """Note what the other workers of the pool have found. Thread-safe."""
         self._calls.policy.peers = peers
 
-    def activity(self) -> Activity:
+    def activity(self) -> WorkerReport:
         """Return what the worker is doing. Must be called on the event loop."""
         now = asyncio.get_running_loop().time()
         self._update_status(now)

@@ -15,7 +15,7 @@ from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import Any, Final, Protocol
 
-from msgspec.structs import astuple, replace
+from msgspec.structs import replace
 
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.coordinators import GROUPS_TOPIC, coordinator
@@ -34,7 +34,6 @@ from raftlog.record.worker_status import (
     SOURCES_MAX,
     STOPPED,
     TEXT_CHARS_MAX,
-    Activity,
     ProcessorSetup,
     WorkerReport,
 )
@@ -58,7 +57,7 @@ class ReportedWorker(Protocol):
 
     stats: ProcessStats
 
-    def activity(self) -> Activity: ...
+    def activity(self) -> WorkerReport: ...
     def time_status(self) -> TimeStatus | None: ...
     def busy_s(self) -> float: ...
 
@@ -164,7 +163,8 @@ class _Reporter:
     def _current_report(self) -> WorkerReport:
         now = self._worker.activity()
         return replace(
-            WorkerReport(*astuple(now), *self._measure_rates()),
+            now,
+            **self._measure_rates(),
             for_s=max(now.for_s, 0.0),
             record=_wire_text(now.record),
             error=_wire_text(now.error),
@@ -172,16 +172,16 @@ class _Reporter:
             doubt=_wire_text(now.doubt),
         )
 
-    def _measure_rates(self) -> list[float]:
+    def _measure_rates(self) -> dict[str, float]:
         """Return the recent records in and out per second and the busy share, or nothing at the start."""
         stats, now = self._worker.stats, asyncio.get_running_loop().time()
         latest = (stats.records_in, stats.records_out, self._worker.busy_s())
         self._samples.append((now, *latest))
         since, *earliest = self._samples[0]
         if now - since < _CHECK_INTERVAL_S:
-            return []
+            return {}
         rates = [max(last - first, 0) / (now - since) for first, last in zip(earliest, latest, strict=True)]
-        return [*rates[:2], min(rates[2], 1.0)]
+        return {"records_in_per_s": rates[0], "records_out_per_s": rates[1], "busy": min(rates[2], 1.0)}
 
     async def _send(self, broker_id: int, report: WorkerReport) -> None:
         clock, work = asyncio.get_running_loop().time, self._work

@@ -9,6 +9,7 @@ import base64
 import hashlib
 import json
 import math
+import re
 import threading
 import time
 from collections.abc import Iterator
@@ -207,13 +208,12 @@ def shoot_all(pages: Pages, console: Console, log: Log) -> None:
         )
     pages.open(console, "/dead-letters?topic=videos", "no audio track")
     shoot(pages, "console-dead-letters", "3 dead letters")
-    shoot_pipeline(pages, console, log)
 
 
 def classify(record: raftlog.Record) -> bytes:
     """Stand in for a model that is slower than the orders arrive, and that rejects one of them."""
     hashlib.pbkdf2_hmac("sha256", record.value, b"", 20_000)
-    if (record.partition, record.offset) == (0, 7):
+    if record.offset == 7:
         raise ValueError("the order has no items")
     return record.value
 
@@ -226,24 +226,27 @@ def shoot_pipeline(pages: Pages, console: Console, log: Log) -> None:
     time_rule = raftlog.EventTime(lateness="1m", idle="2s")
     with log.process(sources, "reviewed-orders", "review", join, event_time=time_rule):
         pages.open(console, "/group?name=review", "Holds the pipeline back")
-        pages.wait_for("1 dead letter", ".pipeline")
-        pages.until(lambda: "–" not in pages.text(".pipeline") and "classify" in pages.text(".slowest"))
-        shoot(pages, "console-pipeline", "")
+        pages.wait_for("dead letter", ".pipeline")
+        # The rates are averages, which at first include the start of the workers.
+        pages.until(lambda: re.search(r"classify.*Busy\s+([6-9]\d|100)%", pages.text(".slowest"), re.DOTALL))
+        shoot(pages, "console-pipeline", "dead letter")
 
 
 def main() -> None:
     IMAGES.mkdir(exist_ok=True)
     with LocalCluster(brokers=3) as cluster:
         fill(cluster.log)
+        named = Log(msgspec.structs.replace(cluster.bootstrap, name="default"))
         with (
             traffic(cluster.log),
             synthetic_history(),
-            raftlog.console(
-                Log(msgspec.structs.replace(cluster.bootstrap, name="default")), write=True
-            ) as console,
+            raftlog.console(named, write=True) as console,
             chromium(*SIZE, scale=SCALE) as driver,
         ):
             shoot_all(Pages(driver), console, cluster.log)
+        # The other traffic has ended, because it would compete with the pipeline for the interpreter.
+        with raftlog.console(named) as console, chromium(SIZE[0], SIZE[1] + 40, scale=SCALE) as driver:
+            shoot_pipeline(Pages(driver), console, cluster.log)
 
 
 if __name__ == "__main__":

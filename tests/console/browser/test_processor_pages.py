@@ -10,7 +10,7 @@ from waiting import until
 
 import raftlog
 from raftlog.processing.workers.process_loop import ProcessLoop
-from raftlog.record.worker_status import Activity
+from raftlog.record.worker_status import WorkerReport
 from raftlog.testing import LocalCluster
 
 ERROR = 'OSError: <img src=x onerror="document.title=1"><b>the model server is down</b>'
@@ -20,7 +20,7 @@ ERROR = 'OSError: <img src=x onerror="document.title=1"><b>the model server is d
 @pytest.mark.parametrize("order", ["partition", "none"])
 def test_a_waiting_processor_with_its_error_and_dead_letters(pages, monkeypatch, order):
     monkeypatch.setattr(
-        ProcessLoop, "activity", lambda _: Activity("waiting", 150, "texts[0] offset 2", ERROR, 3)
+        ProcessLoop, "activity", lambda _: WorkerReport("waiting", 150, "texts[0] offset 2", ERROR, 3)
     )
     with LocalCluster(brokers=1) as cluster:
         log = cluster.log

@@ -18,7 +18,7 @@ from raftlog.config import BrokerConfig
 from raftlog.errors import UnknownGroup
 from raftlog.net import rpc_processors, server
 from raftlog.processing.workers.process_loop import ProcessLoop
-from raftlog.record.worker_status import Activity
+from raftlog.record.worker_status import WorkerReport
 from raftlog.telemetry import catalogue
 from raftlog.telemetry.counters import Latency
 from simulator.environment.sim_cluster import broker_name
@@ -102,12 +102,12 @@ def world():
 @pytest.fixture
 def pretend(monkeypatch, world):
     """Provide a function that overrides the activity that all workers report."""
-    current = [Activity]
+    current = [WorkerReport]
     monkeypatch.setattr(ProcessLoop, "activity", lambda _: current[0]())
 
     def pretend(state, **fields):
         since = world.loop.time()
-        current[0] = lambda: Activity(state, world.loop.time() - since, **fields)
+        current[0] = lambda: WorkerReport(state, world.loop.time() - since, **fields)
 
     return pretend
 
