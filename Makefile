@@ -39,6 +39,7 @@ QUIX   := 3.28.1
 BYTEWAX := 0.21.1
 CONDA  := $(shell command -v micromamba || command -v mamba || command -v conda)
 LOWEST := .venv/floors
+NEWEST := .venv/newest
 FLOORS := $(BIN)/uv pip install --quiet --resolution lowest-direct -r pyproject.toml -e .
 STEP   := $(BIN)/python -m tools.release
 # The token of the tests' own clusters (tests/ray/ray_nodes.py). Older releases of Ray read it once, when they are imported.
@@ -74,7 +75,7 @@ UNUSED_RAY := site-packages/ray/(rllib|llm|train|tune)/
 MAKEFLAGS += --no-print-directory
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo semantics total-loss test test-all release-check test-summary lowest lowest-others lowest-tables fuzz static test-foreground test-background lint types imports deps docs reference core quick $(SHARD_TARGETS) on-ray unit ray-tests simulate seeds planted year published world soak platform kubernetes machines kafka-apps jepsen jepsen-plain jepsen-tls jepsen-world surface packages installs release-needs release format bench bench-check screenshots constraints clean
+.PHONY: help setup demo semantics total-loss test test-all release-check test-summary newest lowest lowest-others lowest-tables fuzz static test-foreground test-background lint types imports deps docs reference core quick $(SHARD_TARGETS) on-ray unit ray-tests simulate seeds planted year published world soak platform kubernetes machines kafka-apps jepsen jepsen-plain jepsen-tls jepsen-world surface packages installs release-needs release format bench bench-check screenshots constraints clean
 
 ##@ Every day
 
@@ -259,6 +260,14 @@ lowest-others: $(LOWEST)/.ready
 lowest-tables: $(LOWEST)/.ready
 	$(SAY) "pytest: Delta tables with the lowest versions"
 	@$(LOWEST)/tables/bin/python -m pytest -q -W ignore::DeprecationWarning tests/data/tables/test_delta.py
+
+newest: $(READY)  ## Run the quick tests and those of the main guarantees with the newest Ray and aiokafka, whatever pyproject.toml allows
+	$(SAY) "the newest Ray and aiokafka"
+	@$(BIN)/uv venv --quiet --clear --python $(PYTHON) $(NEWEST)
+	@$(BIN)/uv pip install --quiet --python $(NEWEST) -e '.[$(EXTRAS)]'
+	@$(BIN)/uv pip install --quiet --python $(NEWEST) --upgrade ray aiokafka
+	@$(BIN)/uv pip list --quiet --python $(NEWEST) | grep -E '^(ray|aiokafka) '
+	@$(MAKE) BIN=$(NEWEST)/bin on-ray quick
 
 ##@ Tests with other systems
 

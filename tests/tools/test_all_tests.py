@@ -18,6 +18,8 @@ from tools.all_tests.dependencies import imported_test_files
 from tools.all_tests.pieces import Settings, list_pieces, list_release_pieces
 from tools.all_tests.results import ROOT, Files, Piece, read_tree
 from tools.all_tests.runner import Runner
+from tools.release.checkout import ReleaseError
+from tools.release.tagging import tag_earlier_releases
 
 SETTINGS = Settings(
     ray=True, jepsen=True, kubernetes=True, machines=True, seeds=60, seed=1, minutes="15", inputs=10
@@ -290,3 +292,17 @@ def test_the_parts_together_have_every_test_once(parts: int) -> None:
         assert selected
         found += selected
     assert sorted(found, key=items.index) == items
+
+
+def test_the_missing_tags_of_earlier_releases_are_created_only_if_none_conflicts(root: Path) -> None:
+    git(root, "config", "user.name", "Ann")
+    git(root, "config", "user.email", "ann@example.org")
+    releases = {"1.0.0": commit(root, "one"), "1.1.0": commit(root, "two"), "1.2.0": commit(root, "three")}
+    git(root, "tag", "v1.2.0", releases["1.0.0"])
+    with pytest.raises(ReleaseError, match=r"v1\.2\.0 names the commit"):
+        tag_earlier_releases(releases, root)
+    assert git(root, "tag") == "v1.2.0"
+    git(root, "tag", "--force", "v1.2.0", releases["1.2.0"])
+    for _ in range(2):
+        tag_earlier_releases(releases, root)
+    assert {each: git(root, "rev-parse", "--short", f"v{each}^{{commit}}") for each in releases} == releases

@@ -33,6 +33,7 @@ def main() -> None:
     steps.add_parser("platforms", help="check that all dependencies have wheels for arm64 and macOS")
     steps.add_parser("figures", help="commit the benchmark results")
     steps.add_parser("tag", help="tag the last commit, and sign the tag if git has a signing key")
+    steps.add_parser("earlier-tags", help="create the missing tags of earlier releases")
     given = parser.parse_args()
     # Handle SIGTERM like Ctrl-C, so that cleanup runs and no Ray processes are left behind.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
@@ -46,6 +47,7 @@ def main() -> None:
             "platforms": platforms.resolve,
             "installs": lambda: installs.try_rows(given.rows),
             "tag": tagging.tag,
+            "earlier-tags": tagging.tag_earlier_releases,
         }[given.step]()
     except ReleaseError as error:
         sys.exit(f"error: {error}")

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Mapping
+from functools import partial
 from pathlib import Path
 
 from tools.release import figures
@@ -66,6 +68,25 @@ def tag() -> None:
     print("Nothing has been published. To publish, run:")
     print(f"    git push --atomic origin HEAD {name}")
     print("    twine upload", *(each.relative_to(ROOT) for each in packages))
+
+
+def tag_earlier_releases(releases: Mapping[str, str] = RELEASES, root: Path = ROOT) -> None:
+    """Create the tags that earlier releases lack. Create none if an existing tag names another commit."""
+    git, missing = partial(run, "git", cwd=root), {}
+    for number, revision in releases.items():
+        name, commit = f"v{number}", git("rev-parse", "--verify", f"{revision}^{{commit}}")
+        if not git("tag", "--list", name):
+            missing[name] = commit
+        elif (tagged := git("rev-parse", f"refs/tags/{name}^{{commit}}")) != commit:
+            raise ReleaseError(
+                f"the tag {name} names the commit {tagged}, but tools/release/earlier.py has {commit}: "
+                "correct one of them"
+            )
+    for name, commit in missing.items():
+        git("tag", "--annotate", "--message", f"raftlog {name[1:]}", name, commit)
+    print("Created these tags:", ", ".join(missing) or "none")
+    if missing:
+        print("Nothing has been published. To publish, run: git push origin", *missing)
 
 
 def _check_clean(ignored: tuple[str, ...] = ()) -> None:

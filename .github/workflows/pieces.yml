@@ -1,0 +1,44 @@
+# Runs some pieces of `make test-all`. The nightly and the weekly workflow call this for each of their jobs.
+name: Pieces of make test-all
+
+on:
+  workflow_call:
+    inputs:
+      only:
+        description: The patterns for ONLY=.
+        type: string
+        required: true
+
+permissions:
+  contents: read
+
+jobs:
+  pieces:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 350  # A hosted job may take six hours.
+    env:
+      REQUIRE_RELEASES: "yes"
+      PIECES: ${{ inputs.only }}
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0
+          persist-credentials: false
+      - uses: ./.github/actions/tools
+      - uses: actions/setup-java@v4
+        with:
+          distribution: temurin
+          java-version: "17"
+      - name: Install the programs without which tests are skipped
+        run: sudo apt-get update && sudo apt-get install --yes debootstrap kcat nftables prometheus systemd-container
+      # Several pieces need root for network namespaces, loop devices or containers.
+      - name: Run the pieces
+        run: |
+          sudo git config --global --add safe.directory "$PWD"
+          sudo --preserve-env=REQUIRE_RELEASES,JAVA_HOME env "PATH=$PATH" make test-all ONLY="$PIECES"
+      - name: Keep the logs
+        if: ${{ !success() }}
+        uses: actions/upload-artifact@v4
+        with:
+          name: logs-${{ job.check_run_id }}
+          path: build/test-all/*.log
