@@ -25,10 +25,6 @@ from raftlog.util.commands import UNKNOWN_CLUSTER, shell_command
 
 POINTS: Final = "points"
 POLICY: Final = f"{POINTS}/policy"
-POINTS_LEVEL: Final = 10
-"""The lowest feature level at which restore points can be used. At a lower level, the metadata leader might
-run an older release, which would delete the restore points.
-"""
 BEFORE_RESTORE: Final = "before-restore"
 """Before the cluster is restored, its newest snapshot is given a name with this prefix, such as
 "before-restore-42", so that the restore can be undone.

@@ -23,7 +23,8 @@ from raftlog.net.rpc import DescribeGroupsRequest, GroupRow
 from raftlog.net.rpc_queues import DescribeQueuesRequest
 from raftlog.queues.browsing import current_topic, describe_at_leader
 from raftlog.queues.default_group import is_in_use
-from raftlog.record.task_records import ONLY_FOR_HEADER, ONLY_FOR_LEVEL, only_for
+from raftlog.record.feature_levels import ONLY_FOR_LEVEL
+from raftlog.record.task_records import ONLY_FOR_HEADER, only_for
 from raftlog.record.types import Headers
 from raftlog.util.commands import shell_command
 

@@ -14,8 +14,6 @@ import msgspec
 
 from raftlog.record.runs import Runs
 
-CONSENTS_LEVEL: Final = 12
-"""The feature level from which the metadata stores consents."""
 LASTING_S: Final = 600
 """A read error that has persisted for this time is treated as lasting. Consumers then get an error instead of
 waiting, and a request that enables ``unclean_leader_election`` accepts the loss.

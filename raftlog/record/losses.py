@@ -14,8 +14,6 @@ import msgspec
 from raftlog.record.table_findings import KINDS as TABLE_FINDINGS
 from raftlog.util.commands import shell_command
 
-LOSSES_LEVEL: Final = 10
-"""The feature level from which the metadata stores reports of lost or skipped data."""
 SKIPPED: Final = "skipped"
 CAUSES: Final = (SKIPPED, *TABLE_FINDINGS)
 DAMAGED: Final = "damaged"

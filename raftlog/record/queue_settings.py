@@ -8,9 +8,6 @@ from typing import Any, Final
 
 import msgspec
 
-QUEUE_SETTINGS_LEVEL: Final = 8
-"""The feature level from which a queue stores its settings, labels its results and counts lost workers."""
-
 PROVISIONAL_REVISION: Final = 1
 """The revision of the settings that ``create()`` stores, or a worker that names no settings. They hold only
 until a worker presents its own, so such a worker never adopts them. That includes a worker which has been

@@ -2,11 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Final
-
 import msgspec
-
-RESTORES_LEVEL: Final = 10
 
 
 class Restore(msgspec.Struct, frozen=True, array_like=True):

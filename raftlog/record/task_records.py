@@ -16,8 +16,6 @@ ID_HEADER: Final = "task.id"
 """The header that holds a task's caller-supplied id."""
 ONLY_FOR_HEADER: Final = "task.only_for"
 """The header of a retried task that names the only group whose queue delivers it (see :func:`only_for`)."""
-ONLY_FOR_LEVEL: Final = 11
-"""The feature level from which all brokers obey :data:`ONLY_FOR_HEADER`."""
 CALLER_ID_EPOCH: Final = 0x7A5C
 """The fixed producer epoch of batches that carry a task with a caller-supplied id.
 

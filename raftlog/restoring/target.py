@@ -24,7 +24,8 @@ from raftlog.net.rpc_restores import (
     RestoresResponse,
 )
 from raftlog.processing.growth.marker import describe
-from raftlog.record.restores import RESTORES_LEVEL, Restore
+from raftlog.record.feature_levels import RESTORES_LEVEL
+from raftlog.record.restores import Restore
 from raftlog.util.commands import shell_command
 
 R = TypeVar("R", bound=msgspec.Struct)

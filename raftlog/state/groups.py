@@ -44,6 +44,7 @@ from raftlog.errors import (
     UnstableOffsets,
 )
 from raftlog.raft.types import Entry
+from raftlog.record.feature_levels import KEPT_OFFSETS_LEVEL
 from raftlog.record.frame import Buffer
 from raftlog.state.command import (
     ApplyMismatch,
@@ -429,7 +430,7 @@ class KeepOffsets(CommandStruct, frozen=True):
     """
 
     type = 11
-    needs_level = 9
+    needs_level = KEPT_OFFSETS_LEVEL
     group_id: str
     metadata_version: int
     """The leader's metadata version. A topic that is absent from older metadata may not have been deleted."""

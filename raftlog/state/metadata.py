@@ -87,15 +87,7 @@ METADATA_TOPIC_ID: Final = bytes(16)
 FIRST_REPLICA_ID: Final = 1000
 """The first replica id to allocate. Lower ids are reserved for the metadata group's initial replicas."""
 FEATURE_LEVEL_MAX: Final = 12
-"""The highest feature level that this release supports.
-
-Level 2 adds changeable topic settings and classic groups. Level 3 adds users, ACLs and quotas. Level 4 lets a
-group switch protocols while it has members. Level 5 adds archives, and level 6 task queues. Level 7 adds
-schedules and moving the archive. Level 8 stores a queue's settings, and labels its results. Level 9 lets the
-workers of ``log.process`` write format 2 of keyed state, exempts the offsets of processors and pipelines
-from expiry, and adds deployments. Level 10 has the formats of release 1.3, level 11 those of release 1.5, and
-level 12 those of release 1.6, which FORMAT.md lists.
-"""
+"""The highest feature level that this release supports. See :mod:`raftlog.record.feature_levels`."""
 PRODUCER_ID_BLOCK_MAX: Final = 1_000_000
 GROUPS_WITH_SETTINGS_MAX: Final = 10_000
 DELETIONS_KEPT: Final = 1000
@@ -121,7 +113,6 @@ feature level 10.
 """
 _KNOWN_LOSSES_SNAPSHOT_VERSION: Final = 9
 """The snapshot version that adds the consents to losses, which need feature level 12."""
-GAPS_LEVEL: Final = 7
 
 
 class _Snapshot(SnapshotStruct, frozen=True):

@@ -9,9 +9,15 @@ from collections.abc import Sequence
 from typing import Any, Final, TypeAlias
 
 from raftlog.errors import ConfigError
-from raftlog.record.consents import CONSENTS_LEVEL, KnownLoss
-from raftlog.record.losses import LOSSES_LEVEL
-from raftlog.record.restores import RESTORES_LEVEL, Restore
+from raftlog.record.consents import KnownLoss
+from raftlog.record.feature_levels import (
+    CONSENTS_LEVEL,
+    DEPLOYMENTS_LEVEL,
+    GAPS_LEVEL,
+    LOSSES_LEVEL,
+    RESTORES_LEVEL,
+)
+from raftlog.record.restores import Restore
 from raftlog.security.acls import Acl
 from raftlog.security.users import User
 from raftlog.state.command import CommandCodec, CommandStruct
@@ -286,7 +292,7 @@ class MoveArchive(CommandStruct, frozen=True):
     """Switch to the archive at this URL, or to no archive if the URL is empty."""
 
     type = 24
-    needs_level = 7
+    needs_level = GAPS_LEVEL
     url: str
 
     def refusal(self, archive_flush_topics: Sequence[str]) -> ConfigError | None:
@@ -309,7 +315,7 @@ class SetDeployment(CommandStruct, frozen=True):
     """
 
     type = 25
-    needs_level = 9
+    needs_level = DEPLOYMENTS_LEVEL
     result = int
     name: str
     expected_revision: int

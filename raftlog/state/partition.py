@@ -30,6 +30,7 @@ from raftlog.errors import (
 from raftlog.raft.types import Entry
 from raftlog.record.batch import CONTROL, TRANSACTIONAL, BatchHeader, unpack_batch_header
 from raftlog.record.control import ANY_PRODUCER_ID, ANY_TRANSACTION_NUMBER, Marker, decode_marker, is_aborted
+from raftlog.record.feature_levels import FORGET_ABORTED_LEVEL, TOMBSTONES_LEVEL
 from raftlog.record.frame import BATCH, COMMAND, CONF, FRAME_HEADER_BYTES, NOOP, SEGMENT_END, Buffer
 from raftlog.record.volume import Volume
 from raftlog.state.aborted import UNMARKED_EPOCH, AbortedRange, AbortedRanges, UnmarkedAbort
@@ -201,7 +202,7 @@ class NoteCompaction(CommandStruct, frozen=True):
     """
 
     type = 23
-    needs_level = 10
+    needs_level = TOMBSTONES_LEVEL
     end_offset: int
     """The offset up to which the log has been compacted. Below it, the values that tombstones delete have
     been removed.
@@ -219,7 +220,7 @@ class ForgetAborted(CommandStruct, frozen=True):
     """
 
     type = 24
-    needs_level = 10
+    needs_level = FORGET_ABORTED_LEVEL
     offset: int
 
 

@@ -28,8 +28,9 @@ from typing import Final, TypeAlias
 import msgspec
 
 from raftlog.errors import ConfigError, GroupNotEmpty, OffsetOutOfRange, RaftlogError, TaskLost, UnknownQueue
+from raftlog.record.feature_levels import QUEUE_SETTINGS_LEVEL
 from raftlog.record.gap import offsets_between
-from raftlog.record.queue_settings import QUEUE_SETTINGS_LEVEL, StoredSettings
+from raftlog.record.queue_settings import StoredSettings
 from raftlog.record.runs import OFFSET_MAX, PackedRuns, Runs
 from raftlog.record.task_records import result_label
 from raftlog.record.worker_status import RecentCount

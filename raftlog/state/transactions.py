@@ -40,6 +40,7 @@ import msgspec
 
 from raftlog.errors import InvalidTransaction, RaftlogError, UnknownTransactionalId
 from raftlog.raft.types import Entry
+from raftlog.record.feature_levels import ONCE_LEVEL, PACKED_ONCE_IDS_LEVEL
 from raftlog.record.frame import Buffer
 from raftlog.state.command import (
     ApplyMismatch,
@@ -219,14 +220,14 @@ class OpenOnceId(PutTransaction, frozen=True):
     """Store the first state of a new attempt at an id of ``log.once``."""
 
     type = 3
-    needs_level = 11
+    needs_level = ONCE_LEVEL
 
 
 class CloseOnceId(CommandStruct, frozen=True):
     """Delete a finished attempt, whose markers are all written. If it has committed, remember its id."""
 
     type = 4
-    needs_level = 11
+    needs_level = ONCE_LEVEL
     transactional_id: str
 
 
@@ -234,7 +235,7 @@ class ExpireOnceIds(CommandStruct, frozen=True):
     """Forget the ids of ``log.once`` that were committed before this log time."""
 
     type = 5
-    needs_level = 11
+    needs_level = ONCE_LEVEL
     before_ms: int
 
 
@@ -242,7 +243,7 @@ class PackOnceIds(CommandStruct, frozen=True):
     """Pack this many committed ids of ``log.once``, oldest first, and forget their attempts."""
 
     type = 6
-    needs_level = 12
+    needs_level = PACKED_ONCE_IDS_LEVEL
     count: int
 
 

@@ -23,7 +23,6 @@ from raftlog.errors import DamagedData, RaftlogError
 from raftlog.record.consents import (
     ABORTED,
     ACCEPTED,
-    CONSENTS_LEVEL,
     POWER,
     REPORTED,
     KnownLoss,
@@ -33,7 +32,8 @@ from raftlog.record.consents import (
     skip_report,
 )
 from raftlog.record.control import ANY_PRODUCER_ID
-from raftlog.record.losses import DAMAGED, LOSSES_LEVEL
+from raftlog.record.feature_levels import CONSENTS_LEVEL, LOSSES_LEVEL
+from raftlog.record.losses import DAMAGED
 from raftlog.record.runs import Runs
 from raftlog.state.aborted import UnmarkedAbort
 from raftlog.state.metadata_commands import ChangeKnownLosses, StoreLoss

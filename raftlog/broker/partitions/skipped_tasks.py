@@ -6,7 +6,8 @@ from typing import Final
 
 from raftlog.broker.partitions.host import PartitionHost
 from raftlog.net.rpc_losses import StoreLossRequest
-from raftlog.record.losses import LOSSES_LEVEL, SKIPPED
+from raftlog.record.feature_levels import LOSSES_LEVEL
+from raftlog.record.losses import SKIPPED
 from raftlog.state.metadata import METADATA_TOPIC_ID
 from raftlog.state.partition import PartitionState
 from raftlog.state.queues import PartitionQueues

@@ -35,9 +35,9 @@ from raftlog.broker.replication.replica import Done
 from raftlog.errors import Busy, DamagedData, RaftlogError, TaskLost
 from raftlog.net.rpc import CommittedBefore
 from raftlog.net.rpc_queues import DELAYED, FINISHED, NO_LIFE, RUNNING, WAITING, TaskRow
+from raftlog.record.feature_levels import QUEUE_SETTINGS_LEVEL
 from raftlog.record.frame import FRAME_HEADER_BYTES, Buffer, frame_length
 from raftlog.record.gap import offsets_between
-from raftlog.record.queue_settings import QUEUE_SETTINGS_LEVEL
 from raftlog.record.runs import OFFSET_MAX, PackedRuns, Runs
 from raftlog.state.queues import (
     QueueState,

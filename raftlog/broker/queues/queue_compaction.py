@@ -23,16 +23,13 @@ from typing import Final, NamedTuple
 
 from raftlog.broker.partitions.record_replica import RecordReplica
 from raftlog.config import TopicConfig
+from raftlog.record.feature_levels import QUEUE_COMPACTION_LEVEL
 from raftlog.record.gap import offsets_between
 from raftlog.record.runs import OFFSET_MAX, Runs
 from raftlog.record.volume import Volume
 from raftlog.state.queues import QueueState
 from raftlog.storage.segments.segment import Segment
 
-QUEUE_COMPACTION_LEVEL: Final = 7
-"""The feature level that queue compaction needs. It creates volume files on the local disks, and brokers
-below this level cannot continue archiving after such files.
-"""
 GRACE_MS: Final = 10_000
 """How long an unfinished task must block retention before the finished tasks around it are compacted away.
 Most tasks finish within this time, and retention can then delete whole segments as usual.

@@ -48,8 +48,9 @@ from raftlog.net.rpc_queues import (
     transactional_id_of,
 )
 from raftlog.net.server import Reply, ServerConnection
+from raftlog.record.feature_levels import QUEUE_SETTINGS_LEVEL
 from raftlog.record.frame import Buffer
-from raftlog.record.queue_settings import PROVISIONAL_REVISION, QUEUE_SETTINGS_LEVEL, StoredSettings
+from raftlog.record.queue_settings import PROVISIONAL_REVISION, StoredSettings
 from raftlog.record.runs import Runs
 from raftlog.state.queues import ConfigureQueue, OpenQueue, SettleWithResults
 

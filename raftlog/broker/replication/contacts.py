@@ -26,9 +26,9 @@ from raftlog.broker.replication.replica import Replica
 from raftlog.config import BrokerConfig
 from raftlog.net.rpc import HEARTBEAT_RATE_FULL, HEARTBEAT_RATE_MINIMAL, HEARTBEAT_RATE_REDUCED, NEVER
 from raftlog.raft.quorum import voter_ids
+from raftlog.record.feature_levels import SPARSE_HEARTBEATS_LEVEL
 from raftlog.state.metadata import MetadataState
 
-_SPARSE_HEARTBEATS_FEATURE_LEVEL: Final = 7
 _REDUCED_RATE_PARTNERS_MIN: Final = 5
 """A broker lowers its heartbeat rate only if it shares partitions with at least this number of brokers. With
 fewer, heartbeats are too cheap to justify detecting failures later.
@@ -154,7 +154,7 @@ class Contacts:
         voters = {hosts[each] for each in (*voter_ids(node.conf), node.leader) if each in hosts}
         self._is_voter = self._own_broker_id in voters
         self.voters = frozenset(voters - {self._own_broker_id})
-        is_mixed = any(broker.level < _SPARSE_HEARTBEATS_FEATURE_LEVEL for broker in image.brokers.values())
+        is_mixed = any(broker.level < SPARSE_HEARTBEATS_LEVEL for broker in image.brokers.values())
         needs: dict[int, int] = {}
         if self._is_voter or is_mixed:
             members = {hosts[each] for each in node.conf.members if each in hosts}

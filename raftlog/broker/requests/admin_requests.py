@@ -34,7 +34,8 @@ from raftlog.net.rpc_cluster import (
     DrainResponse,
 )
 from raftlog.net.server import Reply
-from raftlog.record.consents import CONSENTS_LEVEL, KnownLoss
+from raftlog.record.consents import KnownLoss
+from raftlog.record.feature_levels import CONSENTS_LEVEL
 from raftlog.state.image import Topic
 from raftlog.state.metadata import MetadataState
 from raftlog.state.metadata_commands import (

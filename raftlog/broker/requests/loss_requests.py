@@ -15,7 +15,8 @@ from raftlog.net.rpc import Empty
 from raftlog.net.rpc_losses import AcceptLossesRequest, AcknowledgeLossesRequest, StoreLossRequest
 from raftlog.net.server import Reply
 from raftlog.raft.types import Role
-from raftlog.record.losses import CAUSES, LOSSES_LEVEL, SKIPPED, Loss
+from raftlog.record.feature_levels import LOSSES_LEVEL
+from raftlog.record.losses import CAUSES, SKIPPED, Loss
 from raftlog.record.worker_status import TEXT_CHARS_MAX
 from raftlog.state.losses import TOTAL_MAX
 from raftlog.state.metadata import MetadataState

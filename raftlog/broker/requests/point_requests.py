@@ -17,7 +17,6 @@ from raftlog.archive import cut_retention
 from raftlog.archive.bucket import Bucket
 from raftlog.archive.cuts import cut_name, newest_cut, read_cut
 from raftlog.archive.point_settings import (
-    POINTS_LEVEL,
     check_name,
     read_marks,
     read_policy,
@@ -35,6 +34,7 @@ from raftlog.errors import Busy, ConfigError, DataNotFound, NeedsUpgrade
 from raftlog.net import rpc_points as rpc
 from raftlog.net.rpc import Empty, Struct
 from raftlog.net.server import Reply
+from raftlog.record.feature_levels import POINTS_LEVEL
 from raftlog.util.commands import UNKNOWN_CLUSTER, shell_command
 from raftlog.util.units import format_duration
 

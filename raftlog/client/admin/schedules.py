@@ -33,6 +33,7 @@ from raftlog.net.rpc_schedules import (
     SetScheduleRequest,
 )
 from raftlog.record.encoding import encode_value
+from raftlog.record.feature_levels import SCHEDULES_LEVEL
 from raftlog.record.schedule import PARTITION, Schedule
 from raftlog.record.types import GivenHeaders, Headers
 from raftlog.util.commands import for_cluster
@@ -42,7 +43,6 @@ from raftlog.util.units import Span, number_in
 Missed: TypeAlias = Literal["skip", "once", "all"]
 
 _MISSED_MAX: Final = 100
-_SCHEDULES_FEATURE_LEVEL: Final = 7
 _CRON_ALIASES: Final = {
     "@hourly": "0 * * * *",
     "@daily": "0 0 * * *",
@@ -169,8 +169,8 @@ class ScheduleMethods(ClusterMethods):
             raise for_cluster(
                 NeedsUpgrade(
                     "cannot set the schedule, because schedules need feature level "
-                    f"{_SCHEDULES_FEATURE_LEVEL}: {error.message}",
-                    needed=_SCHEDULES_FEATURE_LEVEL,
+                    f"{SCHEDULES_LEVEL}: {error.message}",
+                    needed=SCHEDULES_LEVEL,
                 ),
                 self._cluster.name,
             ) from error

@@ -30,13 +30,13 @@ from raftlog.errors import (
     TransactionTimedOut,
 )
 from raftlog.net.rpc_transactions import EnlistRequest, OpenOnceRequest
+from raftlog.record.feature_levels import ONCE_LEVEL
 from raftlog.util.commands import for_cluster
 from raftlog.util.names import ID_LENGTH_MAX, ONCE_PREFIX
 
 log = logging.getLogger("raftlog.client")
 
 ONCE_ID_LENGTH_MAX: Final = ID_LENGTH_MAX - len(ONCE_PREFIX)
-_FEATURE_LEVEL: Final = 11
 _CAUSE_TIMEOUT_S: Final = 5.0
 """How long a failed block waits for the coordinator to report why it was aborted."""
 _RETRY_ADVICE: Final = (
@@ -149,7 +149,7 @@ class OnceManager(TransactionManager):
             answer, _ = await self._cluster.call_leader(place, request, timeout=timeout)
         except IncompatibleVersion as error:
             too_old = NeedsUpgrade(
-                f"log.once needs feature level {_FEATURE_LEVEL}: {error.message}", needed=_FEATURE_LEVEL
+                f"log.once needs feature level {ONCE_LEVEL}: {error.message}", needed=ONCE_LEVEL
             )
             raise for_cluster(too_old, self._cluster.name) from error
         if answer.identity is not None:

@@ -13,7 +13,8 @@ from typing import Final
 from raftlog.client.work.work import Work
 from raftlog.processing.event_time.clock import highest
 from raftlog.processing.event_time.partition import PartitionState, Promise
-from raftlog.processing.state.layout import SUMMARY_LEVEL, Forwarded, Summary
+from raftlog.processing.state.layout import Forwarded, Summary
+from raftlog.record.feature_levels import SUMMARY_LEVEL
 from raftlog.stateful import FOREVER
 
 FORWARD_S: Final = 1.0

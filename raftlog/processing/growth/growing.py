@@ -30,8 +30,8 @@ from raftlog.errors import (
 from raftlog.net.rpc import GroupRow, TopicRow
 from raftlog.processing.growth.marker import CHECK_S, PATIENCE_S, Move, describe, move_in, phase_in
 from raftlog.processing.growth.mover import Mover, Stopped
-from raftlog.processing.state.layout import LEVEL_11
 from raftlog.processing.stateful.topic import STATE_CONFIG, sources_of_state
+from raftlog.record.feature_levels import GROWTH_LEVEL
 from raftlog.record.partitioner import DefaultPartitioner
 from raftlog.record.pipeline_layout import pipeline_of, stage_of, state_topic_of
 from raftlog.record.state_records import REPLAY_EFFECTS
@@ -71,13 +71,13 @@ async def needed_move(cluster: ClusterClient, stage: Stage, topics: Mapping[str,
             f"{problem}, because its topics have different numbers of partitions: {counts}",
             hint=f"stop all workers and run {rewind}; {REPLAY_EFFECTS}",
         )
-    if (level := (await cluster.metadata([], timeout=CALL_TIMEOUT_S)).feature_level) < LEVEL_11:
+    if (level := (await cluster.metadata([], timeout=CALL_TIMEOUT_S)).feature_level) < GROWTH_LEVEL:
         raise NeedsUpgrade(
-            f"{problem} yet: growing from {former} needs feature level {LEVEL_11}, and the cluster runs at "
-            f"{level}",
+            f"{problem} yet: growing from {former} needs feature level {GROWTH_LEVEL}, and the cluster "
+            f"runs at {level}",
             hint=f"run {shell_command('raftlog upgrade', cluster=cluster.name)}",
             level=level,
-            needed=LEVEL_11,
+            needed=GROWTH_LEVEL,
         )
     return Move(stage.group, former, stage.grown(former))
 

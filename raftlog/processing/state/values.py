@@ -23,7 +23,8 @@ import msgspec
 from raftlog import serde as serdes
 from raftlog.compat.former_paths import pickled_under_original_path, register_original_path
 from raftlog.errors import NeedsUpgrade
-from raftlog.processing.state.layout import NEW_FORMAT, NEW_FORMAT_LEVEL
+from raftlog.processing.state.layout import NEW_FORMAT
+from raftlog.record.feature_levels import NEW_FORMAT_LEVEL
 
 TYPED: Final = b"~"
 _SCALARS: Final = frozenset({type(None), bool, int, float, str})

@@ -35,10 +35,8 @@ from raftlog.processing.engine.operator import Operator
 from raftlog.processing.event_time.partition import PartitionState
 from raftlog.processing.state.layout import (
     KEY_PREFIX,
-    LEVEL_11,
     LEVEL_11_FORMAT,
     NEW_FORMAT,
-    NEW_FORMAT_LEVEL,
     OLD_FORMAT,
     PROGRESS_KEY,
     InputProgress,
@@ -50,6 +48,7 @@ from raftlog.processing.state.values import NeedsNewFormat
 from raftlog.processing.stateful.advice import Advice
 from raftlog.processing.windows.aggregate_change import AggregateChange, window_in
 from raftlog.record.batch import BATCH_BYTES_LIMIT
+from raftlog.record.feature_levels import NEW_FORMAT_LEVEL, PANES_LEVEL
 from raftlog.record.pipeline_layout import late_topic_of, pipeline_of, state_topic_of
 from raftlog.record.state_records import REPLAY_EFFECTS
 from raftlog.record.types import Record, TopicPartition
@@ -204,7 +203,7 @@ class StateTopic:
             watch.cancel()
         self.feature_level = max(self.feature_level, response.feature_level)
         if response.feature_level >= NEW_FORMAT_LEVEL:
-            self.version = self.operator.newest_format if self.feature_level >= LEVEL_11 else NEW_FORMAT
+            self.version = self.operator.newest_format if self.feature_level >= PANES_LEVEL else NEW_FORMAT
 
     async def _ask_others_while_overdue(self) -> None:
         """Keep asking other brokers for the source topics' leaders, while a metadata request is unanswered.

@@ -11,7 +11,8 @@ from raftlog.processing.event_time.clock import InputClock, highest
 from raftlog.processing.event_time.forwarding import Forwarder
 from raftlog.processing.event_time.partition import Promise
 from raftlog.processing.pipelines.arguments import describe_work
-from raftlog.processing.state.layout import SUMMARY_LEVEL, Forwarded, InputProgress, forwarded_in
+from raftlog.processing.state.layout import Forwarded, InputProgress, forwarded_in
+from raftlog.record.feature_levels import SUMMARY_LEVEL
 from raftlog.state.metadata import MetadataState
 from raftlog.stateful import FOREVER, NEVER
 from tests.processing.stateful.test_state import COUNT, ON_TIME, StateWorld

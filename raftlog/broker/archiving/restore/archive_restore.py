@@ -35,9 +35,10 @@ from raftlog.broker.replication.timelines import TERMS_PER_TIMELINE
 from raftlog.config import TopicConfig
 from raftlog.errors import DamagedData, DataDirError
 from raftlog.raft.types import Append, ConfState, Entry, HardState
+from raftlog.record.feature_levels import GAPS_LEVEL
 from raftlog.record.gap import GAP_OFFSETS
 from raftlog.record.volume import Volume
-from raftlog.state.metadata import GAPS_LEVEL, METADATA_TOPIC_ID, PRODUCER_ID_BLOCK_MAX, MetadataState
+from raftlog.state.metadata import METADATA_TOPIC_ID, PRODUCER_ID_BLOCK_MAX, MetadataState
 from raftlog.state.partition import PartitionState
 from raftlog.state.restored import restored_metadata, restored_state
 from raftlog.storage.config import ReplicaSpec

@@ -9,16 +9,14 @@ compaction.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from typing import Final
 
 from raftlog.broker.archiving.access.archive import Archive
 from raftlog.broker.partitions.compaction import PartitionCompaction
 from raftlog.broker.partitions.record_replica import RecordReplica
+from raftlog.record.feature_levels import BUNDLES_LEVEL
 from raftlog.record.volume import Volume
 from raftlog.storage.config import StorageConfig
 from raftlog.storage.volumes.bundles import encode_bundle
-
-BUNDLES_LEVEL: Final = 10
 
 
 def choose_bundles(volumes: Sequence[Volume], config: StorageConfig) -> Iterator[int]:
