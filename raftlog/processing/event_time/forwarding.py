@@ -89,6 +89,7 @@ class Forwarder:
             checked={index: each.checked_ms for index, each in entries.items() if each.checked_ms < FOREVER},
             idle_after_ms=max(part.idle_after_ms for part in promises),
             summaries=summaries,
+            topic_id=next(iter(promises)).inputs[0].topic_id,
         )
 
     def note_committed(self, promises: Mapping[PartitionState, Promise], now: float) -> None:

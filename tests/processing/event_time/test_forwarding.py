@@ -11,7 +11,7 @@ from raftlog.processing.event_time.clock import InputClock, highest
 from raftlog.processing.event_time.forwarding import Forwarder
 from raftlog.processing.event_time.partition import Promise
 from raftlog.processing.pipelines.arguments import describe_work
-from raftlog.processing.state.layout import SUMMARY_LEVEL, Forwarded, InputProgress, forwarded_in
+from raftlog.processing.state.layout import SUMMARY_LEVEL, Forwarded, InputProgress, Summary, forwarded_in
 from raftlog.state.metadata import MetadataState
 from raftlog.stateful import FOREVER, NEVER
 from tests.processing.stateful.test_state import COUNT, ON_TIME, StateWorld
@@ -23,6 +23,7 @@ class Part:
     """Stands for a partition whose promise the test sets."""
 
     idle_after_ms = 0
+    inputs = (InputProgress("id", 0),)
 
     def __init__(self, index, promise):
         self.index, self.forwarded, self.current = index, None, promise
@@ -104,6 +105,15 @@ def test_the_progress_of_600_upstream_partitions_has_less_than_a_kilobyte():
         stages.forward(worker)
     assert stages.clock.watermark == 1_700_000_000_000
     assert len(stages.stored) < 1000
+
+
+@pytest.mark.parametrize(
+    ("stored_id", "new_id", "slowest"),
+    [("wide", "narrow", (9, 0)), (None, "narrow", (9, 0)), ("wide", "wide", (1, 3)), ("wide", None, (1, 3))],
+)
+def test_partitions_are_forgotten_only_if_the_stage_reads_another_topic(stored_id, new_id, slowest):
+    stored = Forwarded(4, {3: 1}, summaries={3: Summary("f", 2)}, topic_id=stored_id)
+    assert stored.updated(Forwarded(2, {0: 9, 1: 9}, topic_id=new_id)).slowest == slowest
 
 
 @pytest.mark.parametrize(
