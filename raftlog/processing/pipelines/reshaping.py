@@ -59,7 +59,12 @@ from raftlog.processing.pipelines.internal_topics import (
 )
 from raftlog.processing.pipelines.stage_start import Start, read_start
 from raftlog.processing.pipelines.stages import PlannedStage
-from raftlog.processing.stateful.topic import StateTopic, sources_of_state, stored_progress
+from raftlog.processing.stateful.topic import (
+    StateTopic,
+    sources_of_state,
+    stored_partitioner,
+    stored_progress,
+)
 from raftlog.record.pipeline_layout import (
     PipelineLayout,
     internal_topic_of,
@@ -140,6 +145,7 @@ async def prepare_pipeline(
     reshaper, clock = _Reshaper(cluster, work), asyncio.get_running_loop().time
     if not work.stages and not await reshaper.has_other_offsets():
         return True
+    await reshaper.check_partitioner()
     warn_at: float | None = clock() + _WARNING_S
     while not is_stopped():
         survey = await reshaper.survey()
@@ -179,6 +185,7 @@ async def preview_pipeline(cluster: ClusterClient, stages: Sequence[PlannedStage
     """
     reshaper = _Reshaper(cluster, stages[-1].work)
     has_stages = len(stages) > 1 or await reshaper.has_other_offsets()
+    await reshaper.check_partitioner()
     while True:
         survey = await reshaper.survey() if has_stages else None
         warnings: list[str] = []
@@ -300,6 +307,20 @@ class _Reshaper:
             for each in moves
             if each is not None
         ]
+
+    async def check_partitioner(self) -> None:
+        """Raise StateMismatch if a ``regroup`` would send keys to other partitions than hold their state."""
+        given = self._work.producer_config().partitioner
+        for group in self._work.groups_with_state:
+            if not any(map(self._is_internal, self._sources[group])):
+                continue
+            if (stored := await stored_partitioner(self._cluster, group)) not in (None, given):
+                raise self._mismatch(
+                    f"the keys in the state of group {group} were placed by the partitioner {stored!r}, but "
+                    f"this pipeline has {given!r}, which would send them to other partitions",
+                    f"to keep the state, pass producer={{'partitioner': {stored!r}}}, and let a second "
+                    "log.process copy the results to a topic that needs another partitioner; otherwise ",
+                )
 
     async def _check_order(self, survey: _Survey) -> None:
         """Reject a program that changes ``order`` and adds or removes a ``regroup`` at the same time. A task

@@ -97,6 +97,7 @@ def plan_stages(
     shared: dict[str, Any] = {
         "stages": stages,
         "key_functions": names,
+        "groups_with_state": tuple(work.group for work, _ in planned if work.config.state is not None),
         "lateness_ms": time and time.lateness_ms,
         "ends_watermarks": not (time and time.forward),
     }

@@ -301,6 +301,8 @@ class StateTopic:
             key_functions=self._key_functions,
         )
         if self._work.config.state is not None:
+            if self._work.regrouped:
+                saved.partitioner = self._work.producer_config().partitioner
             saved.has_event_time = self._work.config.event_time is not None
             saved.has_window_serde = self.operator.has_window_serde
         identity = stored.identity if is_converted else self._identity
@@ -594,6 +596,17 @@ async def progress_by_partition(cluster: ClusterClient, group: str) -> dict[int,
 async def stored_progress(cluster: ClusterClient, group: str) -> list[Progress]:
     """Return the progress records of :func:`progress_by_partition`, without their partitions."""
     return list((await progress_by_partition(cluster, group)).values())
+
+
+async def stored_partitioner(cluster: ClusterClient, group: str) -> str | None:
+    """Return the partitioner that a group's state names, without waiting for open transactions."""
+    if await is_listed(cluster, name := state_topic_of(group)):
+        for view in (await cluster.topic(name, timeout=LOOKUP_TIMEOUT_S)).partitions:
+            record = await last_progress_record(cluster, READ_COMMITTED, view)
+            with suppress(msgspec.DecodeError):  # see progress_by_partition
+                if found := msgspec.json.decode((record and record.value) or b"", type=Progress).partitioner:
+                    return found
+    return None
 
 
 async def sources_of_state(cluster: ClusterClient, group: str) -> set[str]:
