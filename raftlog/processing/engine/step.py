@@ -333,9 +333,9 @@ class Step:
                 self.pause(at)
             return True
         if at == NEVER and self.extracts_time:
-            return (
-                True  # ``where`` has dropped a record without a time, which is no witness for the time field
-            )
+            # ``where`` has dropped a record without a time, which is no witness for the time field.
+            part.note_dropped(source)
+            return True
         if not 0 <= at <= self.call.time_max:
             error = self.call.time_error(at, is_regrouped=source.is_regrouped)
             if error is not None:

@@ -46,7 +46,7 @@ def combined(watermarks: Sequence[int], limits: Sequence[int], confirmed: int = 
 
 
 class InputClock:
-    """The watermark of one source partition. Only the methods of this class change its attributes.
+    """The watermark of one source partition. Only its methods change its attributes, except ``unapplied``.
 
     Args:
         lateness_ms: how far the watermark stays behind the records, or None if it does not follow them.
@@ -99,6 +99,12 @@ class InputClock:
         """
         self._idle_limit = NEVER
         """How far the partition's watermark may pass this input's own, because the input is idle."""
+        self._silence: tuple[int | None, int, int, int] | None = None
+        """The state of idleness before the latest activity, which :meth:`note_dropped` may restore."""
+        self._undropped = 0
+        """How many of the records that have ended that silence have not been dropped."""
+        self.unapplied: Lookup | None = None
+        """The latest lookup that found nothing to poll, if polled records were still waiting."""
         self.upstream: Forwarded | None = None
         if saved.upstream is not None:
             self.accept_forwarded(saved.upstream)
@@ -204,10 +210,33 @@ class InputClock:
 
     # -- lookups ---------------------------------------------------------------------------------------------
 
-    def note_active(self, now_ms: int) -> None:
-        """Note that the input has records, even if they cannot be read yet."""
+    def note_active(self, now_ms: int, waiting: int = 0, received: int = 0) -> None:
+        """Note that the input has records, even if they cannot be read yet.
+
+        Args:
+            waiting: the number of records that were polled earlier, and are not processed yet.
+            received: the number of records that have just been polled.
+        """
+        # If more records are undropped than are waiting, one has been processed and has ended the silence.
+        if self._silence is None or self._undropped > waiting:
+            self._silence = self.quiet_since_ms, self._idle_ms, self._idle_limit, self.checked_ms
+            self._undropped = waiting
+        self._undropped += received
         self.quiet_since_ms, self._idle_ms = now_ms, 0
         self._end_idleness()
+
+    def note_dropped(self) -> bool:
+        """Note that ``where`` has dropped a record without a time. If only such records have ended the
+        input's silence, resume that silence and return True.
+        """
+        self._undropped -= 1
+        if self._undropped or self._silence is None:
+            return False
+        self.quiet_since_ms, self._idle_ms, self._idle_limit, self.checked_ms = self._silence
+        self._silence = None
+        if self.unapplied is not None:  # if such records arrive steadily, some are waiting at every lookup
+            self.note_quiet(self.unapplied)
+        return True
 
     def _end_idleness(self) -> None:
         if self.upstream is None:
@@ -218,6 +247,7 @@ class InputClock:
 
         If the input has had none for the whole ``idle`` timeout, mark it as idle and advance its watermark.
         """
+        self._silence = self.unapplied = None
         if self._idle_after_ms is None:
             if self.checked_ms < FOREVER and self.has_upstream_ended:
                 # The previous stage has ended, so it no longer reports that its idle partitions are still

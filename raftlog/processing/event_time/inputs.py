@@ -59,9 +59,10 @@ class Input:
 
     def receive(self, records: Iterable[Record], now_ms: int) -> None:
         """Append records that have been polled."""
+        waiting = len(self.waiting)
         self.waiting.extend(records)
         self.needs_successors = False
-        self.clock.note_active(now_ms)
+        self.clock.note_active(now_ms, waiting, len(self.waiting) - waiting)
 
     def pass_records(self, count: int) -> None:
         """Mark the first ``count`` waiting records as processed. None of them may be a retried dead

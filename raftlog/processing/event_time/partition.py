@@ -172,6 +172,11 @@ class PartitionState:
             elif clock.watermark > self.watermark:
                 self.watermark = clock.watermark
 
+    def note_dropped(self, source: Input) -> None:
+        """Keep a record that ``where`` has dropped, and that has no time, from counting as activity."""
+        if not source.retried and source.clock.note_dropped():
+            self.follow_clock(self._clock_ms, {})
+
     def note_late(self, by_ms: int, *, is_partly: bool) -> None:
         """Count a record that would have counted in full if the watermark had been ``by_ms`` lower."""
         by_ms = 0 if self.watermark == FOREVER else by_ms  # no lateness would outlast a drain
@@ -222,7 +227,9 @@ class PartitionState:
         if quiet is None:
             quiet = dict.fromkeys(self.inputs, Lookup(now_ms, now_ms))
         for each, lookup in quiet.items():
-            if not each.waiting:
+            if each.waiting:
+                each.clock.unapplied = lookup
+            else:
                 self.is_changed |= each.clock.note_quiet(lookup)
         self._follow_confirmed(max(each.clock.highest_watermark for each in self.inputs), now_ms)
 

@@ -414,7 +414,7 @@ class OwnedPartitions:
                 if is_at_end and lookup is not None:
                     quiet[source] = lookup
                 elif source.is_end_known:  # a new owner may only have to pass a transaction marker
-                    clock.note_active(found.lookup.steady_ms)
+                    clock.note_active(found.lookup.steady_ms, len(source.waiting))
                 source.is_end_known = True
             if self._drains_with_upstream:
                 part.has_ended = all(self._has_upstream_ended(part, each) for each in part.inputs)
