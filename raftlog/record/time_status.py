@@ -62,6 +62,8 @@ class PartitionTime(msgspec.Struct, frozen=True, array_like=True):
     """Whether newer records keep arriving although the watermark is stalled."""
     late: LateRecords = LateRecords()
     """The late records since the partition's state began. Release 1.4 does not report them."""
+    is_ahead: bool = False
+    """Whether the partition is paused until the one in ``waiting_for`` has caught up in event time."""
 
 
 class TimeStatus(msgspec.Struct, frozen=True, array_like=True):

@@ -45,7 +45,9 @@ class TimeReports:
     def describe(self, now: float) -> TimeStatus:
         """Return the status of the whole processor."""
         partitions = [
-            each if now - at < REPORT_EXPIRY_S else replace(each, waiting_for=None, is_held_back=False)
+            each
+            if now - at < REPORT_EXPIRY_S
+            else replace(each, waiting_for=None, is_held_back=False, is_ahead=False)
             for _, (each, at) in sorted(self._partitions.items())
         ]
         recent = [each for each, at in self._counts.values() if now - at < RECENT_S]

@@ -226,7 +226,11 @@ class GroupStatus:
         else:
             presence, since = _presence_of_processor(processor, described, now)
         unread = list(_uncopied(replica, name, image, now - since))
+        time = None if described is None else described.time
+        ahead = {each.partition for each in (time.partitions if time else ()) if each.is_ahead}
         for place, each in positions.items():
+            if place[1] in ahead:  # the partition waits for a slower one on purpose, which is no stall
+                each.moved_at = now
             if each.appended_at is not None:
                 # A queue's oldest task says nothing about its progress, since workers finish tasks in any
                 # order. While they are running, only their own reports tell whether they are stuck.

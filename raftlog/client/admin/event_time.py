@@ -21,7 +21,8 @@ class WatermarkDescription(Description, frozen=True):
     is_drained: bool
     waiting_for: str | None
     """If the watermark has not advanced for a minute although something waits for it, the partition that
-    holds it back, such as "clicks[2]".
+    holds it back, such as "clicks[2]". For a partition that is far ahead in a replay, "clicks[2] to catch
+    up".
     """
     is_held_back: bool = False
     """Whether newer records have kept arriving for over a minute while the watermark was waiting. The value

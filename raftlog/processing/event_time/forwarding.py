@@ -18,7 +18,7 @@ from raftlog.stateful import FOREVER
 
 FORWARD_S: Final = 1.0
 """The minimum interval at which a worker sends watermarks to the next stage. Urgent changes, such as the end
-of idleness, are sent at once.
+of idleness or the progress of a replay, are sent at once.
 """
 
 

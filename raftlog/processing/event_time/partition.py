@@ -119,6 +119,10 @@ class PartitionState:
         Either the record arrived after ``until="drain"`` had closed all windows, or it shows that a second
         upstream stage writes to the same topic.
         """
+        self.has_backlog = False
+        """In a stage that forwards watermarks, whether more than a batch of old records is unread."""
+        self.waits_for: int | None = None
+        """The partition that has to catch up in event time before this one is polled again, if any."""
         self.forwarded: Promise | None = None
         """What this worker has last written to the sink."""
         self.late: LateRecords | None = None
@@ -300,7 +304,8 @@ class PartitionState:
         """
         if promise == self.forwarded:
             return False
-        if self.forwarded is None or self.has_ended or self.is_drained:
+        # One second of a replay may cover thousands of windows, which stay open until the watermark arrives.
+        if self.forwarded is None or self.has_ended or self.is_drained or self.has_backlog:
             return True
         # Report at once that an idle partition has become active. Until the next stage learns that, it
         # advances its watermark without waiting for this partition.
@@ -352,6 +357,7 @@ class PartitionState:
             is_drained=self.is_drained,
             has_timers=self.store.first_timer(FOREVER) is not None,
             is_idle=time is not None and time.forward and self.is_idle,
+            has_backlog=self.has_backlog or UNSET,
             late=self.saved.late if self.late is None else (self.saved.late or LateRecords()) + self.late,
         )
 

@@ -4,6 +4,7 @@
 topic, ``advice`` builds its errors, and ``commit`` collects what a transaction writes to it. ``failures``
 applies the failure policy, and ``table_rebuild`` repairs the table of a join.
 
-``peers`` and ``drain`` read the progress of other workers. ``report``, ``expectations`` and ``key_check``
-tell the user about late records, stopped watermarks and probable mistakes.
+``peers`` keeps the partitions close in event time. Like ``drain``, it reads the progress of other workers.
+``report``, ``expectations`` and ``key_check`` tell the user about late records, stopped watermarks and
+probable mistakes.
 """

@@ -290,9 +290,12 @@ class OwnedPartitions:
         # batches. ``reads_ahead`` means that a batch is still being processed.
         if not reads_ahead:
             self._rebuilds.apply_finished()
+            self._peers.align(self._cluster.runtime.wall_ms())
         for part in self._parts.values():
             for source in part.inputs:
-                needs_records = reads_ahead or source.needs_successors or not source.waiting
+                needs_records = (
+                    reads_ahead or source.needs_successors or (not source.waiting and part.waits_for is None)
+                )
                 is_paused = not (needs_records and self._may_read(part, source))
                 if core.assignment.find(source.place).paused != is_paused:
                     (core.pause if is_paused else core.resume)([source.place])

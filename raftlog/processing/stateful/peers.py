@@ -1,9 +1,14 @@
-"""Lets a stage's idle partitions catch up with the watermarks of the group's other partitions.
+"""Keeps the partitions of a stage close to each other in event time, if the stage forwards its watermarks.
 
-This matters if the stage forwards its watermarks to another stage. An idle partition's own watermark advances
-only in real time. When old records are replayed, an open window in that partition would therefore hold back
-the whole next stage for the window's full length. A worker that may rest (``forwarding``) also needs all its
-partitions to have the same watermark.
+The next stage closes windows by the lowest watermark, so it keeps everything that other partitions send
+beyond that time in memory. Two rules limit the distance when old records are replayed:
+
+- *An idle partition catches up.* Its own watermark advances only in real time, so an open window there would
+  hold back the whole next stage for the window's full length. A worker that may rest (``forwarding``) also
+  needs all its partitions to have the same watermark.
+- *A partition that is far ahead waits.* All partitions are polled at the same number of records a second, so
+  a sparse one would run ahead without limit. It waits only for a partition that is behind, has a backlog and
+  is advancing, so nothing waits in a circle, or for a partition that is quiet, failing or without an owner.
 
 The watermarks of other workers are read from the progress records that they commit to the state topic. The
 status reports that the coordinator keeps are not used, because they may be left over from before a rewind.
@@ -13,7 +18,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Mapping
+from collections import deque
+from collections.abc import Iterable, Mapping
+from math import inf
 from typing import Final
 
 from raftlog.client.work.work import Work
@@ -27,11 +34,17 @@ from raftlog.stateful import FOREVER, NEVER
 log = logging.getLogger("raftlog.client")
 
 READ_S: Final = 5.0
-"""The shortest time between two reads of the other workers' progress."""
+"""The time between two reads of the other workers' progress."""
+_BACKLOG_READ_S: Final = 1.0
+"""With a backlog, that time is this long for every ten partitions that are read, up to ``READ_S``."""
+AHEAD_MS: Final = 60_000
+"""The lead in event time that a partition may always have, and the age up to which its records are live."""
+ADVANCING_S: Final = 10.0
+"""A partition is waited for only if its watermark was seen to advance within this time."""
 
 
 class Peers:
-    """Advances a worker's idle partitions to the watermarks of the group's other partitions."""
+    """Compares a worker's partitions with each other, and with those of the group's other workers."""
 
     def __init__(self, work: Work, topic: StateTopic, parts: Mapping[int, PartitionState]) -> None:
         self._work = work
@@ -42,6 +55,48 @@ class Peers:
         discarded after one use.
         """
         self._reading: asyncio.Task[None] | None = None
+        self._seen: dict[int, tuple[int, float]] = {}
+        """For each partition, its watermark, and when that was last seen to advance."""
+        self._backlogged: set[int] = set()
+        """The partitions of other workers that had a backlog at the latest read."""
+        self._own_at_reads = deque[dict[int, int]]([{}], maxlen=3)
+        """The committed watermarks of this worker's partitions at the latest reads, oldest first."""
+
+    def align(self, now_ms: int) -> None:
+        """Update ``has_backlog`` and ``waits_for`` of the worker's partitions, between two steps."""
+        work, parts, now = self._work, self._parts, asyncio.get_running_loop().time()
+        if (time := work.config.event_time) is None or not time.forward:
+            return
+        for index, part in parts.items():
+            self._note_watermark(index, part.watermark, now)
+            unread = max((each.end if each.stop is None else each.stop) - each.offset for each in part.inputs)
+            is_live = part.watermark + (work.lateness_ms or 0) > now_ms - AHEAD_MS
+            part.has_backlog = unread > work.config.batch_records and not is_live
+        own = [index for index, part in parts.items() if part.has_backlog]
+        if own and len(parts) < self._topic.partitions:
+            self._start_reading()
+        near, far = self._slowest(own, now), self._slowest(self._backlogged - parts.keys(), now)
+        for index, part in parts.items():
+            part.waits_for = None
+            if part.has_backlog and not any(
+                each.clock.load_until or each.needs_successors for each in part.inputs
+            ):
+                # The progress of other workers is outdated, so compare it with an even older watermark of
+                # this partition. Otherwise workers that advance equally fast would keep waiting for each
+                # other.
+                earlier = min(part.watermark, self._own_at_reads[0].get(index, NEVER))
+                for mark, (lowest, slowest) in ((part.watermark, near), (earlier, far)):
+                    if mark > lowest + AHEAD_MS:
+                        part.waits_for = slowest
+
+    def _note_watermark(self, index: int, watermark: int, now: float) -> None:
+        before, advanced_at = self._seen.get(index, (FOREVER, -inf))
+        self._seen[index] = watermark, now if watermark > before else advanced_at
+
+    def _slowest(self, indexes: Iterable[int], now: float) -> tuple[int, int | None]:
+        """Return the lowest watermark of the advancing ones among these partitions, and its partition."""
+        marks = ((self._seen[each][0], each) for each in indexes if now - self._seen[each][1] < ADVANCING_S)
+        return min(marks, default=(FOREVER, None))
 
     def advance_idle_partitions(self, now_ms: int) -> None:
         """Advance the watermarks of idle partitions to the lowest watermark of the group's active partitions.
@@ -63,25 +118,33 @@ class Peers:
             return
         known = others | {index: (part.watermark, part.is_idle) for index, part in self._parts.items()}
         if len(known) < self._topic.partitions:
-            if self._reading is None or self._reading.done():
-                self._reading = asyncio.create_task(self._read_others())
+            self._start_reading()
             return
         limits = [FOREVER if is_idle else mark for mark, is_idle in known.values()]
         target = min(combined([mark for mark, _ in known.values()], limits), present_ms)
         for part in behind:
             part.follow_peers(target)
 
+    def _start_reading(self) -> None:
+        if self._reading is None or self._reading.done():
+            self._reading = asyncio.create_task(self._read_others())
+
     async def _read_others(self) -> None:
-        found = {}
+        found, backlogged = {}, set()
+        self._own_at_reads.append({index: part.saved.watermark for index, part in self._parts.items()})
         try:
             for index in [each for each in range(self._topic.partitions) if each not in self._parts]:
                 progress = await self._topic.last_progress(index)
                 found[index] = (NEVER, False) if progress is None else (progress.watermark, progress.is_idle)
+                if progress is not None and progress.has_backlog and index not in self._parts:
+                    self._note_watermark(index, progress.watermark, asyncio.get_running_loop().time())
+                    backlogged.add(index)
         except RaftlogError as error:
             log.info("group %s: cannot read the watermarks of other workers: %s", self._work.group, error)
         else:
-            self._others = found
-        await asyncio.sleep(READ_S)
+            self._others, self._backlogged = found, backlogged
+        has_backlog = any(part.has_backlog for part in self._parts.values())
+        await asyncio.sleep(min(READ_S, _BACKLOG_READ_S * max(len(found) / 10, 1)) if has_backlog else READ_S)
 
     def close(self) -> None:
         """Stop reading."""

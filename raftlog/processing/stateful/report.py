@@ -76,7 +76,7 @@ class TimeReport:
 
     def __init__(self, work: Work) -> None:
         self.waiting_for: Final[dict[int, str]] = {}
-        """For each partition whose watermark is stalled, the partition that holds it back."""
+        """For each partition whose watermark is stalled or is far ahead, the partition that it waits for."""
         self.watermarks: Final[dict[int, int | None]] = {}
         """The watermark of each partition, as it was between two steps."""
         self.updates_results = False
@@ -88,6 +88,7 @@ class TimeReport:
         self._standstills: dict[int, _Standstill] = {}
         self._stalled: set[int] = set()
         """The partitions whose watermark is still stalled, although the ``idle`` timeout has passed."""
+        self._ahead: set[int] = set()
         self._has_warned_at_end = False
         self._counted_drains: set[int] = set()
         """The partitions that have finished ``until="drain"``, and whose unfired timers have already been
@@ -117,6 +118,7 @@ class TimeReport:
                 self.waiting_for.get(index),
                 index in self._stalled and self._standstills[index].has_steady_input(now),
                 self._late_by_partition.get(index) or LateRecords(),
+                index in self._ahead,
             )
             for index, watermark in self.watermarks.items()
             if index < PARTITIONS_MAX
@@ -176,6 +178,7 @@ class TimeReport:
         before, self._standstills = self._standstills, {}
         self.waiting_for.clear()
         self._stalled.clear()
+        self._ahead.clear()
         for part in parts:
             standstill, newest = before.get(part.index), self._newest_held_back(part)
             # Before a tumbling window, the watermark is meant to stand still while no window is open. If that
@@ -185,6 +188,10 @@ class TimeReport:
                 standstill = _Standstill(part.watermark, now, newest)
             standstill.note_newest(newest, now)
             self._standstills[part.index] = standstill
+            if part.waits_for is not None:
+                standstill.since = now
+                self._ahead.add(part.index)
+                self.waiting_for[part.index] = f"{self._work.source[0]}[{part.waits_for}] to catch up"
             if self.updates_results and not standstill.has_steady_input(now):
                 continue  # a stall costs only memory, and only while records keep arriving
             if now - standstill.since >= STALLED_S and self._is_awaited(part):
