@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field
 from itertools import count
 from typing import Final, Literal, NamedTuple, Protocol
@@ -36,6 +36,8 @@ LOAD_OUTAGE_S: Final = 60.0
 LOADING_GRACE_S: Final = 2.0
 """How long a dismissed worker may take to finish loading, so that its model can be closed."""
 UNPLACED_WARNING_S: Final = 20.0
+_FIRST_SAMPLE_S: Final = 1.0
+"""How long the further workers wait for the number of partitions, before they all start regardless."""
 RECOMMIT_S: Final = 3600.0
 """How often the offsets of a group without workers are renewed. They could expire below feature level 9."""
 
@@ -110,7 +112,7 @@ class _Slot:
 
 
 class Supervisor:
-    """Keeps between ``minimum`` and ``maximum`` workers running.
+    """Keeps between ``minimum`` and ``maximum`` workers running, but no more than there are partitions.
 
     Args:
         work: the arguments of ``log.process``.
@@ -134,9 +136,9 @@ class Supervisor:
         self._minimum, self._maximum = workers
         self._launch = launch
         self._recommit = recommit
-        # Launch the first workers in the caller's thread, so that the caller gets errors in their options.
+        # Launch the first worker in the caller's thread, so that the caller gets errors in its options.
         # Even with a minimum of 0 one worker starts, so that a broken constructor is noticed at once.
-        self._first = [launch(number) for number in range(max(self._minimum, 1))]
+        self._first = launch(0)
         self._slots: dict[int, _Slot] = {}
         self._changed = asyncio.Event()
         self._is_stopping = False
@@ -182,7 +184,7 @@ class Supervisor:
     def _obstacle(self) -> str | None:
         if self._has_placed:
             return None
-        return f"Ray has not placed a worker of log.process, which needs {self._first[0].resources}"
+        return f"Ray has not placed a worker of log.process, which needs {self._first.resources}"
 
     def stop(self) -> None:
         """Make all workers end after their current calls. Must be called on the event loop."""
@@ -195,9 +197,9 @@ class Supervisor:
             return await self._run()
 
     async def _run(self) -> ProcessStats:
-        for number, worker in enumerate(self._first):
-            self._add(number, worker)
-        jobs = self.meter.run(), self._guarded(self._scale()), self._warn_of_idle_workers()
+        self._add(0, self._first)
+        sizing = map(self._guarded, (self._fit_to_partitions(), self._scale()))
+        jobs = self.meter.run(), *sizing, self._warn_of_few_partitions()
         helpers = [asyncio.create_task(job) for job in jobs]
         try:
             while self._slots or not (self._is_stopping or self._has_reached_end):
@@ -457,23 +459,26 @@ class Supervisor:
 
     # -- the size of the pool --------------------------------------------------------------------------------
 
-    async def _warn_of_idle_workers(self) -> None:
-        """Warn if some workers get no partition.
+    async def _fit_to_partitions(self) -> None:
+        """Keep the minimum number of workers, but no more than there are partitions, which may be added."""
+        with suppress(TimeoutError):  # an internal topic can be measured only once a worker has created it
+            await asyncio.wait_for(self.meter.first_backlog(), _FIRST_SAMPLE_S)
+        usable = self._maximum
+        while True:
+            if (backlog := self.meter.backlog) is not None:
+                usable = backlog.workers_max or self._maximum
+            wanted = min(max(len(self._slots), self._minimum), usable)
+            if wanted != len(self._slots) and not any(slot.is_leaving for slot in self._slots.values()):
+                self._resize(wanted, f"{self._minimum} are required, and {usable} can be used")
+            await asyncio.sleep(SAMPLE_S)
 
-        A pool never grows beyond the number of partitions, so only its configured minimum can be too large.
-        """
+    async def _warn_of_few_partitions(self) -> None:
         partitions = (await self.meter.first_backlog()).workers_max
         if partitions is None or self._minimum <= partitions:
             return
-        # All stages get the same number of workers. One that only regroups may well need fewer than the rest.
-        if self._work.config.state is None and any(
-            each.partitions >= self._minimum for each in self._work.stages
-        ):
-            return
         warning = (
-            f"group {self._work.group}: {self._minimum - partitions} of the {self._minimum} workers will be "
-            "idle, and so will any GPUs that they reserve, because order='partition' gives each partition to "
-            f"one worker, and the number of partitions is {partitions}. Run fewer workers, "
+            f"group {self._work.group}: only {partitions} of the {self._minimum} workers will run, because "
+            "order='partition' gives each partition to one worker. Ask for fewer workers, "
             + advice_for_more_partitions(self._work, self._minimum)
         )
         log.warning("%s", warning)

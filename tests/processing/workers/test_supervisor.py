@@ -14,7 +14,7 @@ import raftlog
 from raftlog.client.work import gate as gate_module
 from raftlog.client.work.protocol import VARIABLE, Instruction, JobIdentity
 from raftlog.client.work.work import ProcessStats
-from raftlog.errors import ProcessingFailed
+from raftlog.errors import ProcessingFailed, UnknownTopic
 from raftlog.processing.failures.evidence import Findings
 from raftlog.processing.pipelines.arguments import describe_work
 from raftlog.processing.workers.meter import Backlog
@@ -36,6 +36,7 @@ class Pool:
         self.workers: list[FakeWorker] = []
         self.recommits = 0
         self.load_failure: Exception | None = None
+        self.measure_failure: Exception | None = None
         self.spared_loads = 0
         self.load_s = 0.5
         self.moving = ""
@@ -45,7 +46,9 @@ class Pool:
         self, workers: tuple[int, int], until: str | None = None, partitions: int | None = 16, **settings: Any
     ) -> None:
         async def measure() -> Backlog:
-            return Backlog(self.lag, partitions, {("in", 0): 1})
+            if self.measure_failure is not None:
+                raise self.measure_failure
+            return Backlog(self.lag, self.partitions, {("in", 0): 1})
 
         async def recommit(_: Backlog) -> None:
             self.recommits += 1
@@ -56,7 +59,7 @@ class Pool:
             except (ProcessingFailed, OSError) as error:
                 return error
 
-        self.until = until
+        self.until, self.partitions = until, partitions
         work = describe_work("in", "out", "g", print, until, settings)
         self.supervisor = Supervisor(
             work,
@@ -402,9 +405,25 @@ def test_a_worker_that_cannot_begin_closes_its_model(pool, monkeypatch):
 def test_more_workers_than_partitions_are_reported_once(pool, workers, partitions, warnings, caplog):
     pool.start(workers, partitions=partitions)
     pool.sizes(30)
-    assert caplog.text.count("will be idle") == warnings
-    assert caplog.text.count("3 of the 5 workers will be idle, and so will any GPUs") == warnings
+    assert caplog.text.count("workers will run") == warnings
+    assert caplog.text.count("only 2 of the 5 workers will run") == warnings
     assert caplog.text.count("order='none'") == warnings
+    assert len(pool.workers) == min(workers[0], partitions or workers[0])
+
+
+def test_the_pool_follows_the_number_of_partitions_up_to_its_minimum(pool):
+    pool.start((5, 5), partitions=2)
+    for pool.partitions, size in ((2, 2), (4, 4), (8, 5), (3, 3)):
+        assert pool.sizes(15)[-1] == size
+    assert len(pool.workers) == 5
+
+
+def test_all_workers_start_while_the_number_of_partitions_is_unknown(pool):
+    pool.measure_failure = UnknownTopic("no worker has created the internal topic yet")
+    pool.start((5, 5), partitions=2)
+    assert pool.sizes(4)[-1] == 5
+    pool.measure_failure = None
+    assert pool.sizes(15)[-1] == 2
 
 
 def test_the_warning_about_idle_workers_suggests_no_order_that_state_forbids(pool, caplog):
@@ -472,6 +491,7 @@ def test_a_worker_that_dies_during_a_move_is_not_a_failed_call(pool: Pool, movin
 def test_a_failing_worker_learns_what_the_others_have_found_even_after_they_have_died(pool):
     pool.lag = 10_000
     pool.start((3, 3), "end")
+    pool.loop.run_for(0.01)
     first, second, third = pool.workers
     first.findings, second.findings, third.findings = Findings(2), Findings(3), Findings(is_searching=True)
     pool.sizes(4)
