@@ -13,6 +13,7 @@ from raftlog.client.admin.groups import GroupAdmin
 from raftlog.client.admin.methods import CALL_TIMEOUT_S
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.net.rpc import DescribeGroupsRequest, GroupRow
+from raftlog.record.state_records import MOVE_PREFIX
 
 PATIENCE_S: Final = 10.0
 """A mover whose marker has not changed for this long counts as gone, and another worker takes over."""
@@ -21,7 +22,7 @@ ANNOUNCED: Final = "announced"
 """The phase of a parent partition that has no boundary record yet."""
 COPYING: Final = "copying"
 COPIED: Final = "copied"
-_MARKER: Final = re.compile(r"raftlog: moving from (\d+) to (\d+) partitions, (\d+) records so far, (\w+)")
+_MARKER: Final = re.compile(MOVE_PREFIX + r"from (\d+) to (\d+) partitions, (\d+) records so far, (\w+)")
 
 
 class Move(NamedTuple):
@@ -40,7 +41,7 @@ class Move(NamedTuple):
     def marker(self, phase: str) -> str:
         """Return the metadata for the offset of a parent partition. ``groups describe`` shows it."""
         counts = f"from {self.former} to {self.target} partitions"
-        return f"raftlog: moving {counts}, {self.records} records so far, {phase}"
+        return f"{MOVE_PREFIX}{counts}, {self.records} records so far, {phase}"
 
 
 def phase_in(metadata: str) -> str | None:

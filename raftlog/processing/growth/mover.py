@@ -7,7 +7,7 @@ from collections import defaultdict
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import aclosing, asynccontextmanager
 from functools import partial
-from typing import Final
+from typing import Final, TypeAlias
 
 import msgspec
 from msgspec.structs import replace
@@ -40,7 +40,8 @@ from raftlog.processing.stateful.topic import progress_by_partition, read_batche
 from raftlog.record.partitioner import DefaultPartitioner
 from raftlog.record.pipeline_layout import stage_of
 from raftlog.record.state_records import NO_STATE
-from raftlog.record.types import Record, TopicPartition
+from raftlog.record.timed_rows import TimedRows
+from raftlog.record.types import Headers, Record, TopicPartition
 from raftlog.stateful import NEVER
 
 RECORDS_MAX: Final = 20_000
@@ -50,6 +51,8 @@ _REPORT_S: Final = 2.0
 """How often the marker is stored while the mover only reads. Otherwise another worker would take over."""
 _BOUNDARY: Final = (WATERMARK_HEADER, msgspec.json.encode(Forwarded(0, {}))), (MOVED_HEADER, b"")
 """The headers of a boundary record. The first one keeps it from counting as data."""
+_Row: TypeAlias = tuple[bytes | None, bytes | None, int, Headers]
+"""A record's value, key, timestamp and headers."""
 
 
 class Stopped(Exception):
@@ -301,21 +304,31 @@ class Mover:
 
     async def _copy(self, place: TopicPartition, records: list[Record]) -> None:
         homes = self._destinations([each.key for each in records], place.partition)
+        copies = defaultdict[int, list[_Row]](list)
+        for record, home in zip(records, homes, strict=True):
+            self._offsets[place], indexes = record.offset + 1, range(home, home + 1)
+            if record.headers == _BOUNDARY:
+                self._phases[place] = COPIED
+                break
+            if is_watermark(record):
+                # A watermark applies to all keys. One with a value is a start record (``stage_start``),
+                # which is valid only at the beginning of its topic.
+                indexes = range(0) if record.value else self._family(place.partition)
+            for index in indexes:
+                copies[index].append((record.value, record.key, record.timestamp_ms, record.headers))
         async with self._transaction():
-            for record, home in zip(records, homes, strict=True):
-                self._offsets[place], indexes = record.offset + 1, range(home, home + 1)
-                if record.headers == _BOUNDARY:
-                    self._phases[place] = COPIED
-                    break
-                if is_watermark(record):
-                    # A watermark applies to all keys. One with a value is a start record (``stage_start``),
-                    # which is valid only at the beginning of its topic.
-                    indexes = range(0) if record.value else self._family(place.partition)
-                for index in indexes:
-                    await self._producer.send(
-                        place.topic, record.value, record.key, record.headers, index, record.timestamp_ms
-                    )
+            for index, rows in copies.items():
+                await self._send_rows(place.topic, index, rows)
             await self._send_progress([place.partition])
+
+    async def _send_rows(self, topic: str, index: int, rows: Sequence[_Row]) -> None:
+        """Send records in bulk. Their sizes are not checked, because the topic has accepted them before."""
+        core = self._producer._core
+        if not core.knows_topic(topic, index):
+            await core.load_topic(topic, core.max_block_s, index)
+        values, keys, times, headers = zip(*rows, strict=True)
+        timed = TimedRows(values, keys, times, headers, 0, range(len(rows)))
+        await self._producer._buffer(core.split_timed(topic, timed, index))
 
     async def _move_entries(self, parent: int) -> None:
         """Write the entries of a parent's moved keys to its children, and delete them in the parent."""
@@ -340,9 +353,8 @@ class Mover:
             async with self._transaction():
                 for child, keys in moved.items():
                     await self._producer.send_batch(name, [entries[each] for each in keys], keys, child)
-                    headers = [(MOVED_HEADER, b"%d" % child)]
-                    for address in keys:
-                        await self._producer.send(name, None, address, headers, parent)
+                    now_ms, headers = self._cluster.runtime.wall_ms(), ((MOVED_HEADER, b"%d" % child),)
+                    await self._send_rows(name, parent, [(None, each, now_ms, headers) for each in keys])
                 await self._send_progress([parent, *moved])
 
 

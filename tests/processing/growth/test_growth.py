@@ -10,10 +10,12 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from raftlog import EventTime, KeyState, Record, State, agg, aio, joins, regroup, windows
+from raftlog.client.admin.health.groups import stalled_groups
 from raftlog.errors import ConfigError, GroupNotEmpty, NeedsUpgrade, StateMismatch
-from raftlog.processing.growth import marker, mover
+from raftlog.processing.growth import growing, marker, mover
 from raftlog.processing.growth.growing import Grower
 from raftlog.processing.pipelines.stages import plan_stages
 from raftlog.processing.sources.task_source import source_for
@@ -23,6 +25,7 @@ from raftlog.record.partitioner import murmur2
 from raftlog.restoring.empty_rewind import EmptyRewind
 from raftlog.state.metadata import MetadataState
 from simulator.environment.loop import current_node
+from tests.client.admin.health_kit import found_by
 from tests.processing.stateful.test_state import StateWorld
 
 pytestmark = pytest.mark.slow
@@ -566,3 +569,21 @@ def test_moved_state_has_a_format_that_earlier_releases_reject(world: GrowthWorl
         each.partition: json.loads(each.value) for each in world.records("g.state") if each.key == b"p"
     }
     assert [(each["version"], each["partitions"]) for each in versions.values()] == [(4, 4)] * 4
+
+
+@pytest.mark.parametrize("is_killed", [False, True])
+def test_health_reports_a_stalled_move_as_a_move(monkeypatch: pytest.MonkeyPatch, is_killed: bool) -> None:
+    with GrowthWorld().with_backlog() as world:
+        held = Interruption(monkeypatch, 1, "_copy")
+        monkeypatch.setattr(growing, "PATIENCE_S", 100.0)
+        world.launch(4, "mover")
+        world.loop.run_until(lambda: held.is_held, 30)
+        if is_killed:
+            world.loop.kill("mover")
+        world.loop.run_for(40)
+        described = [world.ask(lambda log, n=n: log.describe_group(n)) for n in ("g", "raftlog.stage.g.in")]
+        problems = found_by(stalled_groups, groups=[replace(each, stalled_s=1e6) for each in described])
+        assert len(problems) == 2
+        assert all(
+            "the move of group g to more partitions has not finished" in each.what for each in problems
+        )

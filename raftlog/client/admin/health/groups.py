@@ -14,7 +14,7 @@ from raftlog.client.admin.health.survey import Survey
 from raftlog.client.admin.stages import by_pipeline, describe_kept
 from raftlog.record.mirror_notes import mirrored_topic
 from raftlog.record.pipeline_layout import pipeline_of, stage_of
-from raftlog.record.state_records import REPLAY_EFFECTS
+from raftlog.record.state_records import MOVE_PREFIX, REPLAY_EFFECTS
 from raftlog.record.time_status import explain_lateness
 from raftlog.record.worker_status import FAILED, LOST, PASS_BAD_RECORDS, RUNNING, STOPPED, STUCK, WAITING
 from raftlog.util.units import format_rounded_duration
@@ -74,6 +74,17 @@ def stalled_groups(survey: Survey) -> Iterator[Problem]:
 def _cause_of_stall(group: GroupDescription, survey: Survey) -> tuple[str, str]:
     """Return a clause that says why a group is stalled, and the remedy."""
     processor = group.processor
+    # A move also pauses the stages before the one that grows, so look at the whole pipeline.
+    stages = next(each for each in by_pipeline(survey.groups) if group in each)
+    if moving := [
+        each.name for each in stages if any(at.metadata.startswith(MOVE_PREFIX) for at in each.offsets)
+    ]:
+        error = "" if processor is None else in_brackets(processor.error)
+        return (
+            f"because the move of group {visible(moving[0])} to more partitions has not finished{error}",
+            "if the number of moved records does not rise, read the workers' log and restart the pipeline, "
+            "which continues the move",
+        )
     if group.presence == RUNNING and mirrored_topic(group.name):
         return "although it is running", "look for a transaction that has stayed open in Kafka's topic"
     if group.presence == RUNNING:
