@@ -37,7 +37,15 @@ from raftlog.client.cluster.coordinators import GROUPS_TOPIC
 from raftlog.client.work.dead_letters import dead_letter_topic_for
 from raftlog.client.work.retries import is_listed, retry_topic_for
 from raftlog.client.work.work import Stage, Work
-from raftlog.errors import ConfigError, GroupNotEmpty, StateMismatch, UnknownGroup, UnknownQueue, UnknownTopic
+from raftlog.errors import (
+    ConfigError,
+    GroupNotEmpty,
+    StateMismatch,
+    UnknownGroup,
+    UnknownPartition,
+    UnknownQueue,
+    UnknownTopic,
+)
 from raftlog.net.rpc import (
     OFFSET_EARLIEST,
     OFFSET_LATEST,
@@ -99,7 +107,7 @@ class _Survey:
     moving: set[str] = field(default_factory=set)
     """The stages that have begun to grow, and have not finished."""
     sizes: list[int] = field(default_factory=list)
-    """The number of partitions of each internal topic."""
+    """The number of partitions of each internal topic and state topic."""
 
 
 @dataclass(slots=True)
@@ -145,11 +153,11 @@ async def prepare_pipeline(
     reshaper, clock = _Reshaper(cluster, work), asyncio.get_running_loop().time
     if not work.stages and not await reshaper.has_other_offsets():
         return True
-    await reshaper.check_partitioner()
     warn_at: float | None = clock() + _WARNING_S
     while not is_stopped():
         survey = await reshaper.survey()
         try:
+            await reshaper.check_partitioner()
             if survey.moving:
                 # Finish the move first, even if this program lacks its stage. Half-moved state is of no use.
                 await grower.finish(min(survey.moving))
@@ -166,7 +174,7 @@ async def prepare_pipeline(
                 warn_at = None
                 log.warning("group %s: waiting to add or remove a stage: %s", work.pipeline, error)
             await asyncio.sleep(_RETRY_S)
-        except (ConfigError, StateMismatch, UnknownGroup, UnknownTopic):
+        except (ConfigError, StateMismatch, UnknownGroup, UnknownPartition, UnknownTopic):
             # The error may only mean that another worker has changed the pipeline in the meantime. Raise it
             # if the pipeline is unchanged, and otherwise plan again.
             if await reshaper.survey() == survey:
@@ -185,7 +193,6 @@ async def preview_pipeline(cluster: ClusterClient, stages: Sequence[PlannedStage
     """
     reshaper = _Reshaper(cluster, stages[-1].work)
     has_stages = len(stages) > 1 or await reshaper.has_other_offsets()
-    await reshaper.check_partitioner()
     while True:
         survey = await reshaper.survey() if has_stages else None
         warnings: list[str] = []
@@ -194,6 +201,7 @@ async def preview_pipeline(cluster: ClusterClient, stages: Sequence[PlannedStage
                 # This is only a preview, so ignore the old version's workers. They will have stopped before
                 # the plan is applied.
                 survey.running.clear()
+                await reshaper.check_partitioner()
                 await reshaper.plan(survey)
                 warnings = await reshaper.preview_growth(survey)
             for work, function in stages:
@@ -201,7 +209,7 @@ async def preview_pipeline(cluster: ClusterClient, stages: Sequence[PlannedStage
                     is_moving = survey is not None and work.group in survey.moving
                     topic = StateTopic(cluster, work, operator_for(work, function))
                     warnings += await topic.preview(is_moving=is_moving)
-        except (ConfigError, StateMismatch, UnknownGroup, UnknownTopic):
+        except (ConfigError, StateMismatch, UnknownGroup, UnknownPartition, UnknownTopic):
             # Other workers of the new version may already be adding or removing stages, which can cause this
             # error. Raise it only if the pipeline is unchanged, and otherwise check again.
             if survey is None or await reshaper.survey() == survey:
@@ -255,7 +263,8 @@ class _Reshaper:
                 survey.running.add(group)
             if move_in(row) is not None:
                 survey.moving.add(group)
-        survey.sizes = [len(survey.topics[internal_topic_of(each)].partitions) for each in stored]
+        own = (*map(internal_topic_of, stored), *map(state_topic_of, self._sources))
+        survey.sizes = [len(survey.topics[name].partitions) for name in own if name in survey.topics]
         return survey
 
     # -- the plan --------------------------------------------------------------------------------------------
@@ -563,11 +572,14 @@ class _Reshaper:
             name = state_topic_of(stage.group)
             if name in survey.topics and not survey.read[stage.group].issuperset(stage.source):
                 count = partitions_for(self._work, stage, survey.topics)
+                if len(survey.topics[name].partitions) == count or await sources_of_state(
+                    self._cluster, stage.group
+                ):
+                    continue
                 # Fetch the state topic's metadata again, because another worker may already have recreated
                 # the topic with the right number of partitions.
                 rows = (await self._cluster.metadata([name], timeout=CALL_TIMEOUT_S)).topics
-                is_unfit = any(len(row.partitions) != count for row in rows)
-                if is_unfit and not await sources_of_state(self._cluster, stage.group):
+                if any(len(row.partitions) != count for row in rows):
                     await Admin(self._cluster).delete_topic(name)
 
 
