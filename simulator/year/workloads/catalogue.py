@@ -18,6 +18,7 @@ from simulator.year.workloads.processors import Processors
 from simulator.year.workloads.queues import Queues
 from simulator.year.workloads.readings import Readings
 from simulator.year.workloads.regrouping import Regrouping
+from simulator.year.workloads.replays import Replays
 from simulator.year.workloads.restores import Restores
 from simulator.year.workloads.tables import Tables
 from simulator.year.workloads.transactions import Transactions
@@ -37,6 +38,7 @@ _ALL: Final = (
     Regrouping,
     Readings,
     Uploads,
+    Replays,
     Tables,
     Queues,
     Jobs,
