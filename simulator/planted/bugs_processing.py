@@ -25,6 +25,10 @@ def _in_state(name: str, module: str, old: str, new: str, **changes: Any) -> Mut
     return Mutation(name, f"raftlog.processing.{module}", old, new, ("client crash",), profile)
 
 
+def _in_growth(name: str, module: str, old: str, new: str) -> Mutation:
+    return _in_state(name, module, old, new, is_stateful=False, grows=True, records=60, batch_records=50)
+
+
 def _in_outage(name: str, module: str, old: str, new: str, trouble: Trouble, **changes: Any) -> Mutation:
     profile = _ALONE | {"processors": ProcessorsProfile(trouble=trouble, **changes), "producers": 1}
     return Mutation(name, f"raftlog.processing.{module}", old, new, ("client crash",), profile)
@@ -204,5 +208,23 @@ PROCESSING: Final = (
         workers=1,
         stalls=0.0,
         records=200,
+    ),
+    _in_growth(
+        "a move leaves its entries in the old partition too",
+        "growth.mover",
+        "await self._send_rows(name, parent, [(None, each, now_ms, headers) for each in keys])",
+        "pass",
+    ),
+    _in_growth(
+        "the total of a hopping window forgets the panes behind the split",
+        "windows.panes",
+        "total = merge(self._forms(scope, oldest)[0], back[2])",
+        "total = self._forms(scope, oldest)[0]",
+    ),
+    _in_growth(
+        "a summary of watermarks lets the next stage pass its slowest partition",
+        "event_time.forwarding",
+        "index = min(promises, key=",
+        "index = max(promises, key=",
     ),
 )

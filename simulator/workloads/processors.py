@@ -55,6 +55,10 @@ class ProcessorsProfile:
     """Whether a worker with a backlog commits several batches in one transaction, as it does by default."""
     is_stateful: bool = False
     """Whether the workers run the stages of ``stateful_processors`` instead of a model."""
+    grows: bool = False
+    """Whether the workers run the pipeline of ``growing_pipeline`` instead. Its workers create their own
+    topics, which would get too few replicas while a broker is down, so use it only with faults of clients.
+    """
     stalls: float = 0.02
     """The probability that a stateful worker stalls at a step of its transaction."""
     only_stalls_at: str | None = None

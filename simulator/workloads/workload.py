@@ -24,6 +24,7 @@ from raftlog.errors import CorruptFrame, DamagedData, OffsetOutOfRange, RaftlogE
 from raftlog.record.batch import BatchHeader
 from raftlog.record.codec import decode_batch
 from raftlog.record.frame import FrameKind
+from raftlog.record.pipeline_layout import STAGE_PREFIX
 from simulator.checks.accepted_loss import AcceptedLoss
 from simulator.checks.checker import check
 from simulator.checks.history import History, Outcome, Place, Read, Send
@@ -42,6 +43,7 @@ from simulator.workloads.bounded_reads import TOPIC as BOUNDED
 from simulator.workloads.bounded_reads import BoundedReads
 from simulator.workloads.compacted_topic import TOPIC as COMPACTED
 from simulator.workloads.compacted_topic import CompactedTopic
+from simulator.workloads.growing_pipeline import GrowingPipeline
 from simulator.workloads.next_cluster import go_on_elsewhere
 from simulator.workloads.once_tasks import TOPIC as ONCE
 from simulator.workloads.once_tasks import OnceTasks
@@ -139,6 +141,7 @@ class Workload:
         if profile.processors is not None:
             rng = random.Random(f"processors of {profile.seed}")
             kind = StatefulProcessors if profile.processors.is_stateful else Processors
+            kind = GrowingPipeline if profile.processors.grows else kind
             self.processors = kind(self.cluster, profile.processors, profile.replication, rng)
         self.restricted: RestrictedClient | None = None
         """A user without permissions, if the profile has one."""
@@ -654,7 +657,8 @@ class Workload:
 def _has_own_checks(topic: str) -> bool:
     """Return whether a topic is checked by its own clients instead of the checker, because its values are not
     unique."""
-    return topic in (COMPACTED, LETTERS, ONCE) or topic.startswith((QUEUE, PROCESSED, BOUNDED))
+    prefixes = QUEUE, PROCESSED, STAGE_PREFIX + PROCESSED, BOUNDED
+    return topic in (COMPACTED, LETTERS, ONCE) or topic.startswith(prefixes)
 
 
 def _place(partition: int) -> Place:
