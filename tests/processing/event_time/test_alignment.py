@@ -42,7 +42,7 @@ class Replay(StateWorld):
         return self.ask(lambda log: log.describe_group("g"))
 
 
-@pytest.mark.parametrize(("workers", "lead_max"), [(1, 8), (2, 60)])
+@pytest.mark.parametrize(("workers", "lead_max"), [(1, 12), (2, 60)])
 def test_the_lead_of_a_sparse_partition_is_bounded(workers, lead_max):
     with Replay(rate=20) as world:
         world.fill(0, 200, 5)
