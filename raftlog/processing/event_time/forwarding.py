@@ -19,7 +19,7 @@ from raftlog.stateful import FOREVER
 
 FORWARD_S: Final = 1.0
 """The minimum interval at which a worker sends watermarks to the next stage. Urgent changes, such as the end
-of idleness, are sent at once.
+of idleness or the progress of a replay, are sent at once.
 """
 
 
@@ -90,6 +90,7 @@ class Forwarder:
             checked={index: each.checked_ms for index, each in entries.items() if each.checked_ms < FOREVER},
             idle_after_ms=max(part.idle_after_ms for part in promises),
             summaries=summaries,
+            topic_id=next(iter(promises)).inputs[0].topic_id,
         )
 
     def note_committed(self, promises: Mapping[PartitionState, Promise], now: float) -> None:
