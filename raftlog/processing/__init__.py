@@ -13,8 +13,8 @@ those below it in this list, and its docstring says where to start:
 - ``source`` is the interface of all sources, which share ``group_reader``, ``transaction_budget`` and
   ``trials``.
 - ``calling`` calls the user's code, and converts its results.
-- ``failures`` decides what a failed call means.
-- ``event_time`` has the rules of watermarks, lateness and idleness.
+- ``failures`` decides what a failed call means, and when to retry it.
+- ``event_time`` advances the watermarks. Each window or join decides which records are late for it.
 - ``state`` defines the stored bytes of keyed state, and holds them in memory.
 - ``item`` is one input record with its outcome, and ``private_copies`` keeps calls from sharing objects.
 

@@ -1,8 +1,8 @@
 """Decides when a failed task is delivered again, if the number of retries is limited, and computes the
 backoff.
 
-Queues always limit the number of retries. ``log.process`` limits it only with some settings, and then uses
-the same backoff. This module does no I/O and reads no clock.
+Queues always limit the number of retries. ``log.process`` limits it only with some settings, and uses
+the same backoff if ``retry_delay`` is set. This module does no I/O and reads no clock.
 """
 
 from __future__ import annotations

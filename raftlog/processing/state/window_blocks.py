@@ -7,7 +7,8 @@ hop. Its value is ``start,end,start,end;`` followed by the list of aggregates.
 Lists are encoded by ``values`` if the window has the default serde. Otherwise they are MessagePack, and each
 aggregate in them is the output of the window's serde.
 
-Only this module takes a block's bytes apart, or puts them together. :class:`BlockCodec` works for any window.
+Only this module knows a block's layout. The shortcuts for tumbling windows with a function get a prefix from
+here, and replace the encoded aggregate behind it. :class:`BlockCodec` works for any window.
 The functions that speak of *forms* are for named aggregates, whose stored forms are always plain JSON.
 """
 
