@@ -178,14 +178,14 @@ def test_the_broker_validates_requests_from_a_client_that_skips_validation(
     works(cluster.log)
 
 
-# -- record or batch too large; value not bytes --------------------------------------------------------------
+# -- record or batch too large; unsupported type -------------------------------------------------------------
 
 BAD_RECORDS: dict[str, tuple[type[RaftlogError], dict[str, Any]]] = {
     "record too large": (RecordTooLarge, {"value": b"x" * LIMIT}),
     "key too large": (RecordTooLarge, {"value": b"", "key": b"x" * LIMIT}),
-    "value a str": (InvalidRecord, {"value": "text"}),
-    "value a dict": (InvalidRecord, {"value": {"a": 1}}),
-    "key an int": (InvalidRecord, {"value": b"", "key": 5}),
+    "value a number": (InvalidRecord, {"value": 7}),
+    "value a set": (InvalidRecord, {"value": {"a"}}),
+    "key a float": (InvalidRecord, {"value": b"", "key": 0.5}),
     "headers no pairs": (InvalidRecord, {"value": b"", "headers": [b"x"]}),
     "header a number": (InvalidRecord, {"value": b"", "headers": [("a", 1)]}),
     "timestamp no time": (InvalidRecord, {"value": b"", "timestamp_ms": 2**63}),
@@ -193,7 +193,7 @@ BAD_RECORDS: dict[str, tuple[type[RaftlogError], dict[str, Any]]] = {
 
 
 @pytest.mark.parametrize("case", BAD_RECORDS)
-def test_record_too_large_or_value_not_bytes(log: Log, case: str) -> None:
+def test_record_too_large_or_of_an_unsupported_type(log: Log, case: str) -> None:
     """``send`` itself raises the error, and the record is never buffered."""
     expected, record = BAD_RECORDS[case]
     before = end_offset(log)
@@ -212,7 +212,7 @@ def test_record_too_large_or_value_not_bytes(log: Log, case: str) -> None:
 
 @pytest.mark.parametrize(
     ("values", "expected"),
-    [([b"ok", b"x" * LIMIT], RecordTooLarge), ([b"ok", "text"], InvalidRecord), ([b"ok", 7], InvalidRecord)],
+    [([b"ok", b"x" * LIMIT], RecordTooLarge), ([b"ok", {"a"}], InvalidRecord), ([b"ok", 7], InvalidRecord)],
 )
 def test_batch_with_a_bad_record(log: Log, values: list[Any], expected: type[RaftlogError]) -> None:
     """The valid records of the batch are not written either."""
