@@ -125,6 +125,7 @@ def _print_stages(stages: list[StageRow]) -> None:
     numbers = {each.sink: f"stage {number}" for number, each in enumerate(stages[:-1], 1)}
     for number, each in enumerate(stages, 1):
         rates = (each.records_in_per_s, each.records_out_per_s)
+        notes = (each.state, "slowest" if each.holds_back else None)
         rows.add_row(
             str(number),
             each.function or "-",
@@ -134,7 +135,7 @@ def _print_stages(stages: list[StageRow]) -> None:
             *("-" if rate is None else f"{rate:,.0f}" for rate in rates),
             f"{each.lag:,}",
             "-" if each.busy is None else f"{each.busy:.0%}",
-            "slowest" if each.holds_back else "",
+            ", ".join(note for note in notes if note and note != "working"),
         )
     console().print(rows, markup=False)
     console().print()

@@ -65,6 +65,8 @@ class StageRow(msgspec.Struct, frozen=True):
     records_in_per_s: float | None = None
     records_out_per_s: float | None = None
     busy: float | None = None
+    error: str | None = None
+    """The stage's error, unless that has passed."""
 
 
 def describe_stages(groups: Sequence[GroupDescription]) -> list[StageRow]:
@@ -109,6 +111,7 @@ def _row_of(group: GroupDescription, *, holds_back: bool) -> StageRow:
         *(group.name, processor.sources, processor.sink, group.lag, holds_back),
         *(processor.state, processor.function, len(processor.workers)),
         *(processor.records_in_per_s, processor.records_out_per_s, processor.busy),
+        error=processor.error if processor.has_current_error else None,
     )
 
 

@@ -56,6 +56,7 @@ function stageBox(stage, shown) {
     // A name such as "tumbling(size=60000ms)" may break after its opening parenthesis.
     h(stage.group === shown ? "strong" : "a", { class: "function", href: stage.group !== shown && groupLink(stage.group), title: stage.group }, title.split(/(?<=\()/).map((part) => [part, h("wbr")])),
     stage.state && stage.state !== "working" && h("span", { class: "processor" }, state(stage.state)),
+    stage.error && h("span", { class: "bad", title: stage.error }, stage.error.split(":")[0]),
     h("dl", {}, figures.map(([label, value]) => [h("dt", {}, label), h("dd", {}, value)])),
     stage.busy !== null && h("meter", { value: stage.busy, "aria-hidden": "true" }),
     stage.holds_back && h("span", { class: "warn" }, "Holds the pipeline back"),

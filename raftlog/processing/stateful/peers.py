@@ -37,8 +37,12 @@ READ_S: Final = 5.0
 """The time between two reads of the other workers' progress."""
 _BACKLOG_READ_S: Final = 1.0
 """With a backlog, that time is this long for every ten partitions that are read, up to ``READ_S``."""
+LIVE_MS: Final = 600_000
+"""A partition whose records are younger than this never waits. Otherwise a restart of a few minutes would
+hold back a live partition, with its early results, until another one has replayed its whole history.
+"""
 AHEAD_MS: Final = 60_000
-"""The lead in event time that a partition may always have, and the age up to which its records are live."""
+"""The lead in event time that a partition may always have."""
 ADVANCING_S: Final = 10.0
 """A partition is waited for only if its watermark was seen to advance within this time."""
 
@@ -70,7 +74,7 @@ class Peers:
         for index, part in parts.items():
             self._note_watermark(index, part.watermark, now)
             unread = max((each.end if each.stop is None else each.stop) - each.offset for each in part.inputs)
-            is_live = part.watermark + (work.lateness_ms or 0) > now_ms - AHEAD_MS
+            is_live = part.watermark + (work.lateness_ms or 0) > now_ms - LIVE_MS
             part.has_backlog = unread > work.config.batch_records and not is_live
         own = [index for index, part in parts.items() if part.has_backlog]
         if own and len(parts) < self._topic.partitions:

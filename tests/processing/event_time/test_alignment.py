@@ -71,8 +71,10 @@ def test_a_live_partition_does_not_wait():
         world.fill(0, 600, 4)
         world.launch(1)
         world.loop.run_for(3)
-        world.fill(1, 1, 1, now := world.loop.wall_ms() // MINUTE)
-        world.write([(b"k", b"", world.loop.wall_ms() + number) for number in range(100)], partition=1)
+        world.fill(1, 1, 1, now := world.loop.wall_ms() // MINUTE - 3)
+        world.write(
+            [(b"k", b"", world.loop.wall_ms() - 3 * MINUTE + number) for number in range(100)], partition=1
+        )
         world.loop.run_for(8)
         offsets = world.describe().offsets
         assert world.minutes[1] >= now

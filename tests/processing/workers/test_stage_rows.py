@@ -96,6 +96,7 @@ def test_an_error_that_has_passed_is_not_current(world):
         world.loop.run_for(seconds)
         (group,) = world.groups()
         assert (group.processor.error, group.processor.has_current_error) == ("OSError: down", is_current)
+        assert world.stages()[0].error == ("OSError: down" if is_current else None)
 
 
 def test_a_function_is_named_without_its_arguments():
