@@ -208,9 +208,9 @@ def test_every_anomaly_is_flagged(spoil: Callable[[History], None], kind: Kind) 
 
 
 def test_every_kind_has_a_bad_history() -> None:
-    from tests.simulation import test_checker
+    from tests.simulation.test_checker import BAD as OTHER_BAD
 
-    assert {kind for _, kind in (*BAD, *test_checker.BAD)} == set(Kind)
+    assert {kind for _, kind in (*BAD, *OTHER_BAD)} == set(Kind)
 
 
 # -- similar histories that are correct ----------------------------------------------------------------------

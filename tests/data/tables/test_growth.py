@@ -28,10 +28,12 @@ from raftlog.data.tables.parquet import ParquetFolder, file_prefix, parquet_file
 from raftlog.data.tables.positions import Place
 from raftlog.errors import ConfigError
 from raftlog.record.table_findings import parse_long_history
-from tests.data.tables import iceberg_kit, test_delta
+from tests.data.tables import iceberg_kit
 from tests.data.tables.iceberg_kit import NAME, make_catalog, numbers, position
 from tests.data.tables.local_kit import Feed, kinds
 from tests.data.tables.table_kit import TOPIC_ID, patient, step
+from tests.data.tables.test_delta import numbers as delta_numbers
+from tests.data.tables.test_delta import written
 
 
 @pytest.mark.parametrize("given", [0, -1, True, "soon", float("nan"), float("inf"), [1]])
@@ -214,7 +216,7 @@ def commit(uri: str, at: int, group: str = "lake", keep_s: float | None = 60) ->
     for each in Path(uri, "_delta_log").iterdir():
         os.utime(each, (time.time() - 3600,) * 2)
     table = DeltaLog(uri, None, patient(), keep_history_s=keep_s)
-    table.append(test_delta.written(uri, range(at, at + 1)), step(at, at + 1, group))
+    table.append(written(uri, range(at, at + 1)), step(at, at + 1, group))
 
 
 def delta_position(uri: str, group: str) -> int:
@@ -233,7 +235,7 @@ def test_delta_batches_cost_the_same_at_any_age(uri: str, caplog: pytest.LogCapt
     assert all(
         max(each[n] for each in sizes[-14:]) <= max(each[n] for each in sizes[:14]) + 1 for n in (0, 1)
     )
-    assert test_delta.numbers(uri) == [*range(42), 100]
+    assert delta_numbers(uri) == [*range(42), 100]
     assert (delta_position(uri, "lake"), delta_position(uri, "idle")) == (42, 101)
     assert not caplog.text
 
