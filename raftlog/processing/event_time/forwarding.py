@@ -17,8 +17,8 @@ from raftlog.processing.state.layout import SUMMARY_LEVEL, Forwarded, Summary
 from raftlog.stateful import FOREVER
 
 FORWARD_S: Final = 1.0
-"""The minimum interval at which a worker sends watermarks to the next stage. Urgent changes, such as the end
-of idleness, are sent at once.
+"""The interval at which a worker sends watermarks to the next stage. Urgent changes, such as the end of
+idleness, are sent at once. A paced stage with few partitions also sends them with all its records.
 """
 
 

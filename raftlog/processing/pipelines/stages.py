@@ -24,6 +24,7 @@ from raftlog.processing.calling.regroup_functions import CopyRecord, Filtered
 from raftlog.processing.engine.operator import Operator
 from raftlog.processing.event_time.idleness import SilenceBound
 from raftlog.processing.pipelines.arguments import check_signature, describe_work
+from raftlog.processing.transaction_budget import SHORT_PACE_MS
 from raftlog.processing.windows.named_windows import NamedWindows
 from raftlog.processing.windows.window_operators import Window
 from raftlog.record.pipeline_layout import (
@@ -156,7 +157,8 @@ def _paced(planned: Sequence[PlannedStage]) -> list[PlannedStage]:
 
     A transaction costs as much as thousands of records, and a worker that has caught up would otherwise begin
     one for each record. The delay does not matter in stages whose outputs only feed a window's final results.
-    All stages before a user's function, a join or a window with early results keep committing at once.
+    A join, and a window with ``early="batch"``, have a short interval, because someone may be waiting for
+    their outputs. The stages before them keep committing at once, and so do all other stages.
     """
     stages: list[PlannedStage] = []
     may_wait = {planned[-1].work.sink}
@@ -164,11 +166,17 @@ def _paced(planned: Sequence[PlannedStage]) -> list[PlannedStage]:
         is_patient = isinstance(function, CopyRecord) or (
             isinstance(function, Window) and not function._early
         )
+        is_join = isinstance(function, Operator) and not isinstance(function, Window)
         pace_ms = 0.0
         if is_patient and work.sink in may_wait and not work.until_end:
             may_wait.update(work.source)
-            is_set = "batch_ms" in work.config.model_fields_set
-            pace_ms = min(work.config.batch_ms, PACE_MS) if is_set else PACE_MS
+            pace_ms = PACE_MS
+        elif (
+            is_join or (isinstance(function, Operator) and function.batches_results)
+        ) and not work.until_end:
+            pace_ms = SHORT_PACE_MS
+        if "batch_ms" in work.config.model_fields_set:
+            pace_ms = min(work.config.batch_ms, pace_ms)
         stages.append(PlannedStage(replace(work, pace_s=pace_ms / 1000), function))
     return stages[::-1]
 

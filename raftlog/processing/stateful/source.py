@@ -38,7 +38,7 @@ from raftlog.processing.stateful.failures import StateFailures
 from raftlog.processing.stateful.ownership import WIDE_PARTITIONS, OwnedPartitions
 from raftlog.processing.stateful.report import TimeReport
 from raftlog.processing.stateful.topic import StateTopic
-from raftlog.processing.transaction_budget import TransactionBudget
+from raftlog.processing.transaction_budget import SHORT_PACE_MS, TransactionBudget
 from raftlog.record.time_status import LateRecords
 from raftlog.record.types import Record, TopicPartition
 
@@ -184,6 +184,8 @@ class StateSource:
 
     def _pace_s(self) -> float:
         work, partitions = self._work, self._topic.partitions
+        if work.pace_s <= SHORT_PACE_MS / 1000:  # someone may be waiting for the outputs
+            return work.pace_s
         # A stage behind a ``regroup`` receives its records in the bursts of the first stage, so waiting
         # longer would only add to the delay.
         if partitions <= WIDE_PARTITIONS or work.regrouped or "batch_ms" in work.config.model_fields_set:
@@ -294,7 +296,8 @@ class StateSource:
                     )
         level = self._topic.feature_level
         promises = self._forwarder.unsent(self._topic.partitions, level)
-        if not (calls.is_winding_down or self._forwarder.is_due(promises, now)):
+        is_cheap = bool(promises and items) and self._forwards_with_records()
+        if not (calls.is_winding_down or is_cheap or self._forwarder.is_due(promises, now)):
             promises = {}
         affected = [
             part
@@ -309,6 +312,14 @@ class StateSource:
         self._commit = Commit(self._owned.positions(), affected, promises)
         self._budget.note_writing()
         return items
+
+    def _forwards_with_records(self) -> bool:
+        """Return whether every transaction with records should carry the watermarks, so that the next stage
+        closes its windows sooner. That costs little if transactions are paced, and write to few partitions.
+        """
+        sink = self._cluster.cache.topics.get(self._work.sink or "")
+        is_narrow = sink is not None and max(len(sink.partitions), self._topic.partitions) <= WIDE_PARTITIONS
+        return is_narrow and self._work.pace_s > SHORT_PACE_MS / 1000
 
     def _defer(self, step: Step) -> bool:
         """Add a step's items to the transaction, and return whether another step may precede the commit."""

@@ -16,6 +16,7 @@ __all__ = ["world"]
 TIME = EventTime("10s", idle="1m")
 TOTALS = windows.tumbling("1s", agg.count())
 EARLY = windows.tumbling("1s", agg.count(), early=True)
+BATCHED = windows.tumbling("1s", agg.count(), early="batch")
 JOIN = joins.as_of(lambda left, right: left.value)
 BY_PAGE = regroup("in", key="page")
 NAMES = BY_PAGE, "out", "g"
@@ -59,11 +60,15 @@ def feed(world, count, apart_s, partitions):
         (BY_PAGE, TOTALS, {"until": "end"}, [0, 0]),
         (BY_PAGE, EARLY, {}, [0, 0]),
         (BY_PAGE, model, {}, [0, 0]),
-        ([BY_PAGE, "table"], JOIN, {}, [0, 0]),
+        (BY_PAGE, BATCHED, {}, [0, 0.05]),
+        ([BY_PAGE, "table"], JOIN, {}, [0, 0.05]),
+        ([BY_PAGE, "table"], JOIN, {"batch_ms": 0}, [0, 0]),
+        ([BY_PAGE, "table"], JOIN, {"batch_ms": 5000}, [0, 0.05]),
+        ([BY_PAGE, "table"], JOIN, {"until": "end"}, [0, 0]),
         (regroup(BY_PAGE, model), TOTALS, {}, [0, 0, 0.25]),
     ],
 )
-def test_only_stages_that_lead_to_final_windows_are_paced(source, function, settings, paces):
+def test_the_pace_of_a_stage_depends_on_who_waits_for_its_outputs(source, function, settings, paces):
     assert [each.pace_s for each in stages(source, function, **settings)] == paces
 
 
@@ -80,6 +85,30 @@ def test_a_live_window_commits_four_times_a_second_and_keeps_up(world):
     world.loop.run_for(0.6)
     assert work.stats.records_in == 100
     assert steps.count("committed") <= 2 * 11
+
+
+@pytest.mark.slow
+def test_a_regroup_forwards_its_watermarks_with_every_paced_commit(world):
+    world.start(TOTALS, names=NAMES, event_time=EventTime(0))
+    world.loop.run_for(3)
+    first = world.loop.wall_ms() // 1000 * 1000 - 100_000
+    for closed in range(8):
+        for partition in range(2):
+            world.write([(None, b'{"page": 1}', first + 1000 * closed)], partition=partition)
+        world.loop.run_for(0.6)
+        assert len(world.records()) == closed
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("partitions", [2, 20])
+def test_early_batches_stay_prompt_with_any_number_of_partitions(partitions):
+    with StateWorld(partitions=partitions) as world:
+        world.start(BATCHED, event_time=TIME)
+        world.loop.run_for(5)
+        for count in range(1, 6):
+            world.write([(b"a", b"", world.loop.wall_ms())])
+            world.loop.run_for(0.15)
+            assert len(world.records()) == count
 
 
 def test_a_backlog_is_not_paced(world):
