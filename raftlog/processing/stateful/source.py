@@ -38,7 +38,7 @@ from raftlog.processing.stateful.failures import StateFailures
 from raftlog.processing.stateful.ownership import WIDE_PARTITIONS, OwnedPartitions
 from raftlog.processing.stateful.report import TimeReport
 from raftlog.processing.stateful.topic import StateTopic
-from raftlog.processing.transaction_budget import SHORT_PACE_MS, TransactionBudget
+from raftlog.processing.transaction_budget import BULK_SCALE, SHORT_PACE_MS, TransactionBudget
 from raftlog.record.time_status import LateRecords
 from raftlog.record.types import Record, TopicPartition
 
@@ -98,6 +98,8 @@ class StateSource:
         self._call = StateCall(
             work, calls.caller.function, calls.converter, calls.check.checked, calls.check.sink_accepts
         )
+        if self._call.parser is not None:
+            self._budget.scale = BULK_SCALE
         self.report.updates_results = self._call.operator.batches_results
         calls.report.state_size = lambda: (
             sum(len(part.store.entries) for part in self._parts.values()),
@@ -319,7 +321,8 @@ class StateSource:
         """
         sink = self._cluster.cache.topics.get(self._work.sink or "")
         is_narrow = sink is not None and max(len(sink.partitions), self._topic.partitions) <= WIDE_PARTITIONS
-        return is_narrow and self._work.pace_s > SHORT_PACE_MS / 1000
+        # With a backlog, each further watermark would only end a run of the next stage's records early.
+        return is_narrow and self._work.pace_s > SHORT_PACE_MS / 1000 and not self._owned.has_backlog
 
     def _defer(self, step: Step) -> bool:
         """Add a step's items to the transaction, and return whether another step may precede the commit."""
