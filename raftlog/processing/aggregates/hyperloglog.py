@@ -35,9 +35,13 @@ escaping in JSON.
 
 def codes_of(values: Iterable[str | int]) -> list[int]:
     """Return a 52-bit hash code for each value."""
-    number_of = int.from_bytes
     # Prepend ".", or strings that differ only in leading NUL characters would convert to the same integer.
-    return [number_of(f".{each}".encode("utf-8", "surrogatepass")) % _PRIME for each in values]
+    # Encoding all values in one call is faster, but works only if none of them contains the separator.
+    values = tuple(values)
+    encoded = (".%s\0" * len(values) % values).encode("utf-8", "surrogatepass").split(b"\0")[:-1]
+    if len(encoded) > len(values):
+        encoded = [f".{each}".encode("utf-8", "surrogatepass") for each in values]
+    return [each % _PRIME for each in map(int.from_bytes, encoded)]
 
 
 def with_codes(sketch: Sketch, codes: list[int]) -> Sketch:

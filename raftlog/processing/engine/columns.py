@@ -24,11 +24,12 @@ from raftlog.record.types import Record
 class Columns:
     """Consecutive records of one partition, parsed into columns.
 
-    ``keys``, ``times`` and each list in ``fields`` have one element for each record.
+    ``keys``, ``values``, ``times`` and each list in ``fields`` have one element for each record.
     """
 
     records: list[Record]
     keys: list[Any]
+    values: list[Any]
     times: list[int]
     fields: list[list[Any]]
     """A column for each field that the parser was given."""
@@ -99,7 +100,7 @@ class ColumnParser:
 
     def parse(self, records: list[Record]) -> Columns:
         """Return the columns of these records."""
-        keys = [each.key for each in records]
+        keys, values = [each.key for each in records], [each.value for each in records]
         marks = [each for each in records if each.headers and each.headers[0][0] == WATERMARK_HEADER]
         irregular = {_position_in(records, each) for each in marks}
         if self._needs_keys and not all(keys) and keys.count(None) > sum(each.key is None for each in marks):
@@ -107,7 +108,6 @@ class ColumnParser:
         rows: list[Any] = []
         longest = 0
         if self._decode is not None:
-            values = [each.value for each in records]
             longest = max(set(map(len, filter(None, values))), default=0)
             rows = _convert_all(self._decode, values, PARSE_ERRORS, irregular)
         if self._time is None:
@@ -118,7 +118,7 @@ class ColumnParser:
             if set(map(type, present)) != {int} or not are_milliseconds(min(present), max(present)):
                 times = _convert_all(self._time.to_ms, times, (InvalidField, TypeError), irregular)
         fields = [self._reader.column(rows, path) for path in self._paths]
-        return Columns(records, keys, times, fields, sorted(irregular), longest)
+        return Columns(records, keys, values, times, fields, sorted(irregular), longest)
 
 
 def _position_in(records: list[Record], record: Record) -> int:

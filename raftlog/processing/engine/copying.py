@@ -37,13 +37,12 @@ def copy_run(step: Step, part: PartitionState) -> bool:
         return False
     records = columns.records[start:stop]
     keys = _keys_of([each[start:stop] for each in columns.fields])
-    values: list[Any] = [each.value for each in records]
     headers = [each.headers for each in records]
     longest = columns.value_bytes_max + max(map(len, keys)) + _bytes_max_of(headers)
     if longest > step.call.output_bytes_max:
         step.single_until[part] = records[-1].offset
         return False
-    run = OutputRun(values, keys, times[start:stop], headers, longest)
+    run = OutputRun(columns.values[start:stop], keys, times[start:stop], headers, longest)
     part.note_time(source, max(run.times))
     source.pass_records(len(run))
     step.add(Item(records[-1], outputs=run, size=len(run)), len(run))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from heapq import heapify, heappop, heappush
+from heapq import heappop, heappush
 from typing import Final, TypeVar
 
 T = TypeVar("T", int, bytes)
@@ -53,7 +53,7 @@ class TimerQueue:
         heap = self._addresses[at] = self._heap_at(at)
         if len(addresses) * _BULK_SHARE >= len(heap):
             heap += addresses
-            heapify(heap)
+            heap.sort()  # A sorted list is a valid heap, and makes the next sort cheap.
         else:
             for address in addresses:
                 heappush(heap, address)

@@ -96,12 +96,13 @@ def decode_windows(keys: Sequence[bytes], entries: Sequence[bytes | None]) -> Wi
     for key, entry in zip(keys, entries, strict=True):
         if entry is not None:
             head, _, forms = entry.partition(b";")
-            alike[head][key] = forms
+            alike[head][key] = forms[1:-1]
     windows: Windows = {}
     for head, some in alike.items():
-        columns = zip(*map(_decode, some.values()), strict=True)
-        for bounds, column in zip(bounds_in(head), columns, strict=True):
-            windows.setdefault(bounds, {}).update(zip(some, column, strict=True))
+        # Decode all forms as one flat list. A list for each entry would keep the garbage collector busy.
+        flat, listed = _decode(b"[%s]" % b",".join(some.values())), bounds_in(head)
+        for index, bounds in enumerate(listed):
+            windows.setdefault(bounds, {}).update(zip(some, flat[index :: len(listed)], strict=True))
     return windows
 
 

@@ -264,7 +264,8 @@ class FixedFolder(Folder):
             windows = decode_windows(keys, old)
             for bounds, selection in added.items():
                 window = windows.setdefault(bounds, {})
-                stored = {key: window.get(key, self._aggregates.empty) for key in set(selection[0])}
+                own_keys = keys if len(different) == 1 else set(selection[0])
+                stored = {key: window.get(key, self._aggregates.empty) for key in own_keys}
                 window.update(self._aggregates.fold(stored, *selection))
             new = dict(zip(addresses, encode_windows(keys, windows), strict=True))
             if not self._has_room(columns, old, new, len(added)):
