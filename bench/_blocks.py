@@ -113,13 +113,15 @@ def headline(results: Results) -> str:
         "latency": "one record is replicated, synced and acknowledged",
         "failover": "writes resume after the leader is killed, or falls silent",
         "kafka": f"throughput beside Kafka {kafka_version} with the same client, if both sync, or neither",
-        "pipeline": "the pipeline above beside Apache Flink, with one broker and records of 100 bytes",
+        "pipeline": "the pipeline above, for each core, counting one broker's time; one worker uses one core",
     }
     earlier = {part: results[part]["last_release"] for part in titles if "last_release" in results[part]}
+    figures = {part: main_figure(part, results[part]["figures"]) for part in titles}
+    figures["pipeline"] += f", {lead_over_peers(results['peers']['figures'])}"
     rows = [
         [
             title,
-            main_figure(part, results[part]["figures"]),
+            figures[part],
             main_figure(part, earlier[part]["figures"]) if part in earlier else "not measured",
             machine(results[part]["conditions"]),
         ]
@@ -144,8 +146,27 @@ def main_figure(part: str, figures: Figures) -> str:
         case "kafka":
             return f"{kafka_ratios(figures, 'synced')}, or {kafka_ratios(figures, 'unsynced')} times"
         case _:
-            backlog = figures["backlog"]
-            return f"{ratio(backlog['raftlog']['per_s'], backlog['flink']['per_s']):.2f} times"
+            ours, theirs = (with_costs(figures["backlog"][name]) for name in ("raftlog", "flink"))
+            return f"{ratio(ours['per_core_s'], theirs['per_core_s']):.2f} times Apache Flink"
+
+
+def with_costs(rounds: Figures) -> Figures:
+    """Add a contender's own time for each record, and its rate for each second of its and the broker's."""
+    own = [1e6 / each for each in rounds["per_cpu_s"]]
+    per_core = [1e6 / sum(both) for both in zip(own, rounds["broker_us"], strict=True)]
+    return {**rounds, "worker_us": own, "per_core_s": per_core}
+
+
+def lead_over_peers(figures: Figures) -> str:
+    """Compare raftlog's rate for each core with that of the Python library that comes closest to it."""
+    ratios = []
+    for backlog in figures["backlogs"]:
+        rates = {name: with_costs(each)["per_core_s"] for name, each in backlog["rounds"].items()}
+        ours = rates.pop("raftlog")
+        ratios += [(ratio(ours, theirs), name) for name, theirs in rates.items()]
+    lowest, name = min(ratios)
+    library = "Quix Streams" if name == "quix" else "Bytewax"
+    return f"{lowest:.1f} times {library}, the fastest Python library measured"
 
 
 def kafka_ratios(figures: Figures, durability: str) -> str:
@@ -396,15 +417,22 @@ def pipeline(figures: Figures) -> str:
             rows.append([title, mid(ours, digits), mid(theirs, digits), f"{ratio(ours, theirs):.2f}"])
         return table([heading, "raftlog", f"Apache Flink {figures['flink_version']}", "ratio"], rows)
 
-    rates = {"per_s": "records/s", "per_cpu_s": "records per second of processor time"}
+    rates = {
+        "per_s": "records/s",
+        "per_core_s": "records per second of processor time, with the broker's",
+        "worker_us": "the job's processor time for each record, µs",
+        "broker_us": "the broker's processor time for each record, µs",
+    }
     costs = {
         "cores": "cores that the job uses",
+        "broker_cores": "cores that the broker, the producer and the consumer use",
         "delay_s": "delay of a window's results, median s",
         "delay_max_s": "longest delay, s",
     }
-    backlog = f"a backlog of {figures['records']:,} records (higher is better)"
+    backlog = f"a backlog of {figures['records']:,} records"
     steady = f"{figures['per_s']} records a second (lower is better)"
-    tables = compared(backlog, figures["backlog"], rates, 3), compared(steady, figures["steady"], costs, 2)
+    rounds = {name: with_costs(each) for name, each in figures["backlog"].items()}
+    tables = compared(backlog, rounds, rates, 3), compared(steady, figures["steady"], costs, 2)
     return "\n\n".join(tables)
 
 
@@ -418,14 +446,15 @@ def peers(figures: Figures) -> str:
     }
     columns = {
         "per_s": "records/s",
-        "per_cpu_s": "records per second of processor time",
+        "per_core_s": "records per second of processor time, with the broker's",
         "windows": "windows closed",
     }
     tables = []
     for backlog in figures["backlogs"]:
         heading = f"{figures['records']:,} clicks, about {backlog['clicks_per_window']} in each window"
         rows = [
-            [title, *(mid(backlog["rounds"][name][key]) for key in columns)] for name, title in titles.items()
+            [title, *(mid(with_costs(backlog["rounds"][name])[key]) for key in columns)]
+            for name, title in titles.items()
         ]
         tables.append(table([heading, *columns.values()], rows))
     return "\n\n".join(tables)
@@ -674,7 +703,7 @@ def partitions(figures: Figures) -> str:
 
 
 BLOCKS: Final = {
-    "headline": Block(("latency", "throughput", "failover", "kafka", "pipeline"), headline),
+    "headline": Block(("latency", "throughput", "failover", "kafka", "pipeline", "peers"), headline),
     "request-sizing": Block(("producers",), request_sizing),
     "latency": section("latency", latency),
     "throughput": section("throughput", throughput),

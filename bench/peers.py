@@ -1,17 +1,17 @@
 """Measures the README's pipeline beside the same job in Bytewax and in Quix Streams.
 
-All read the same backlog from one raftlog broker, in a process of their own, whose processor time is
-reported. The topic has one partition, because only raftlog keeps a watermark for each. All results are
-checked.
+All read the same backlog from one raftlog broker, in a process of their own. Its processor time and the
+broker's are reported. The topic has one partition, because only raftlog keeps a watermark for each. All
+results are checked.
 """
 
 from __future__ import annotations
 
 import tempfile
-import time
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 from functools import partial
+from itertools import count
 from pathlib import Path
 from typing import Any, Final
 from uuid import uuid4
@@ -19,8 +19,7 @@ from uuid import uuid4
 from _clicks import LATENESS_MS, PAGES, WINDOW_MS, clicks, start_pipeline
 from _report import arguments, write
 from _rounds import Metrics, Rounds, alternate, in_new_process
-from pipeline import check, timed, totals_of
-from state import Stopwatch, rates
+from pipeline import check, clocks, costs_since, timed, totals_of
 
 import raftlog
 from raftlog import Log
@@ -53,7 +52,7 @@ def on_bytewax(log: Log, source: str, sink: str, records: int, *, recovers: bool
 
     def parse(message: Any) -> tuple[str, tuple[datetime, int]]:
         if not began:
-            began.extend((time.process_time(), time.perf_counter()))
+            began.extend(clocks())
         click = orjson.loads(message.value)
         return click["page"], (datetime.fromtimestamp(message.timestamp[1] / 1000, UTC), click["user"])
 
@@ -63,13 +62,17 @@ def on_bytewax(log: Log, source: str, sink: str, records: int, *, recovers: bool
         return totals
 
     def result(closed: tuple[str, tuple[int, list[Any]]]) -> Any:
-        page, (number, (count, users)) = closed
-        value = {"end": (number + 1) * WINDOW_MS, "value": {"clicks": count, "users": len(users)}}
+        page, (number, (seen, users)) = closed
+        value = {"end": (number + 1) * WINDOW_MS, "value": {"clicks": seen, "users": len(users)}}
         return KafkaSinkMessage(page, orjson.dumps(value))
 
     flow, servers = Dataflow("clicks"), [str(log.kafka_servers)]
     messages = op.input("in", flow, KafkaSource(servers, [source], tail=False, batch_size=10_000))
-    clock = windowing.EventClock(lambda click: click[0], timedelta(milliseconds=LATENESS_MS))
+    # The clicks are a day old. By default, Bytewax would find every window overdue by the system's clock, and
+    # keep waking its key in vain.
+    clock = windowing.EventClock(
+        lambda click: click[0], timedelta(milliseconds=LATENESS_MS), to_system_utc=lambda _: None
+    )
     minutes = windowing.TumblingWindower(timedelta(milliseconds=WINDOW_MS), datetime.fromtimestamp(0, UTC))
     totals = windowing.fold_window(
         "totals",
@@ -86,10 +89,10 @@ def on_bytewax(log: Log, source: str, sink: str, records: int, *, recovers: bool
         init_db_dir(Path(folder), 1)
         recovery = RecoveryConfig(Path(folder)) if recovers else None
         run_main(flow, epoch_interval=timedelta(seconds=COMMIT_S), recovery_config=recovery)
-    return rates(records, *began)
+    return costs_since(records, *began)
 
 
-def on_quix(log: Log, source: str, sink: str, records: int) -> Metrics | None:
+def on_quix(log: Log, source: str, sink: str, records: int) -> Metrics:
     """Run the job in Quix Streams, exactly once."""
     from quixstreams import Application
     from quixstreams.dataframe.windows import Aggregator, Count
@@ -104,11 +107,15 @@ def on_quix(log: Log, source: str, sink: str, records: int) -> Metrics | None:
         def result(self, value: list[int]) -> int:
             return len(value)
 
-    watch = Stopwatch(2 * records)  # each record passes both stages
+    began: list[float] = []
+    measured: Metrics = {}
+    ticks = count(1)
 
     def tick(_: object) -> None:
-        watch.tick()
-        if watch.result is not None:
+        if not began:
+            began.extend(clocks())
+        if next(ticks) == 2 * records:  # each record passes both stages
+            measured.update(costs_since(records, *began))
             app.stop()
 
     with tempfile.TemporaryDirectory() as folder:
@@ -125,7 +132,7 @@ def on_quix(log: Log, source: str, sink: str, records: int) -> Metrics | None:
         totals = by_page.tumbling_window(WINDOW_MS, LATENESS_MS).agg(clicks=Count(), users=Distinct("user"))
         totals.final().apply(lambda each: {"end": each["end"], "value": each}).to_topic(app.topic(sink))
         app.run()
-    return watch.result and {name: rate / 2 for name, rate in watch.result.items()}
+    return measured
 
 
 def compare(records: int, apart_ms: int, rounds: int) -> Rounds:
@@ -133,7 +140,7 @@ def compare(records: int, apart_ms: int, rounds: int) -> Rounds:
     expected = totals_of(some := clicks(records, apart_ms))
     closed = sum(end <= some[-1].timestamp_ms - LATENESS_MS for _, end in expected)
 
-    def run(contender: Callable[..., Metrics | None]) -> Metrics:
+    def run(contender: Callable[..., Metrics]) -> Metrics:
         log.create_topic(sink := uuid4().hex)
         measured: Metrics = in_new_process(contender, log, "clicks", sink, records)
         with log.consumer(sink, value_deserializer=raftlog.serde.json) as consumer:
@@ -145,7 +152,7 @@ def compare(records: int, apart_ms: int, rounds: int) -> Rounds:
         )
         return measured | {"windows": len(results)}
 
-    contenders: dict[str, Callable[..., Metrics | None]] = {
+    contenders: dict[str, Callable[..., Metrics]] = {
         "raftlog": partial(on_raftlog, results=closed),
         "quix": on_quix,
         "bytewax": partial(on_bytewax, recovers=True),

@@ -1,12 +1,13 @@
 """Measures the README's pipeline beside the same job on Apache Flink.
 
-The pipeline runs with a backlog, and at a steady rate. Each contender has a process of its own, whose
-processor time is reported. All results of the pipeline are checked.
+The pipeline runs with a backlog, and at a steady rate. Each contender runs in a child process, and the
+broker runs in this one. The processor time of both is reported. All results of the pipeline are checked.
 """
 
 from __future__ import annotations
 
 import multiprocessing
+import os
 import time
 from bisect import bisect_left
 from collections import defaultdict
@@ -76,16 +77,26 @@ def new_topic(log: Log) -> str:
     return name
 
 
+def clocks() -> tuple[float, float, float]:
+    """Return a contender's processor time, the time, and the processor time of the broker in its parent."""
+    return time.process_time(), time.perf_counter(), cpu_seconds([os.getppid()])
+
+
+def costs_since(records: int, cpu: float, wall: float, broker_cpu: float) -> Metrics:
+    """Return a contender's rates, and the broker's time for each record, given an earlier :func:`clocks`."""
+    return rates(records, cpu, wall) | {"broker_us": (clocks()[2] - broker_cpu) / records * 1e6}
+
+
 def timed(start: Callable[..., Any], records: int, results: int = 0) -> Metrics:
     """Time a pipeline from its first batch until it has committed these records and results."""
     began: list[float] = []
 
     def on_step(name: str) -> None:
         if name == "polled" and not began:
-            began.extend((time.process_time(), time.perf_counter()))
+            began.extend(clocks())
 
     wait_for_records(work := start(on_step=on_step), records, results=results)
-    measured = rates(records, *began)
+    measured = costs_since(records, *began)
     work.stop()
     return measured
 
@@ -127,7 +138,7 @@ def follow(log: Log, source: str, sink: str, pid: int, windows: int) -> Metrics:
         window: each for window, each in totals_of(some).items() if window[1] <= some[-1].timestamp_ms
     }
     results: list[raftlog.Record[Any]] = []
-    arrived_at, used = dict[int, float](), dict[int, float]()
+    arrived_at, used, used_here = dict[int, float](), dict[int, float](), dict[int, float]()
     with log.consumer(sink, value_deserializer=raftlog.serde.json) as consumer, ThreadPoolExecutor(1) as pool:
         began = time.perf_counter()
         sending = pool.submit(send_clicks, log, source, steadily(some, STEADY_PER_S))
@@ -135,6 +146,7 @@ def follow(log: Log, source: str, sink: str, pid: int, windows: int) -> Metrics:
             results += polled
             for end in {each.value["end"] for each in polled}:
                 arrived_at[end], used[end] = time.perf_counter() - began, cpu_seconds([pid])
+                used_here[end] = time.process_time()
         sending.result()
     check(results, expected)
     first, *ends = sorted(arrived_at)[SKIPPED_WINDOWS - 1 :]
@@ -144,8 +156,13 @@ def follow(log: Log, source: str, sink: str, pid: int, windows: int) -> Metrics:
         arrived_at[end] - (bisect_left(times, end + LATENESS_MS) + PARTITIONS - 1) / STEADY_PER_S
         for end in ends
     ]
-    cores = (used[ends[-1]] - used[first]) / (arrived_at[ends[-1]] - arrived_at[first])
-    return {"cores": cores, "delay_s": median(delays), "delay_max_s": max(delays)}
+    seconds = arrived_at[ends[-1]] - arrived_at[first]
+    return {
+        "cores": (used[ends[-1]] - used[first]) / seconds,
+        "broker_cores": (used_here[ends[-1]] - used_here[first]) / seconds,
+        "delay_s": median(delays),
+        "delay_max_s": max(delays),
+    }
 
 
 def run_until_killed(log: Log, source: str, sink: str) -> None:

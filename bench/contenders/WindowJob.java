@@ -106,7 +106,7 @@ public class WindowJob {
   /** Measures the time from the first record to the last, like the Stopwatch in state.py. */
   static class Stopwatch implements Serializable {
     final long records;
-    long seen, beganNanos, beganCpuNanos;
+    long seen, beganNanos, beganCpuNanos, beganBrokerNanos;
 
     Stopwatch(long records) {
       this.records = records;
@@ -115,12 +115,19 @@ public class WindowJob {
     void tick() {
       if (++seen == 1) {
         beganCpuNanos = cpuNanos();
+        beganBrokerNanos = brokerNanos();
         beganNanos = System.nanoTime();
       } else if (seen == records) {
         rates = Map.of(
             "per_s", records * 1e9 / (System.nanoTime() - beganNanos),
-            "per_cpu_s", records * 1e9 / Math.max(cpuNanos() - beganCpuNanos, 1));
+            "per_cpu_s", records * 1e9 / Math.max(cpuNanos() - beganCpuNanos, 1),
+            "broker_us", (brokerNanos() - beganBrokerNanos) / 1e3 / records);
       }
+    }
+
+    /** Returns the processor time of the benchmark's own process, in which the broker runs. */
+    static long brokerNanos() {
+      return ProcessHandle.current().parent().orElseThrow().info().totalCpuDuration().orElseThrow().toNanos();
     }
 
     static long cpuNanos() {
