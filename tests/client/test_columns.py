@@ -7,10 +7,13 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 import pytest
+from crc32c import crc32c
 
 from raftlog import aio
-from raftlog.errors import ConfigError, CorruptFrame, InvalidRecord, RecordTooLarge, StaleMember
-from raftlog.record.codec import encode_batch
+from raftlog.errors import ConfigError, CorruptBatch, CorruptFrame, InvalidRecord, RecordTooLarge, StaleMember
+from raftlog.record.batch import Compression
+from raftlog.record.codec import BatchBuilder, encode_batch
+from raftlog.record.columns import columns_of
 from raftlog.record.types import TopicPartition
 from raftlog.testing import LocalCluster
 from tests.client.fake_cluster import SimWorld
@@ -85,7 +88,58 @@ def test_small_batches_between_large_ones_keep_their_place(world: SimWorld) -> N
     async def work(consumer: aio.Consumer) -> None:
         table = await consumer.poll_arrow(timeout=60)
         assert table.column("value").to_pylist() == numbered(0, 1221)
-        assert table.column("value").num_chunks == 4
+        assert table.column("value").num_chunks == 1
+
+    run(world, work)
+
+
+def test_batches_of_every_size_and_kind_give_the_same_rows_as_poll(world: SimWorld) -> None:
+    (partition,) = world.cluster.create(TOPIC)
+    for number, count in enumerate([40, 3, 70, 1100, 5, 20, 20, 30, 90, 90, 2, 64]):
+        builder = BatchBuilder(1 << 20)
+        for at in range(count):
+            headers = [("h", b"1")] if (number, at) == (7, 9) else []
+            builder.append(1000 * number - at % 7 + 7, b"k" * (at % 3) or None, b"v" * at, headers)
+        partition.append(memoryview(b"".join(builder.finish(Compression.LZ4).seal())), 0)
+
+    async def work(consumer: aio.Consumer) -> None:
+        records = await consumer.poll(timeout=60, max_records=2000)
+        assert len(records) == 1534
+        for start in (0, 41, 1218, 1288):
+            await consumer.seek((TOPIC, 0), start)
+            assert await rows(consumer, 1534 - start) == columns_of(records[start:]).to_pylist()
+
+    run(world, work)
+
+
+def test_wrong_counts_of_joined_batches_do_not_cancel_out(world: SimWorld) -> None:
+    (partition,) = world.cluster.create(TOPIC)
+    fill(partition, 0, 100)
+    for count in (99, 101):
+        batch = bytearray(encode_batch(numbered(0, 100), None, 0))
+        batch[23:27], batch[57:61] = (count - 1).to_bytes(4), count.to_bytes(4)
+        batch[17:21] = crc32c(batch[21:]).to_bytes(4)
+        partition.append(memoryview(batch), 0)
+
+    async def work(consumer: aio.Consumer) -> None:
+        assert [row["value"] for row in await rows(consumer, 100)] == numbered(0, 100)
+        with pytest.raises(CorruptBatch, match="99 records from offset 100"):
+            await consumer.poll_arrow(timeout=60)
+
+    run(world, work)
+
+
+def test_joined_batches_are_limited_by_their_uncompressed_size(
+    world: SimWorld, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raftlog.record.columns._JOINED_BYTES_MAX", 2000)
+    (partition,) = world.cluster.create(TOPIC)
+    fill(partition, 0, 600)
+
+    async def work(consumer: aio.Consumer) -> None:
+        column = (await consumer.poll_arrow(timeout=60)).column("value")
+        assert column.to_pylist() == numbered(0, 600)
+        assert list(map(len, column.chunks)) == [200, 200, 200]
 
     run(world, work)
 

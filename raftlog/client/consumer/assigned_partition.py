@@ -22,6 +22,7 @@ from raftlog.client.cluster.metadata_cache import PartitionView
 from raftlog.client.consumer.offsets import UNKNOWN_TERM
 from raftlog.errors import CorruptBatch, CorruptFrame
 from raftlog.record.batch import BatchHeader
+from raftlog.record.codec import decode_batch
 from raftlog.record.control import is_aborted
 from raftlog.record.frame import FRAME_HEADER_BYTES, FrameHeader, FrameKind, iter_frames
 from raftlog.record.types import TopicPartition
@@ -46,6 +47,10 @@ Aborted = list[tuple[int, int, int]]
 """Aborted transactions, as (producer id, first offset, marker offset). The producer's batches between the two
 offsets are skipped.
 """
+Joined: TypeAlias = tuple[Sequence[Any], list[memoryview], memoryview]
+"""The records of several batches, those batches, and the log frames after them."""
+Joiner: TypeAlias = Callable[[BatchHeader, memoryview, Aborted, TopicPartition], Joined | None]
+"""Decodes several batches together. See ``columns.join``."""
 
 
 class FetchBuffer:
@@ -127,9 +132,8 @@ class AssignedPartition:
     """
 
     __slots__ = (
-        "_batch",
+        "_batches",
         "_changed",
-        "_decode",
         "_decoded_term",
         "_offsets",
         "_term_before",
@@ -201,10 +205,10 @@ class AssignedPartition:
         """The fetched chunk that is being decoded, its aborted transactions, and an iterator over its log
         entries (frames).
         """
-        self._batch: memoryview | None = None
-        """The encoded batch from which ``decoded`` was produced."""
+        self._batches: Sequence[memoryview] = ()
+        """The encoded batches from which ``decoded`` was produced."""
         self.decoded: Sequence[Any] = ()
-        """The decoded records of one batch, as a list or as Arrow columns."""
+        """The decoded records of one batch, or of several joined ones, as a list or as Arrow columns."""
         self.cursor = 0
         """The index in ``decoded`` of the next record to return."""
         self.first_offset: int | None = None
@@ -215,7 +219,6 @@ class AssignedPartition:
         """The offsets of the records in ``decoded``, followed by the batch's end offset. The value is None if
         the offsets are consecutive.
         """
-        self._decode: Decoder | None = None
         self._decoded_term = UNKNOWN_TERM
         """The term of the records in ``decoded``."""
         self._term_before = UNKNOWN_TERM
@@ -288,23 +291,22 @@ class AssignedPartition:
         return max(end - self.cursor, 0)
 
     def use_decoder(self, decode: Decoder) -> bool:
-        """Re-decode the remaining records if a different decoder produced them. Return False if no record
-        remains.
+        """Decode the remaining records again if they are columns, and ``decode`` would produce a list. Return
+        False if no record remains.
         """
         if self.cursor >= len(self.decoded):
             return False
-        if decode is not self._decode:
-            assert self._batch is not None, "decoded records have a batch"
-            decoded = decode(self._batch, self.name.topic, self.name.partition, check=False)
-            self.ready = 0
-            self.decoded, self._decode = decoded[len(decoded) - len(self.decoded) :], decode
+        if decode is decode_batch and not isinstance(self.decoded, list):
+            decoded = [record for each in self._batches for record in decode(each, *self.name, check=False)]
+            self.decoded = decoded[len(decoded) - len(self.decoded) :]
         return True
 
-    def decode_next(self, decode: Decoder) -> bool:
+    def decode_next(self, decode: Decoder, join: Joiner | None = None) -> bool:
         """Decode the next batch that has records for the user, skipping batches that have none.
 
         Args:
             decode: The function that turns a batch into records.
+            join: If given, it is tried first.
 
         Returns:
             False if no such batch is buffered.
@@ -333,8 +335,14 @@ class AssignedPartition:
                     continue
                 if parsed.is_control or (aborted and is_hidden(parsed, aborted)):
                     self._set_decoded((), parsed.next_offset, header.term)
-                    self._batch = None
+                    self._batches = ()
                     continue
+                is_whole = position <= parsed.base_offset
+                if join is not None and is_whole and (joined := join(parsed, chunk[at:], aborted, self.name)):
+                    decoded, self._batches, rest = joined
+                    self._set_decoded(decoded, parsed.base_offset, header.term)
+                    self.frames = rest, aborted, iter_frames(rest)
+                    return True
                 # The batch's checksum is not verified, because the frame's checksum covers the same bytes.
                 decoded = self._decoded(decode, batch, parsed)
                 offsets = None
@@ -345,11 +353,11 @@ class AssignedPartition:
                     offsets = offsets[skipped:]
                     if len(offsets) == 1:  # compaction has removed all remaining records
                         self._set_decoded((), parsed.next_offset, header.term)
-                        self._batch = None
+                        self._batches = ()
                         continue
                 first = parsed.base_offset + skipped if offsets is None else offsets[0]
                 self._set_decoded(decoded[skipped:] if skipped else decoded, first, header.term, offsets)
-                self._batch, self._decode = batch, decode
+                self._batches = (batch,)
                 return True
             self.frames = None
 

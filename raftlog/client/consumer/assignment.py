@@ -21,7 +21,7 @@ from typing import Final, TypeAlias
 
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.metadata_cache import PartitionView
-from raftlog.client.consumer.assigned_partition import COMMITTED, AssignedPartition, Decoder
+from raftlog.client.consumer.assigned_partition import COMMITTED, AssignedPartition, Decoder, Joiner
 from raftlog.client.consumer.fetcher import Fetcher
 from raftlog.client.consumer.offsets import (
     ISOLATIONS,
@@ -264,7 +264,9 @@ class Assignment:
         if each is not None and each in self.round_robin:
             self.round_robin.move_to_end(each, last=False)
 
-    def fill(self, each: AssignedPartition, decode: Decoder, *, defer_error: bool) -> int:
+    def fill(
+        self, each: AssignedPartition, decode: Decoder, join: Joiner | None = None, *, defer_error: bool
+    ) -> int:
         """Decode the partition's next batch, unless decoded records remain.
 
         Args:
@@ -283,7 +285,7 @@ class Assignment:
                 self._moved[each] = None
             before = each.buffer.taken_bytes
             try:
-                found = each.use_decoder(decode) or each.decode_next(decode)
+                found = each.use_decoder(decode) or each.decode_next(decode, join)
             except RaftlogError as error:
                 each.jump(each.position, last_term=each.position_term, error=error)
                 found = False

@@ -24,7 +24,7 @@ from raftlog.client.cluster.handle import listed
 from raftlog.client.cluster.metadata_cache import PartitionView, TopicView
 from raftlog.client.cluster.waiting import Call, Deadline, Waiters
 from raftlog.client.consumer.actions import Actions, Rebalance, Wait
-from raftlog.client.consumer.assigned_partition import AssignedPartition, Decoder
+from raftlog.client.consumer.assigned_partition import AssignedPartition, Decoder, Joiner
 from raftlog.client.consumer.assignment import Assignment, StopOffsets
 from raftlog.client.consumer.compaction_check import is_compacted
 from raftlog.client.consumer.deserializing import deserialized
@@ -257,10 +257,12 @@ class ConsumerCore:
                 "Arrow columns hold values as bytes, so they cannot be used with a value_deserializer"
             )
         pieces: ArrowTableBuilder = columns.ArrowTableBuilder()
-        self._gather(records_max, columns.decode, pieces.hand_out)
+        self._gather(records_max, columns.decode, pieces.hand_out, columns.join)
         return pieces
 
-    def _gather(self, records_max: int, decode: Decoder, hand_out: HandOut) -> None:
+    def _gather(
+        self, records_max: int, decode: Decoder, hand_out: HandOut, join: Joiner | None = None
+    ) -> None:
         assignment_state = self.assignment
         if assignment_state.closed:
             raise Closed("the consumer is closed")
@@ -273,7 +275,9 @@ class ConsumerCore:
             each = assignment_state.next_ready_partition()
             if each is None:
                 return
-            while left > 0 and (found := assignment_state.fill(each, decode, defer_error=left < records_max)):
+            while left > 0 and (
+                found := assignment_state.fill(each, decode, join, defer_error=left < records_max)
+            ):
                 count = min(found, left)
                 left -= count
                 if not hand_out(each, each.cursor + count):

@@ -149,8 +149,8 @@ class Consumer(Handle, Generic[ValueT]):
         The columns are key, value (binary), topic, partition, offset, timestamp (milliseconds, UTC; null if
         the producer gave none) and headers (lists of pairs).
 
-        The cost per record is low if batches are large and their records have equal sizes. Otherwise, as with
-        most JSON, :meth:`poll` is faster. The table has one chunk per batch, and no rows if no record
+        The cost per record is lowest if batches are large and their records have equal sizes. With headers or
+        tiny batches, :meth:`poll` is faster. The table may have many chunks, and has no rows if no record
         arrived. This method requires ``raftlog[data]``, and may be mixed with calls to :meth:`poll`.
 
         Args:
