@@ -161,6 +161,8 @@ class Operator(ABC):
     """For a window, whether it has a serde of the user's, which changes the encoding of its entries."""
     converts_main_entries = False
     """Whether :meth:`convert` must be called for a key with a main entry, once the format is the new one."""
+    is_join = False
+    """Whether the operator joins two sources. That affects how often the worker commits."""
     table_input: int | None = None
     """The index of the source that the operator keeps as a table, with one row per key, or None. Such an
     operator implements :meth:`delete_row` (see ``table_rebuild``).

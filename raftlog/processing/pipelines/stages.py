@@ -166,14 +166,12 @@ def _paced(planned: Sequence[PlannedStage]) -> list[PlannedStage]:
         is_patient = isinstance(function, CopyRecord) or (
             isinstance(function, Window) and not function._early
         )
-        is_join = isinstance(function, Operator) and not isinstance(function, Window)
+        is_awaited = isinstance(function, Operator) and (function.is_join or function.batches_results)
         pace_ms = 0.0
         if is_patient and work.sink in may_wait and not work.until_end:
             may_wait.update(work.source)
             pace_ms = PACE_MS
-        elif (
-            is_join or (isinstance(function, Operator) and function.batches_results)
-        ) and not work.until_end:
+        elif is_awaited and not work.until_end:
             pace_ms = SHORT_PACE_MS
         if "batch_ms" in work.config.model_fields_set:
             pace_ms = min(work.config.batch_ms, pace_ms)

@@ -98,7 +98,7 @@ class StateSource:
         self._call = StateCall(
             work, calls.caller.function, calls.converter, calls.check.checked, calls.check.sink_accepts
         )
-        if self._call.parser is not None:
+        if self._call.parser is not None or self._call.operator.is_join:
             self._budget.scale = BULK_SCALE
         self.report.updates_results = self._call.operator.batches_results
         calls.report.state_size = lambda: (

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from raftlog import KeyState, Record, State, aio
+from raftlog import EventTime, KeyState, Record, State, agg, aio, joins, windows
 from raftlog.client.consumer.core import ConsumerCore
 from raftlog.client.producer.transaction_manager import TransactionManager
 from raftlog.config import ProcessConfig
@@ -69,6 +69,56 @@ def test_transactions_grow_up_to_the_limit(world: StateWorld, sizes: list[int], 
     stats = world.process(number, state=state, on_step=steps.append)
     assert (sizes, steps[steps.index("polled") :]) == ([5, 20, 40, 40, 15], [*STEPS] * 5)
     assert (world.values(), stats.records_in, stats.records_out) == (NUMBERS, 120, 120)
+
+
+@pytest.mark.parametrize(
+    ("function", "scale"),
+    [
+        (windows.tumbling("1m", agg.count()), 5),
+        (joins.interval(lambda left, _: left.value, before=0, after=1), 5),
+        (windows.tumbling("1m", lambda count, _: count + 1, 0), 1),
+    ],
+    ids=["named aggregates", "join", "function"],
+)
+def test_joins_and_named_aggregates_get_longer_transactions(
+    function: Any, scale: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    allowed_s, note_writing = set(), transaction_budget.TransactionBudget.note_writing
+
+    def note_allowed(budget: transaction_budget.TransactionBudget) -> None:
+        budget.begin()
+        allowed_s.add(round(budget.deadline - asyncio.get_running_loop().time(), 6))
+        note_writing(budget)
+
+    monkeypatch.setattr(transaction_budget.TransactionBudget, "note_writing", note_allowed)
+    with StateWorld() as world:
+        world.write([(b"k", b"{}", 0)])
+        world.ask(lambda log: log.create_topic("other"))
+        source = ["in", "other"] if function.is_join else "in"
+        world.start(function, names=(source, "out", "g"), event_time=EventTime(0))
+        world.loop.run_for(5)
+    assert allowed_s == {scale * transaction_budget.DEFER_S}
+
+
+def test_a_longer_transaction_keeps_the_limits_on_bytes_and_on_the_time_to_write(world: StateWorld) -> None:
+    async def commit(budget: transaction_budget.TransactionBudget, entries: int, write_s: float) -> None:
+        budget.spend([], entries)
+        budget.note_writing()
+        await asyncio.sleep(write_s)
+        budget.note_committed()
+
+    async def check() -> None:
+        budget = transaction_budget.TransactionBudget(ProcessConfig())
+        budget.scale = transaction_budget.BULK_SCALE
+        await commit(budget, 100, 0.01)
+        budget.spend([], 199)
+        assert budget.has_room()
+        assert not budget.has_room(transaction_budget.DEFERRED_BYTES_MAX)
+        await commit(budget, 1, 2.0)
+        budget.spend([], 50)
+        assert not budget.has_room()
+
+    world.run(check())
 
 
 @pytest.mark.parametrize(
