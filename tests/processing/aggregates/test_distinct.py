@@ -76,6 +76,12 @@ def test_holding_the_sets_changes_nothing_that_is_committed(seed, monkeypatch):
     assert commits(0) == commits(10**9)
 
 
+@pytest.mark.parametrize("items", [[], [7, "7", "", "%s", -(10**30), "é\ud800"], ["a\0.b", "\0", 1]])
+def test_the_stored_code_of_a_value_does_not_depend_on_its_neighbours(items):
+    numbers = [int.from_bytes(f".{each}".encode("utf-8", "surrogatepass")) for each in items]
+    assert hyperloglog.codes_of(items) == [each % 2_783_377_641_436_387 for each in numbers]
+
+
 def sketch_of(items):
     return hyperloglog.with_codes([], hyperloglog.codes_of(items))
 
