@@ -112,7 +112,7 @@ def close_each(window: WindowOperator, step: Step, part: PartitionState) -> bool
             item.value = value
         else:
             item.outputs = [Output(value, new_key, timestamp_ms=at)]
-        store.replace_first_timer(window._entry_after_closing(slot, entry, rest))
+        store.put(address, window._entry_after_closing(slot, entry, rest))
         step.add(item, 1)
         has_closed = True
     return has_closed
