@@ -10,7 +10,7 @@ import _charts
 import page
 import pytest
 import run
-from _blocks import BLOCKS, LATENCY_ROWS, LOAD_ROWS, kafka_ratios, number
+from _blocks import BLOCKS, LATENCY_ROWS, LOAD_ROWS, kafka_ratios, lead_over_peers, number
 from _conditions import ROOT
 from _releases import LAST_COMMIT
 from earlier_code import require_commit
@@ -99,8 +99,9 @@ def test_the_second_run_of_a_part_and_its_children_import_the_last_release(part)
 
 def test_the_readme_shows_the_last_release_beside_this_one():
     results = page.read_results(ROOT)
-    assert {name for name, each in run.PARTS.items() if each.with_last_release} == {*BLOCKS["headline"].parts}
-    for name in BLOCKS["headline"].parts:
+    compared = {*BLOCKS["headline"].parts} - {"peers"}
+    assert {name for name, each in run.PARTS.items() if each.with_last_release} == compared
+    for name in compared:
         results[name]["last_release"] = {"version": "0.9", "figures": copy.deepcopy(results[name]["figures"])}
     results["latency"]["figures"]["latency"]["raftlog"]["ack_p50_ms"] = [11]
     results["latency"]["last_release"]["figures"]["latency"]["raftlog"]["ack_p50_ms"] = [77]
@@ -140,6 +141,20 @@ def test_text_outside_the_blocks_is_kept():
 def test_the_range_beside_kafka_spans_the_ratios_of_the_medians():
     assert kafka_ratios(kafka_figures(), "synced") == "1.0 to 1.5"
     assert kafka_ratios(kafka_figures(), "unsynced") == "0.9 to 0.9"
+
+
+def test_the_lead_counts_the_broker_and_is_that_over_the_closest_library():
+    def backlog(**costs):
+        return {
+            "rounds": {
+                name: {"per_cpu_s": [1e6 / own], "broker_us": [broker]}
+                for name, (own, broker) in costs.items()
+            }
+        }
+
+    first = backlog(raftlog=(10, 10), quix=(200, 0), bytewax=(80, 0))
+    second = backlog(raftlog=(10, 10), quix=(200, 0), bytewax=(49, 1))
+    assert lead_over_peers({"backlogs": [first, second]}).startswith("2.5 times Bytewax")
 
 
 def test_each_table_names_its_own_machine():
