@@ -240,10 +240,10 @@ class _StateBuilder(RowBuilder):
             owner = msgspec.json.decode(record.value or b"", type=_Owner)
         except msgspec.DecodeError:
             raise _foreign(record) from None
-        if owner.version > layout.LEVEL_11_FORMAT:
+        if owner.version > layout.PANES_AND_GROWTH_FORMAT:
             raise StateMismatch(
                 f"{record.topic!r} has format version {owner.version}, but this release reads "
-                f"{layout.LEVEL_11_FORMAT}",
+                f"{layout.PANES_AND_GROWTH_FORMAT}",
                 hint="install the newer release of raftlog",
             )
         # A move also writes progress records to partitions that have never run, and so have no operator.

@@ -18,8 +18,9 @@ from raftlog.record.feature_levels import SUMMARY_LEVEL
 from raftlog.stateful import FOREVER
 
 FORWARD_S: Final = 1.0
-"""The minimum interval at which a worker sends watermarks to the next stage. Urgent changes, such as the end
-of idleness or the progress of a replay, are sent at once.
+"""The interval at which a worker sends watermarks to the next stage. Urgent changes, such as the end of
+idleness or the progress of a replay, are sent at once. A paced stage with few partitions also sends them with
+all its records.
 """
 
 

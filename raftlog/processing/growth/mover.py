@@ -25,8 +25,8 @@ from raftlog.net.rpc_cluster import AlterTopicRequest
 from raftlog.processing.growth.marker import ANNOUNCED, COPIED, COPYING, Move, describe, move_in, phase_in
 from raftlog.processing.pipelines.internal_topics import Offsets, offsets_at
 from raftlog.processing.state.layout import (
-    LEVEL_11_FORMAT,
     MOVED_HEADER,
+    PANES_AND_GROWTH_FORMAT,
     PROGRESS_KEY,
     WATERMARK_HEADER,
     Forwarded,
@@ -178,7 +178,7 @@ class Mover:
             # A partition that has never run needs a position too. Without one, a join would read its table
             # from the start, where the originals of the moved records are.
             inputs = {each.name: InputProgress(each.topic_id.hex(), 0) for each in self._sources}
-            unused = Progress(LEVEL_11_FORMAT, move.former, NEVER, inputs, NO_STATE)
+            unused = Progress(PANES_AND_GROWTH_FORMAT, move.former, NEVER, inputs, NO_STATE)
             self._progress = {index: stored.get(index, unused) for index in range(move.former)}
 
     # -- transactions ----------------------------------------------------------------------------------------
@@ -222,7 +222,7 @@ class Mover:
                 for name, each in parent.inputs.items()
             }
             growth = Growth(former, is_finished=not self._phases)
-            version = max(parent.version, LEVEL_11_FORMAT)
+            version = max(parent.version, PANES_AND_GROWTH_FORMAT)
             progress = replace(parent, version=version, partitions=target, inputs=inputs, growth=growth)
             if index >= former:  # the counts of all partitions are summed
                 progress.late = msgspec.UNSET

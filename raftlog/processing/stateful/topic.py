@@ -35,9 +35,9 @@ from raftlog.processing.engine.operator import Operator
 from raftlog.processing.event_time.partition import PartitionState
 from raftlog.processing.state.layout import (
     KEY_PREFIX,
-    LEVEL_11_FORMAT,
     NEW_FORMAT,
     OLD_FORMAT,
+    PANES_AND_GROWTH_FORMAT,
     PROGRESS_KEY,
     InputProgress,
     Progress,
@@ -495,9 +495,9 @@ class StateTopic:
         return progress
 
     def _check_version(self, version: int) -> None:
-        if version > LEVEL_11_FORMAT:
+        if version > PANES_AND_GROWTH_FORMAT:
             raise StateMismatch(
-                f"{self.name!r} has format version {version}, but this release reads {LEVEL_11_FORMAT}",
+                f"{self.name!r} has format version {version}, but this release reads {PANES_AND_GROWTH_FORMAT}",
                 hint="install the newer release of raftlog where the workers run",
             )
 

@@ -37,7 +37,7 @@ from raftlog.processing.engine.columns import Columns
 from raftlog.processing.engine.operator import LATE, Effect, Scope, entry_too_large
 from raftlog.processing.engine.step import Step
 from raftlog.processing.event_time.partition import PartitionState
-from raftlog.processing.state.layout import LEVEL_11_FORMAT, NEW_FORMAT, address_of, time_slot
+from raftlog.processing.state.layout import NEW_FORMAT, PANES_AND_GROWTH_FORMAT, address_of, time_slot
 from raftlog.processing.state.store import Store
 from raftlog.processing.state.window_blocks import (
     Rows,
@@ -111,7 +111,7 @@ class PaneWindows(NamedFixedWindows):
     @cached_property
     def newest_format(self) -> int:  # type: ignore[override]
         """The format with panes, unless this window cannot write any."""
-        return NEW_FORMAT if self.obstacles_to_panes() else LEVEL_11_FORMAT
+        return NEW_FORMAT if self.obstacles_to_panes() else PANES_AND_GROWTH_FORMAT
 
     @cached_property
     def panes(self) -> NamedFixedWindows:
@@ -125,7 +125,7 @@ class PaneWindows(NamedFixedWindows):
 
     def uses_panes(self, version: int) -> bool:
         """Return whether records are added to panes in a partition with this format."""
-        return version >= self.newest_format == LEVEL_11_FORMAT
+        return version >= self.newest_format == PANES_AND_GROWTH_FORMAT
 
     # -- records ---------------------------------------------------------------------------------------------
 

@@ -10,7 +10,7 @@ from raftlog import EventTime, Record, agg, windows
 from raftlog.client.producer.routes import DEFAULT_MESSAGE_BYTES_MAX
 from raftlog.errors import InvalidField, RecordTooLarge
 from raftlog.processing.engine.call import StateCall
-from raftlog.processing.state.layout import LEVEL_11_FORMAT, NEW_FORMAT
+from raftlog.processing.state.layout import NEW_FORMAT, PANES_AND_GROWTH_FORMAT
 from raftlog.processing.state_table import StateFormat
 from raftlog.processing.windows.aggregate_change import AggregateChange
 from raftlog.state.metadata import MetadataState
@@ -88,7 +88,7 @@ def test_panes_equal_blocks_across_the_upgrade_and_changes_of_the_program(seed):
         if number == 0 or rng.random() < 0.4:
             named = dict(rng.sample(list((EVERY if number else MERGED).items()), rng.randint(1, 4)))
             window = window_of(shape, named, key=rekey, early=number > 1 and not rekey and rng.random() < 0.3)
-        panes = restarted(panes, window, LEVEL_11_FORMAT if number >= seed % 2 else NEW_FORMAT)
+        panes = restarted(panes, window, PANES_AND_GROWTH_FORMAT if number >= seed % 2 else NEW_FORMAT)
         blocks = restarted(blocks, window, NEW_FORMAT)
         for batch in (left[:3], left[3:40]):
             assert visible(panes, batch, rng) == visible(blocks, batch, rng)
@@ -116,7 +116,7 @@ def test_the_shortcuts_of_panes_agree_on_overflows_and_size_limits(seed):
 
 
 def test_a_record_changes_one_small_entry_however_many_steps_there_are():
-    engine, rng = restarted(None, DAY, LEVEL_11_FORMAT), random.Random(1)
+    engine, rng = restarted(None, DAY, PANES_AND_GROWTH_FORMAT), random.Random(1)
     engine.commit([Record("in", 0, n, n * 60_000 + 999, b"k", b'{"x":1}') for n in range(100)], rng)
     for offset, at, entries in ((100, 99 * 60_000 + 999, 1), (101, 60_000, 2)):
         state = engine.commit([Record("in", 0, offset, at, b"k", b'{"x":1}')], rng)["state"]
@@ -149,7 +149,7 @@ def test_a_window_whose_key_fails_is_a_dead_letter_with_its_whole_result():
 
 
 @pytest.mark.quick_cases("11-4")
-@pytest.mark.parametrize(("level", "version"), [(10, NEW_FORMAT), (11, LEVEL_11_FORMAT)])
+@pytest.mark.parametrize(("level", "version"), [(10, NEW_FORMAT), (11, PANES_AND_GROWTH_FORMAT)])
 def test_panes_wait_for_the_upgrade(monkeypatch, caplog, level, version):
     monkeypatch.setattr(MetadataState, "level_max", level)
     with StateWorld() as world:
