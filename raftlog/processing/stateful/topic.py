@@ -497,7 +497,8 @@ class StateTopic:
     def _check_version(self, version: int) -> None:
         if version > PANES_AND_GROWTH_FORMAT:
             raise StateMismatch(
-                f"{self.name!r} has format version {version}, but this release reads {PANES_AND_GROWTH_FORMAT}",
+                f"{self.name!r} has format version {version}, but this release reads "
+                f"{PANES_AND_GROWTH_FORMAT}",
                 hint="install the newer release of raftlog where the workers run",
             )
 
