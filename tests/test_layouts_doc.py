@@ -16,7 +16,7 @@ from typing import Any, Final
 
 import msgspec
 
-from raftlog.archive import cuts, log_salvage, point_settings
+from raftlog.archive import cuts
 from raftlog.broker.replication import message_codec
 from raftlog.net import handshake, rpc
 from raftlog.net.catalogue import ONE_WAY, REQUESTS
@@ -24,14 +24,12 @@ from raftlog.processing import joins
 from raftlog.processing.state import layout as state_layout
 from raftlog.raft.types import AppendRequest, HardState
 from raftlog.record.volume import Volume
-from raftlog.state import groups, metadata_commands, partition, transactions
-from raftlog.state.command import CommandCodec, SnapshotStruct
-from raftlog.storage import identity, manifest, scrubber, snapshot_file
+from raftlog.state import groups
+from raftlog.state.command import SnapshotStruct
 from raftlog.storage.background_process import _Response
-from raftlog.storage.repair import missing_records
-from raftlog.storage.segments import index
 from raftlog.storage.volumes import bundles, compaction, volume_list
 from raftlog.storage.volumes.inputs import SealedSegment
+from tests.layouts_doc_kit import FILES, MACHINES, fields
 
 PAGE: Final = Path(__file__).parents[1] / "docs" / "contributing" / "LAYOUTS.md"
 
@@ -55,60 +53,6 @@ modules named above each table explain what the fields mean. The page is generat
 | `number=0` | 0 if the array ends before this field, as it may if an older release wrote it |
 """
 
-MACHINES: Final[dict[str, tuple[Any, CommandCodec[Any], tuple[str, ...]]]] = {
-    "Metadata": (
-        metadata_commands,
-        metadata_commands.CODEC,
-        (
-            "_Snapshot",
-            "_SecuredSnapshot",
-            "_ArchivedSnapshot",
-            "_GroupedSnapshot",
-            "_GapsSnapshot",
-            "_DeploymentsSnapshot",
-            "_LossesSnapshot",
-            "_KnownLossesSnapshot",
-        ),
-    ),
-    "Partitions": (
-        partition,
-        partition._codec,
-        (
-            "_Snapshot",
-            "_CompactedSnapshot",
-            "_QueuesSnapshot",
-            "_ResultsSnapshot",
-            "_SchedulesSnapshot",
-            "_QueueDetailsSnapshot",
-            "_RemovedTombstonesSnapshot",
-        ),
-    ),
-    "Consumer groups": (
-        groups,
-        groups.CODEC,
-        ("_Snapshot", "_ClassicSnapshot", "_MixedSnapshot", "_KeptSnapshot"),
-    ),
-    "Transactional ids": (
-        transactions,
-        transactions._codec,
-        ("_Snapshot", "_OnceSnapshot", "_PackedSnapshot"),
-    ),
-}
-"""Maps each section title to the state machine's command module, its codec, and its snapshot layouts (oldest
-version first).
-"""
-
-FILES: Final[dict[str, tuple[Any, type]]] = {
-    "IDENTITY": (identity, identity.Identity),
-    "MANIFEST": (manifest, manifest.Manifest),
-    "MISSING": (missing_records, missing_records._Missing),
-    "SCRUB": (scrubber, scrubber._Progress),
-    "`.snap`": (snapshot_file, snapshot_file.LogSnapshot),
-    "`.idx`, first part": (index, index.SegmentSummary),
-    "a cut": (cuts, cuts.Cut),
-    "`points/policy`": (point_settings, point_settings.Policy),
-    "the spare copy of the metadata": (log_salvage, log_salvage.SpareMetadata),
-}
 
 INSIDE: Final = {
     HardState,
@@ -148,17 +92,6 @@ def notation(kind: Any, parts: dict[type, None]) -> str:
         return f"[{notation(args[0], parts)}…]"
     parts.setdefault(kind)
     return str(kind.__name__)
-
-
-def fields(cls: type) -> Iterator[tuple[str, Any, Any]]:
-    """Yield the name, type and default of each field."""
-    if issubclass(cls, msgspec.Struct):
-        for each in msgspec.structs.fields(cls):
-            made = each.default_factory
-            yield each.name, each.type, each.default if made is msgspec.NODEFAULT else made()
-    else:  # a NamedTuple
-        for name, kind in typing.get_type_hints(cls).items():
-            yield name, kind, msgspec.NODEFAULT
 
 
 def layout(cls: type, parts: dict[type, None], below: type | None = None) -> str:

@@ -8,22 +8,9 @@ from typing import Any
 
 import pytest
 
-from raftlog.archive.cuts import RUNNING, newest_cut
 from raftlog.record.gap import GAP_OFFSETS, offsets_between
-from tests.broker.archiving.test_archive_restore import Archived
-
-SAVED, LOST, NEW = 10, 20, 30
-FIRST = SAVED + GAP_OFFSETS
-"""The offset of the first record after the loss."""
-
-
-async def send(log: Any, topic: str, first: int, count: int, **options: Any) -> list[int]:
-    """Send numbers, and return their offsets."""
-    async with log.producer() as producer:
-        return [
-            (await (await producer.send(topic, b"%d" % number, **options))).offset
-            for number in range(first, first + count)
-        ]
+from tests.broker.archiving.archive_restore_kit import Archived
+from tests.broker.gaps_kit import FIRST, LOST, NEW, SAVED, lose, send, wait_for_cut
 
 
 async def read(log: Any, topic: str, offset: int | None = None) -> list[int]:
@@ -32,26 +19,6 @@ async def read(log: Any, topic: str, offset: int | None = None) -> list[int]:
         if offset is not None:
             await consumer.seek((topic, 0), offset)
         return [int(record.value) async for record in consumer.records(until="end")]
-
-
-def lose(first: Archived) -> None:
-    """Destroy all processes and disks of a cluster, without saving a final snapshot to the archive."""
-    for broker_id in list(first.cluster.brokers):
-        first.cluster.kill_broker(broker_id)
-    first.cluster.close()
-
-
-def wait_for_cut(cluster: Archived) -> None:
-    """Wait until the archive has a cut (cluster snapshot) with everything acknowledged so far."""
-    loop = cluster.cluster.loop
-    since_ms = next(iter(cluster.cluster.brokers.values())).wall_ms()
-
-    async def is_saved() -> bool:
-        cut = await newest_cut(cluster.bucket)
-        return cut is not None and cut.kind == RUNNING and cut.wall_ms > since_ms
-
-    while not cluster.run(is_saved()):
-        loop.run_for(1.0)
 
 
 @pytest.fixture

@@ -4,40 +4,21 @@ permissions.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from typing import Any
+from collections.abc import Iterator
 from unittest.mock import Mock
 
 import pytest
-from typer.testing import CliRunner
 
 import raftlog
-from raftlog.cli.main import app
-from raftlog.cli.session import Session
 from raftlog.errors import AuthenticationFailed, ConnectionLost
 from raftlog.testing.local_cluster import LocalCluster
-
-Run = Callable[..., Any]
+from tests.cli.as_user_kit import commands_of
 
 
 @pytest.fixture
 def cluster() -> Iterator[LocalCluster]:
     with LocalCluster(users={"ann": "one", "bob": "two"}, super_users=["ann"]) as cluster:
         yield cluster
-
-
-def commands_of(cluster: LocalCluster, user: str, password: str) -> Run:
-    """Return a function that runs command lines as this user."""
-    unused: Any = None
-
-    def connect(name: str) -> raftlog.Log:
-        return raftlog.connect(servers=cluster.servers, user=user, password=password)
-
-    def run(*arguments: str, input: str | None = None) -> Any:
-        session = Session(connect=connect, start=unused, shutdown=unused, plan=unused)
-        return CliRunner().invoke(app, arguments, input=input, obj=session)
-
-    return run
 
 
 @pytest.mark.slow

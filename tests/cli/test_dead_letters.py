@@ -12,7 +12,7 @@ from raftlog.cli.main import app
 from raftlog.cli.session import Session
 from raftlog.state.metadata import MetadataState
 from raftlog.testing.local_cluster import LocalCluster
-from tests.cli.test_queues import ok
+from tests.cli.queues_kit import ok
 
 
 @pytest.mark.slow

@@ -13,13 +13,9 @@ from raftlog.client.admin import health
 from raftlog.client.admin.descriptions import ClusterDescription
 from raftlog.client.admin.queues import QueueDescription
 from raftlog.testing.local_cluster import LocalCluster
+from tests.cli.queues_kit import ok
 
 Run = Callable[..., Any]
-
-
-def ok(result: Any) -> str:
-    assert result.exit_code == 0, result.output
-    return str(result.stdout)
 
 
 def rows(text: str, first: str) -> list[list[str]]:

@@ -7,7 +7,7 @@ import json
 import pytest
 
 from raftlog import Log
-from tests.cli.test_queues import ok
+from tests.cli.queues_kit import ok
 
 
 @pytest.mark.slow

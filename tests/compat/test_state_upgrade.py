@@ -6,10 +6,10 @@ import subprocess
 
 import pytest
 from installations import CURRENT, python_of
+from state_upgrade_kit import has_upgraded
 from waiting import PATIENCE_S, until
 
-from raftlog.errors import ConfigError
-from raftlog.state.metadata import FEATURE_LEVEL_MAX, MetadataState
+from raftlog.state.metadata import MetadataState
 from raftlog.testing import LocalCluster
 
 RELEASE_1_1 = "96d80f66"
@@ -63,13 +63,6 @@ def work(cluster, release, prefix, until="end"):
 def results(log, topic):
     with log.consumer(topic) as consumer:
         return sorted((each.key, each.value) for each in consumer.records(until="end") if each.value)
-
-
-def has_upgraded(log):
-    try:
-        return log.upgrade() == FEATURE_LEVEL_MAX
-    except ConfigError:
-        return False
 
 
 @pytest.mark.slow

@@ -6,7 +6,7 @@ import random
 
 import pytest
 from earlier_code import ROOT, code_of, run_with
-from test_state_upgrade import has_upgraded
+from state_upgrade_kit import has_upgraded
 from waiting import until
 
 from raftlog.state.metadata import MetadataState

@@ -18,8 +18,8 @@ from raftlog.record.frame import Buffer, FrameKind
 from raftlog.record.gap import GAP_OFFSETS
 from raftlog.record.types import TopicPartition
 from raftlog.storage.segments.segment import batch_fields
-from tests.broker.archiving.test_archive_restore import Archived
-from tests.broker.test_gaps import FIRST, SAVED, lose, send, wait_for_cut
+from tests.broker.archiving.archive_restore_kit import Archived
+from tests.broker.gaps_kit import FIRST, SAVED, lose, send, wait_for_cut
 from tests.data.archive_kit import read_archive, spans_in, write_objects
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from raftlog import aio
-from tests.broker.archiving.test_archive_restore import Archived
+from tests.broker.archiving.archive_restore_kit import Archived
 from tests.data.archive_kit import SMALL, read_archive, spans_in, write_objects
 
 NEW = [b"new 0", b"new 1", b"new 2"]

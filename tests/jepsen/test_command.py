@@ -20,7 +20,7 @@ from tests.jepsen.__main__ import main
 from tests.jepsen.on_five_brokers import FAULTS, draw
 from tests.published.namespaces import ROOT
 from tests.published.waiting import until
-from tests.world.test_world import processes_of
+from tests.world.world_kit import processes_of
 
 
 @pytest.fixture

@@ -18,9 +18,9 @@ from raftlog.kafka_settings import NEVER
 from raftlog.record.batch import BatchHeader, Compression
 from raftlog.record.codec import encode_batch
 from raftlog.testing import LocalCluster
+from tests.kafka.consumer_groups_kit import Member
 from tests.kafka.kafka_kit import Client
-from tests.kafka.test_consumer_groups import Member
-from tests.kafka.test_records import fetched, produced, topic_id, values_in, versions
+from tests.kafka.records_kit import fetched, produced, topic_id, values_in, versions
 
 TOPIC = "orders"
 TOPIC_TYPE, BROKER_TYPE = 2, 4

@@ -9,16 +9,14 @@ import pytest
 from raftlog.config import BrokerConfig
 from raftlog.errors import NotLeader
 from raftlog.kafka import dead_letters
-from raftlog.kafka.batches import batches_in
 from raftlog.kafka.dead_letters import ACCEPTS_DEAD_LETTERS, DELIVERY_LIMIT_EXCEEDED, REJECTED, RETRY_MS
-from raftlog.record.codec import BatchBuilder, decode_batch
+from raftlog.record.codec import BatchBuilder
 from raftlog.record.types import Record
 from simulator.environment.sim_cluster import broker_name
 from tests.broker.broker_kit import TOPIC, World, batch
 from tests.broker.queues.queue_kit import describe, put
+from tests.kafka.dead_letters_kit import LETTERS, letters
 from tests.kafka.share_kit import ACCEPT, GROUP, REJECT, RELEASE, Member, set_group
-
-LETTERS = "dlq.orders"
 
 
 @pytest.fixture
@@ -27,17 +25,6 @@ def world() -> Iterator[World]:
         world.create(LETTERS, partitions=3, config={ACCEPTS_DEAD_LETTERS: "true"})
         set_group(world, share_auto_offset_reset="earliest", errors_deadletterqueue_topic_name=LETTERS)
         yield world
-
-
-def letters(world: World, topic: str = LETTERS) -> list[Record]:
-    """Return the records in partition 0 of the dead-letter topic."""
-    topic_id = world.broker(world.leader()).image.topics[topic].topic_id
-    replicas = [each.replicas.by_partition.get((topic_id, 0)) for each in world.cluster.brokers.values()]
-    leader = next(each for each in replicas if each is not None and each.staged is not None)
-    if leader.committed_offset <= leader.machine.log_start:
-        return []
-    frames = world.cluster.run(leader.read(0, 1 << 20), node=broker_name(leader.host.broker_id))
-    return [record for each in batches_in(frames) for record in decode_batch(each, topic, 0)]
 
 
 def about(offset: int, count: int, why: str) -> dict[str, bytes]:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import uuid
 from collections.abc import Iterator
-from datetime import timedelta
 from functools import partial
 from typing import Any
 
@@ -12,14 +11,12 @@ import pytest
 from waiting import until
 
 from raftlog.errors import StorageFull
-from raftlog.kafka.apis import APIS
 from raftlog.kafka.coordinators import group_error
-from raftlog.kafka.entities import API_KEYS
 from raftlog.testing import LocalCluster
+from tests.kafka.groups_kit import join, join_values, versions
 from tests.kafka.kafka_kit import Client, encode
 
 TOPIC = "orders"
-TIMEOUT = timedelta(seconds=10)
 
 
 @pytest.fixture(scope="module")
@@ -37,26 +34,6 @@ def group(client: Client) -> str:
     beat = partial(client.ask, "heartbeat", 4, group_id=name)
     until("the coordinator serves", lambda: beat().error_code.name == "unknown_member_id")
     return name
-
-
-def versions(name: str, lowest: int = 0) -> range:
-    api = APIS[API_KEYS[name]]
-    return range(max(lowest, api.lowest), api.highest + 1)
-
-
-def join_values(group: str, member_id: str = "", **options: Any) -> dict[str, Any]:
-    protocols = [{"name": "range", "metadata": b"mine"}]
-    values = {"session_timeout": TIMEOUT, "rebalance_timeout": TIMEOUT, "protocol_type": "consumer"}
-    return {"group_id": group, "member_id": member_id, "protocols": protocols, **values, **options}
-
-
-def join(client: Client, group: str, version: int = 9, **options: Any) -> Any:
-    """Join a group as its only member. From version 4 on, a first request is needed to get a member id."""
-    answer = client.ask("join_group", version, **join_values(group, **options))
-    if answer.error_code.name == "member_id_required":
-        answer = client.ask("join_group", version, **join_values(group, answer.member_id, **options))
-    assert not answer.error_code
-    return answer
 
 
 def sync(client: Client, group: str, joined: Any, assignment: bytes = b"all", version: int = 5) -> Any:

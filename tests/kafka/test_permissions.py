@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 import uuid
 from collections.abc import Iterator
 from datetime import timedelta
@@ -20,7 +19,8 @@ from raftlog.security.users import ANONYMOUS
 from raftlog.testing import LocalCluster
 from tests.kafka.acl_kit import acl, denial, set_acls
 from tests.kafka.kafka_kit import Client, decode, encode
-from tests.kafka.permission_table import CODES, GROUP, NAMES, TOPIC, TRANSACTION, values_of
+from tests.kafka.permission_table import GROUP, NAMES, TOPIC, TRANSACTION, values_of
+from tests.kafka.permissions_kit import codes_in, is_refused
 from tools.reference.permission_needs import (
     ALTER_CLUSTER,
     DESCRIBE_TOPIC,
@@ -50,27 +50,6 @@ def cluster() -> Iterator[LocalCluster]:
             lambda: not client.ask("init_producer_id", 3, **producer).error_code,
         )
         yield cluster
-
-
-def codes_in(value: Any) -> Iterator[str]:
-    """Yield the names of all error codes in a response."""
-    if isinstance(value, ErrorCode):
-        yield value.name
-    elif isinstance(value, tuple):
-        for each in value:
-            yield from codes_in(each)
-    elif dataclasses.is_dataclass(value):
-        for field in dataclasses.fields(value):
-            yield from codes_in(getattr(value, field.name))
-
-
-def is_refused(response: Any, need: Need) -> bool:
-    refused = {code for code in codes_in(response) if code.endswith("authorization_failed")}
-    if need.is_silent and not refused:
-        visible = TOPIC if need.resource is Resource.CLUSTER else NAMES[need.resource]
-        return f"'{visible}'" not in repr(response)
-    assert refused <= {CODES[need.resource]}
-    return bool(refused)
 
 
 def test_the_permission_table_covers_every_request() -> None:

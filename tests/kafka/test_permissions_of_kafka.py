@@ -19,7 +19,7 @@ from tests.kafka.acl_kit import acl, denial
 from tests.kafka.kafka_kit import Client
 from tests.kafka.kafka_programs import Programs, kafka_settings
 from tests.kafka.permission_table import GROUP, TOPIC, TRANSACTION, values_of
-from tests.kafka.test_permissions import is_refused
+from tests.kafka.permissions_kit import is_refused
 from tools.reference.permission_needs import NEEDS
 
 pytestmark = pytest.mark.slow

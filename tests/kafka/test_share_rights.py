@@ -17,8 +17,8 @@ from raftlog.security.users import ANONYMOUS, Client
 from tests.broker.broker_kit import TOPIC, World
 from tests.broker.queues.queue_kit import put
 from tests.broker.users_kit import acl, set_acls
+from tests.kafka.dead_letters_kit import LETTERS, letters
 from tests.kafka.share_kit import GROUP, REJECT, Member, read, set_group
-from tests.kafka.test_dead_letters import LETTERS, letters
 
 READ, WRITE, DESCRIBE = Operation.READ, Operation.WRITE, Operation.DESCRIBE
 

@@ -14,7 +14,7 @@ from raftlog import EventTime, State, aio, joins, serde, windows
 from raftlog.errors import ConfigError, StateMismatch, UnknownTopic
 from raftlog.state.metadata import MetadataState
 from raftlog.testing import LocalCluster
-from tests.processing.stateful.test_state import StateWorld, count
+from tests.processing.stateful.state_kit import StateWorld, count
 
 OLD_PROGRESS = b'{"version":1,"partitions":1,"watermark":0,"inputs":{}}'
 HOPS = windows.hopping("2s", "1s", lambda seen, record: seen | {record.timestamp_ms}, set())

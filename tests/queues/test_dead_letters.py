@@ -10,9 +10,8 @@ import pytest
 from raftlog.client.work.dead_letters import revived
 from raftlog.errors import ConfigError, TransactionAborted, UnknownTask, UnknownTopic
 from raftlog.queues import browsing
+from tests.queues.dead_letters_kit import DEAD, dead, retry, write_letters
 from tests.queues.queue_world import TOPIC, QueueWorld
-
-DEAD = f"{TOPIC}.dead"
 
 
 def fail(world, *values, **options):
@@ -29,26 +28,6 @@ def fail(world, *values, **options):
         return ids
 
     return world.use(use)
-
-
-def write_letters(world, *letters):
-    """Write (value, headers) pairs directly to the dead-letter topic, as any producer could."""
-
-    async def use(log):
-        await log.create_topic(DEAD, exist_ok=True)
-        async with log.producer() as producer:
-            for value, headers in letters:
-                await producer.send(DEAD, value, headers=headers)
-
-    world.use(use)
-
-
-def dead(world, **options):
-    return world.use(lambda log: log.dead_letters(TOPIC, **options))
-
-
-def retry(world, letters="all"):
-    return world.use(lambda log: log.retry_dead_letters(TOPIC, letters))
 
 
 def values(found):

@@ -30,6 +30,7 @@ from raftlog.state.metadata import FEATURE_LEVEL_MAX, MetadataState
 from raftlog.state.partition import PartitionState
 from raftlog.state.queues import QueueState, SettleTasks
 from tests.queues.queue_world import TOPIC, QueueWorld, take_all
+from tests.queues.stored_settings_kit import restart, upgrade
 
 RESULTS = f"{TOPIC}.results"
 
@@ -58,21 +59,6 @@ def stored(world):
     count = len(world.image.topics[TOPIC].partitions)
     machines = [world.replica(world.leader(each), each).machine for each in range(count)]
     return [each.queues.by_group["workers"].settings for each in machines if each.queues]
-
-
-def restart(world):
-    for broker_id in range(3):
-        world.cluster.stop_broker(broker_id)
-        world.restart_all()
-        world.run(world.broker(broker_id).ready(), f"broker-{broker_id}")
-
-
-def upgrade(world, monkeypatch):
-    monkeypatch.undo()
-    restart(world)
-    world.until(lambda: {each.level for each in world.image.brokers.values()} == {FEATURE_LEVEL_MAX})
-    world.use(lambda log: log.upgrade())
-    world.until(lambda: all(each.feature_level >= 8 for each in world.cluster.brokers.values()))
 
 
 # -- settings ------------------------------------------------------------------------------------------------

@@ -25,19 +25,9 @@ from raftlog.raft.types import (
     VoteRequest,
     VoteResponse,
 )
+from tests.raft.amnesia_kit import committed_by_two
 from tests.raft.incarnations import power_cut, reconnect
 from tests.raft.raft_cluster import Cluster
-
-
-def committed_by_two(cluster: Cluster) -> RawNode:
-    """Commit three entries on leader 1 and follower 2 while replica 3 is isolated. Return the leader."""
-    leader = cluster.elect(1)
-    cluster.isolate(3)
-    cluster.propose(1, b"a", b"b", b"c")
-    cluster.settle()
-    assert leader.commit == 4
-    assert cluster.nodes[3].last_index == 1
-    return leader
 
 
 def run_without(cluster: Cluster, *replicas: int) -> None:

@@ -4,12 +4,9 @@ import json
 import os
 import random
 import signal
-import tempfile
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
-from pathlib import Path
 
 import duckdb
 import pyarrow as pa
@@ -18,13 +15,13 @@ from confluent_kafka import Producer
 from confluent_kafka.schema_registry import SchemaRegistryClient
 from confluent_kafka.schema_registry.avro import AvroSerializer
 from confluent_kafka.serialization import SerializationContext
-from ray_nodes import BIN, RayNodes, attached_to
 from waiting import PATIENCE_S, leader_of, until, until_level
 
 import raftlog
 from raftlog.errors import DeployFailed
 from tests.kafka.apache_kafka import PASSWORD, ApacheKafka, login
-from tests.ray.test_avro_recipe import url
+from tests.ray.avro_recipe_kit import url
+from tests.ray.mirror_kit import ray_cluster
 
 __all__ = ["url"]
 pytestmark = pytest.mark.slow
@@ -49,22 +46,6 @@ log.process(
     value_deserializer=raftlog.schemas.Registry({url!r}),
 ).wait()
 """
-
-
-@contextmanager
-def ray_cluster(folder):
-    with tempfile.TemporaryDirectory(prefix="ray-", ignore_cleanup_errors=True) as sessions:
-        variables = {
-            "PATH": f"{BIN}{os.pathsep}{os.environ['PATH']}",
-            "RAFTLOG_STATE_DIR": f"{sessions}/state",
-        }
-        nodes = RayNodes(folder, sessions, 1, cpus=2, dashboard=True, **variables)
-        try:
-            nodes.raftlog("start", "--data-dir", "$RAFTLOG_DISK/data", "--brokers", "3")
-            with attached_to(nodes), raftlog.connect() as log:
-                yield log, Path(sessions) / "session_latest" / "logs"
-        finally:
-            nodes.kill()
 
 
 def write_orders(settings, url, rows, stop):

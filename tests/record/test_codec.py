@@ -30,6 +30,7 @@ from raftlog.record.codec import (
 from raftlog.record.compression import compress, decompress
 from raftlog.record.types import Record
 from tests.random_inputs import examples, inputs
+from tests.record.codec_kit import batch_of
 from tests.record.compacted import without_records
 from tests.record.kafka_oracle import TheirBatch, TheirBuilder
 
@@ -66,14 +67,6 @@ def rows_of(records: Sequence[Record]) -> list[Row]:
 
 def their_rows(batch: bytes) -> list[Row]:
     return [(each.timestamp, each.key, each.value, tuple(each.headers)) for each in TheirBatch(batch)]
-
-
-def batch_of(records: bytes, count: int, *, attributes: int = 0, last_delta: int | None = None) -> bytes:
-    """Wrap arbitrary bytes in a batch with a valid CRC, as a malicious producer could."""
-    last = count - 1 if last_delta is None else last_delta
-    after = struct.pack(">hiqqqhii", attributes, last, 0, 0, -1, -1, -1, count)
-    crc = crc32c(records, crc32c(after))
-    return struct.pack(">qiibI", 0, 49 + len(records), -1, 2, crc) + after + records
 
 
 # -- round trips ---------------------------------------------------------------------------------------------

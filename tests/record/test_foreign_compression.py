@@ -2,38 +2,19 @@
 
 from __future__ import annotations
 
-import gzip
 import struct
 
-import cramjam
 import pytest
-from aiokafka.codec import gzip_encode, snappy_encode
+from aiokafka.codec import snappy_encode
 
 from raftlog.errors import CorruptBatch
-from raftlog.record.batch import BATCH_HEADER_BYTES, BatchHeader, Compression, UnsealedBatch
-from raftlog.record.codec import decode_batch, encode_batch
+from raftlog.record.batch import BatchHeader, Compression, UnsealedBatch
+from raftlog.record.codec import decode_batch
 from raftlog.record.columns import decode_columns
 from raftlog.record.compression import decompress
 from raftlog.record.record_count import check_records
 from tests.broker.broker_kit import World
-
-VALUES = [b"value %d" % number * 20 for number in range(3_000)]
-"""The values are large enough to need several blocks in xerial's snappy framing."""
-FOREIGN = {
-    "gzip": (Compression.GZIP, gzip_encode),
-    "gzip with a file name": (Compression.GZIP, lambda plain: gzip.compress(plain, mtime=5)),
-    "snappy, framed": (Compression.SNAPPY, snappy_encode),
-    "snappy": (Compression.SNAPPY, lambda plain: bytes(cramjam.snappy.compress_raw(plain))),
-}
-
-
-def foreign(name: str, values: list[bytes] = VALUES) -> bytes:
-    """Return a batch that is compressed as another client would compress it."""
-    kind, encode = FOREIGN[name]
-    plain = encode_batch(values, None, 1_000)
-    return b"".join(
-        UnsealedBatch((encode(plain[BATCH_HEADER_BYTES:]),), kind, len(values), 1_000, 1_000).seal()
-    )
+from tests.record.foreign_compression_kit import FOREIGN, VALUES, foreign
 
 
 @pytest.mark.parametrize("name", FOREIGN)

@@ -21,16 +21,10 @@ from raftlog.storage.real_disk import RealDisk
 from raftlog.storage.replica_log import ReplicaLog
 from raftlog.storage.store import BrokerStore
 from simulator.environment.disk import CrashMode, Op, SimDisk, replay
-from tests.storage.storage_kit import DISK_ID, SMALL, Writer, append, contents, grow, run, spec, submit
+from tests.storage.flush_interval_kit import CALM, INTERVAL_MS, loose
+from tests.storage.storage_kit import DISK_ID, Writer, append, contents, grow, run, spec, submit
 
-INTERVAL_MS = 200
-CALM = replace(SMALL, idle_sync_mark_seconds=60.0, journal_bytes=1 << 20, flush_bytes=1 << 20)
-"""Settings that postpone the store's background syncs, which could otherwise hide a missing sync."""
 SIZES = pytest.mark.parametrize("size", [300, 5000], ids=["in the journal", "straight to the segment"])
-
-
-def loose(replica_id: int = 1, interval_ms: int = INTERVAL_MS) -> ReplicaSpec:
-    return msgspec.structs.replace(spec(replica_id), flush_interval_ms=interval_ms)
 
 
 async def reopen(disk: SimDisk) -> tuple[BrokerStore, ReplicaLog]:

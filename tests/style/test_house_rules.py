@@ -114,6 +114,11 @@ def test_no_file_has_a_path_of_a_developers_machine() -> None:
     refuse(breaches(TEXTS, MACHINE_PATH))
 
 
+def test_shared_helpers_are_not_imported_from_test_files() -> None:
+    """A change to such a file would repeat every piece of ``make test-all``."""
+    refuse(breaches(SOURCES, re.compile(r"^\s*from (\w+\.)*test_\w+ import")))
+
+
 def test_tests_wait_for_conditions_and_not_for_time() -> None:
     tests = [path for path in SOURCES if path.is_relative_to(ROOT / "tests")]
     refuse(breaches(tests, re.compile(r"\btime\.sleep\(")))

@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 import pickle
 import socket
-import subprocess
 import traceback
 
 import pytest
@@ -28,14 +27,9 @@ from raftlog.util.commands import shell_command
 from raftlog.util.names import parse_servers
 from raftlog.util.visible import redact_address, redact_error
 from tests.client.admin.health_kit import found_by
+from tests.telemetry.addresses_and_commands_kit import split_by_bash
 
 PASSWORDS = ["se/cret", "12/cret", "se#cret", "se?cret", "se,cret", "se[cret", "s@e/cret", "cret/se"]
-
-
-def split_by_bash(words: str) -> list[str]:
-    """Return the arguments into which bash expands this text."""
-    command = ["bash", "-c", f"printf '%s\\0' {words}"]
-    return subprocess.check_output(command, env={"LC_ALL": "C.UTF-8"}).decode().split("\0")[:-1]
 
 
 @pytest.mark.parametrize(

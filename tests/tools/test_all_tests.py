@@ -221,11 +221,8 @@ def real_pieces_and_tree():
         ("constraints.txt", "unit-raft kubernetes machines jepsen-tls", ""),
         ("docs/process/windows.md", "static unit-manual", "unit-raft year-1 new-seeds kubernetes machines"),
         ("tests/raft/test_transfer.py", "static unit-raft", "unit-storage year-1 kubernetes-short"),
-        (
-            "tests/processing/stateful/test_state.py",
-            "unit-processing unit-storage",
-            "kubernetes",
-        ),  # others import it
+        ("tests/processing/stateful/state_kit.py", "unit-processing unit-storage", "kubernetes"),
+        ("tests/raft/test_replication.py", "unit-raft unit-storage", "kubernetes"),  # another test runs it
         ("tests/conftest.py", "unit-raft ray-ray", "machines"),
         ("tests/machines/hosts.py", "machines machines-short", "kubernetes"),
         ("a/new/file", "static unit-raft year-1", "kubernetes"),

@@ -5,7 +5,6 @@ terminated.
 from __future__ import annotations
 
 import asyncio
-import os
 import signal
 import subprocess
 import sys
@@ -19,6 +18,7 @@ from tests.published.namespaces import ROOT
 from tests.published.waiting import until
 from tests.world.__main__ import main
 from tests.world.world import World, open_folder
+from tests.world.world_kit import processes_of
 
 SMALL = [sys.executable, "-m", "tests.world", "--loopback", "--minutes", "1", "--only", "stop and start"]
 
@@ -37,19 +37,6 @@ def test_the_archive_is_claimed_before_the_brokers_start(tmp_path: Path) -> None
         cut = asyncio.run(newest_readable_cut(open_folder(world.archive.as_uri()), ""))
         assert cut is not None
         assert cut.cluster_id == world.machines.bootstrap.cluster_id
-
-
-def processes_of(folder: Path) -> list[int]:
-    """Return the ids of the processes that have files open in a world's folder."""
-    found = []
-    for process in Path("/proc").glob("[0-9]*"):
-        try:
-            files = [os.readlink(each) for each in (process / "fd").iterdir()]
-        except OSError:  # The process has just exited.
-            continue
-        if any(each.startswith(str(folder)) for each in files):
-            found.append(int(process.name))
-    return found
 
 
 @pytest.mark.slow

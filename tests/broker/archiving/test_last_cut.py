@@ -9,7 +9,7 @@ from raftlog.broker.archiving.restore.archive_restore import is_complete
 from raftlog.state.metadata import FEATURE_LEVEL_MAX
 from simulator.environment.sim_cluster import broker_name
 from tests.broker.archiving.archive_kit import Site, close_clusters  # noqa: F401
-from tests.broker.archiving.test_cut_maker import Cutting
+from tests.broker.archiving.cut_maker_kit import Cutting
 
 PARTITIONS = 40
 

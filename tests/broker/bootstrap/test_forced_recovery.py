@@ -8,11 +8,11 @@ from __future__ import annotations
 
 import pytest
 
-from raftlog.broker.bootstrap.forced_recovery import examine, force_recovery
-from raftlog.broker.bootstrap.loss_assessment import DataLoss, LossAssessment
+from raftlog.broker.bootstrap.loss_assessment import DataLoss
 from raftlog.broker.replication.timelines import TERMS_PER_TIMELINE
 from raftlog.raft.types import Role
 from simulator.environment.disk import CrashMode
+from tests.broker.bootstrap.forced_recovery_kit import recover
 from tests.broker.host_kit import Host
 
 INTERVAL_MS = 200
@@ -25,20 +25,6 @@ def blackout(host: Host) -> None:
     host.loop.on_step = None
     for broker_id in list(host.cluster.brokers):
         host.cluster.cut_power(broker_id, CrashMode.NONE)
-
-
-def recover(host: Host) -> LossAssessment:
-    disks = host.cluster.disks
-
-    async def work() -> LossAssessment:
-        stores, by_broker, loss = await examine({str(broker_id): disk for broker_id, disk in disks.items()})
-        await force_recovery(loss, stores, by_broker, 0, lambda _: None)
-        return loss
-
-    loss = host.cluster.run(work(), node="recover")
-    for broker_id, disk in list(disks.items()):
-        disks[broker_id] = disk.kill()
-    return loss
 
 
 @pytest.fixture

@@ -5,7 +5,6 @@ timeouts, static members and coordinator failover.
 from __future__ import annotations
 
 import random
-import struct
 from collections.abc import Sequence
 from typing import Any
 
@@ -28,15 +27,10 @@ from raftlog.broker.coordinators.group_offsets import GroupRefusal
 from raftlog.raft.types import Entry
 from raftlog.record.frame import FrameKind
 from raftlog.state.groups import CODEC, DeleteGroup, GroupsState
+from tests.broker.coordinators.classic_group_coordinator_kit import subscription
 
 GROUP = "g"
 SESSION_MS, REBALANCE_MS = 10_000, 60_000
-
-
-def subscription(*topics: str) -> bytes:
-    """Encode Kafka's ConsumerProtocolSubscription, version 0."""
-    names = b"".join(struct.pack(">h", len(topic)) + topic.encode() for topic in topics)
-    return struct.pack(">hi", 0, len(topics)) + names + struct.pack(">i", -1)
 
 
 T = subscription("t")

@@ -8,9 +8,9 @@ from raftlog.broker.hosting.disk_forecast import DiskForecast
 from raftlog.client.admin.health import judge
 from raftlog.client.admin.readiness import why_not_ready
 from simulator.environment.sim_cluster import broker_name
-from tests.broker.archiving.test_archiving import Archived
+from tests.broker.archiving.archiving_kit import Archived
 from tests.broker.host_kit import SEGMENT_BYTES
-from tests.processing.workers.test_status import World
+from tests.processing.workers.status_kit import World
 
 GB = 10**9
 

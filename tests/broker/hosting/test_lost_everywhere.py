@@ -7,8 +7,6 @@ from typing import Any
 
 import pytest
 
-from raftlog import PendingLoss
-from raftlog.client.admin.sync_methods import AllMethods
 from raftlog.client.admin.topics import Admin
 from raftlog.controller.reconcile import Policy
 from simulator.environment.loop import ConditionTimeout
@@ -17,10 +15,11 @@ from simulator.faults.half_working import empty_caches
 from simulator.faults.reassignments import Reassignments
 from tests.broker.archiving.archive_kit import Site
 from tests.broker.host_kit import TOPIC, Host
-from tests.broker.hosting.test_only_replica import read_all
-from tests.broker.hosting.test_replica_repair import RECORDS, filled, forget_indexes, restart
-from tests.broker.hosting.test_unreadable_disks import problems, scrub
-from tests.broker.partitions.test_volume_repair import compacted, damage
+from tests.broker.hosting.lost_everywhere_kit import accept, enable_setting, spoil
+from tests.broker.hosting.only_replica_kit import read_all
+from tests.broker.hosting.replica_repair_kit import RECORDS, filled, forget_indexes, restart
+from tests.broker.hosting.unreadable_disks_kit import problems, scrub
+from tests.broker.partitions.volume_repair_kit import compacted, damage
 
 
 @pytest.fixture
@@ -32,37 +31,8 @@ def host() -> Iterator[Host]:
     made.close()
 
 
-def spoil(host: Host, broker_id: int, *offsets: int) -> None:
-    """Flip a bit in each of these records."""
-    disk = host.cluster.disks[broker_id]
-    empty_caches(host.cluster, broker_id)
-    for offset in offsets:
-        (segment,) = (
-            each
-            for each in host.replica(broker_id).log.segments
-            if each.base_offset <= offset < each.end_offset
-        )
-        disk.flip(segment.path, disk.content(segment.path).index(b"%d:xxxx" % offset))
-
-
 def all_but(lost: int, count: int = RECORDS) -> list[int]:
     return [each for each in range(count) if each != lost]
-
-
-def accept(host: Host, topic: str | None = TOPIC, **options: Any) -> list[PendingLoss]:
-    """Call ``log.accept_loss``, and give the brokers time to act on it."""
-
-    accepted = host.cluster.run(AllMethods(host.client("admin")).accept_loss(topic, **options), node="admin")
-    host.loop.run_for(0.0 if options.get("dry_run") else 6.0)
-    return accepted
-
-
-def enable_setting(host: Host) -> None:
-    async def alter() -> None:
-        await Admin(host.client("admin")).alter_topic(TOPIC, config={"unclean_leader_election": True})
-
-    host.cluster.run(alter(), node="admin")
-    host.loop.run_for(1.0)
 
 
 @pytest.mark.quick_cases("25-False")

@@ -19,15 +19,16 @@ from raftlog.storage.verify import verify
 from simulator.environment.loop import ConditionTimeout
 from simulator.environment.page_cache import PAGE_BYTES
 from simulator.environment.sim_cluster import broker_name
-from simulator.faults.half_working import empty_caches, end_read_errors
+from simulator.faults.half_working import end_read_errors
 from tests.broker.archiving.archive_kit import Site
 from tests.broker.host_kit import TOPIC, Host
-from tests.broker.hosting.test_lost_everywhere import accept, enable_setting, spoil
-from tests.broker.hosting.test_only_replica import read_all
-from tests.broker.hosting.test_replica_repair import restart
-from tests.broker.hosting.test_unreadable_disks import problems, scrub
-from tests.broker.partitions.test_volume_repair import compacted
-from tests.broker.replication.test_reconfiguration import Moving
+from tests.broker.hosting.lost_everywhere_kit import accept, enable_setting, spoil
+from tests.broker.hosting.only_replica_kit import read_all
+from tests.broker.hosting.passing_read_errors_kit import acknowledge_all, fail_reads, flush, meet_fault
+from tests.broker.hosting.replica_repair_kit import restart
+from tests.broker.hosting.unreadable_disks_kit import problems, scrub
+from tests.broker.partitions.volume_repair_kit import compacted
+from tests.broker.replication.reconfiguration_kit import Moving
 
 RECORDS = 40
 LASTING_S = 40
@@ -53,27 +54,6 @@ def host(request: pytest.FixtureRequest) -> Iterator[Host]:
 alone = pytest.mark.parametrize("host", [1], indirect=True)
 
 
-def flush(host: Host) -> None:
-    for broker_id, broker in host.cluster.brokers.items():
-        host.cluster.run(broker.store.flush(), node=broker_name(broker_id))
-        empty_caches(host.cluster, broker_id)
-
-
-def fail_reads(host: Host, *broker_ids: int, segment: int = 0, page: int = 5) -> None:
-    """Make a page of a segment unreadable on these brokers, or on all. Page -1 is the last one."""
-    for broker_id in broker_ids or host.cluster.brokers:
-        found = host.replica(broker_id).log.segments[segment]
-        number = found.end_position // PAGE_BYTES if page < 0 else page
-        host.cluster.disks[broker_id].begin_read_errors(found.path, [number])
-
-
-def meet_fault(host: Host) -> None:
-    """Let a consumer wait at the unreadable records."""
-    with pytest.raises(ConditionTimeout):
-        host.cluster.run(host._consume("earliest", None), node="consumer", seconds=8.0)
-    host.loop.kill("consumer")
-
-
 def alter(host: Host, topic: str = TOPIC, **config: object) -> None:
     host.cluster.run(Admin(host.client("admin")).alter_topic(topic, config=config), node="admin")
 
@@ -83,18 +63,6 @@ def assert_whole(host: Host) -> None:
     assert read_all(host) == (list(range(host.count)), [])
     host.wait(lambda: not any(each.store.damage.needing_repair for each in host.cluster.brokers.values()))
     assert problems(host) == {}
-
-
-def acknowledge_all(host: Host) -> list[str]:
-    """Acknowledge the reports of losses, and return what they said."""
-
-    async def acknowledge() -> list[str]:
-        admin = Admin(host.client("admin"))
-        losses = (await admin.describe_cluster()).losses
-        await admin.acknowledge([each.id for each in losses])
-        return [each.what for each in losses]
-
-    return host.cluster.run(acknowledge(), node="admin")
 
 
 @pytest.mark.quick_cases("1")

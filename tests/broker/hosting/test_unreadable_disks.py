@@ -13,8 +13,9 @@ from raftlog.storage.verify import verify
 from simulator.environment.sim_cluster import broker_name
 from simulator.faults.half_working import empty_caches
 from tests.broker.host_kit import Host
-from tests.broker.hosting.test_replica_repair import RECORDS, check_all, filled, paths_of, restart
-from tests.broker.partitions.test_volume_repair import compacted
+from tests.broker.hosting.replica_repair_kit import RECORDS, check_all, filled, paths_of, restart
+from tests.broker.hosting.unreadable_disks_kit import problems, scrub
+from tests.broker.partitions.volume_repair_kit import compacted
 
 
 @pytest.fixture
@@ -25,25 +26,9 @@ def host() -> Iterator[Host]:
     made.close()
 
 
-def problems(host: Host) -> dict[str, str]:
-    async def check() -> dict[str, str]:
-        client = host.client("operator")
-        found = judge(*await Admin(client).survey(10.0)).problems
-        await client.close()
-        return {each.kind: str(each) for each in found if each.kind != "controller"}
-
-    return host.cluster.run(check(), node="operator")
-
-
 def damaged_paths(host: Host, broker_id: int) -> set[str]:
     disk = host.cluster.disks[broker_id].copy()
     return {each.path for each in host.cluster.run(verify(disk)).problems}
-
-
-def scrub(host: Host) -> None:
-    host.loop.leap(scrubber.INTERVAL_S)
-    host.wait(lambda: all(each.scrubber.age_s < 60 for each in host.cluster.brokers.values()))
-    host.loop.run_for(6.0)
 
 
 @pytest.mark.slow

@@ -6,14 +6,12 @@ import msgspec
 import pytest
 
 from raftlog.errors import NotLeader, RaftlogError, StorageFull
-from raftlog.net.connection import RpcConnection
-from raftlog.net.handshake import LocalIdentity
-from raftlog.net.rpc import BrokerStatusRequest, ReplicaRow
 from raftlog.raft.types import Role
 from raftlog.record.frame import FrameKind
 from raftlog.storage.manifest import load_manifest, store_manifest
-from simulator.environment.sim_cluster import PORT, broker_name
+from simulator.environment.sim_cluster import broker_name
 from tests.broker.host_kit import TOPIC, Host, prevent_repairs
+from tests.broker.replication.disk_health_kit import status
 
 
 def stall(host: Host, broker_id: int, seconds: float) -> None:
@@ -123,24 +121,6 @@ def test_a_full_disk_is_not_a_stall_and_reads_continue() -> None:
 
 
 # -- replicas out of service ---------------------------------------------------------------------------------
-
-
-def status(host: Host, broker_id: int) -> list[ReplicaRow]:
-    """Return the topic's replicas from the broker's response to BrokerStatus."""
-
-    async def ask() -> list[ReplicaRow]:
-        client = host.client("operator")
-        host_name, port = broker_name(broker_id), PORT
-        local = LocalIdentity(host.cluster.plan.cluster_id, "client", client_id="operator")
-        connection = await RpcConnection.open(
-            client.runtime, host_name, port, local, host.cluster.plan.secret, purpose="control", timeout=5.0
-        )
-        answer, _ = await connection.call(BrokerStatusRequest([TOPIC]), timeout=5.0)
-        connection.close()
-        await client.close()
-        return list(answer.replicas)
-
-    return host.cluster.run(ask(), node="operator")
 
 
 def check_out_of_service(host: Host, victim: int, what: str) -> None:

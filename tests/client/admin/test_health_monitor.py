@@ -11,7 +11,7 @@ from raftlog.telemetry import catalogue
 from raftlog.telemetry.problem_kinds import PROBLEM_KINDS
 from tests.client.admin.monitor_kit import problems_of, start_monitor, store
 from tests.client.group_kit import GROUP, TOPIC
-from tests.processing.workers.test_status import World
+from tests.processing.workers.status_kit import World
 
 
 @pytest.fixture

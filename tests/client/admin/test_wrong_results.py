@@ -22,7 +22,7 @@ from raftlog.state.partition import PartitionState
 from raftlog.telemetry import catalogue
 from tests.client.admin.monitor_kit import store
 from tests.client.group_kit import TOPIC
-from tests.processing.workers.test_status import World
+from tests.processing.workers.status_kit import World
 
 TABLES = "tables:5f1c09aa77b2=0-0"
 

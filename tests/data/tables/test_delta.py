@@ -9,19 +9,18 @@ from datetime import UTC, datetime
 from pathlib import Path
 from random import Random
 from typing import Any
-from uuid import uuid4
 
 import pyarrow as pa
 import pyarrow.parquet
 import pytest
 from deltalake import DeltaTable
 from deltalake.table import TableMerger
-from deltalake.transaction import AddAction
 
 from raftlog.data.tables.attempts import Attempts
 from raftlog.data.tables.delta import DeltaLog, Written
 from raftlog.data.tables.positions import Place
 from raftlog.errors import Busy, CommitInDoubt, ConfigError, StaleOffsets, TransactionAborted
+from tests.data.tables.delta_kit import numbers, written
 from tests.data.tables.table_kit import TOPIC_ID, Clock, changes, patient, step
 
 Commit = Callable[[], None]
@@ -53,23 +52,8 @@ def hooks(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
     return waiting
 
 
-def written(uri: str, numbers: range) -> Written:
-    files = []
-    if numbers:
-        name = f"{uuid4().hex}.parquet"
-        pyarrow.parquet.write_table(pa.table({"number": numbers}), f"{uri}/{name}")
-        size = Path(uri, name).stat().st_size
-        files.append(AddAction(name, size, {}, 0, True, "{}"))
-    return Written(files, str(DeltaTable(uri).metadata().id))
-
-
 def write(uri: str, start: int, end: int, group: str = "lake") -> None:
     DeltaLog(uri, None, patient()).append(written(uri, range(start, end)), step(start, end, group))
-
-
-def numbers(uri: str) -> list[int]:
-    found = [pyarrow.parquet.read_table(each)["number"].to_pylist() for each in DeltaTable(uri).file_uris()]
-    return sorted(number for each in found for number in each)
 
 
 def position(uri: str, group: str = "lake") -> int | None:

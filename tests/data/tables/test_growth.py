@@ -29,11 +29,11 @@ from raftlog.data.tables.positions import Place
 from raftlog.errors import ConfigError
 from raftlog.record.table_findings import parse_long_history
 from tests.data.tables import iceberg_kit
+from tests.data.tables.delta_kit import numbers as delta_numbers
+from tests.data.tables.delta_kit import written
 from tests.data.tables.iceberg_kit import NAME, make_catalog, numbers, position
 from tests.data.tables.local_kit import Feed, kinds
 from tests.data.tables.table_kit import TOPIC_ID, patient, step
-from tests.data.tables.test_delta import numbers as delta_numbers
-from tests.data.tables.test_delta import written
 
 
 @pytest.mark.parametrize("given", [0, -1, True, "soon", float("nan"), float("inf"), [1]])

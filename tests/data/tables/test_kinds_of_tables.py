@@ -20,17 +20,10 @@ from pyiceberg.catalog import load_catalog
 import raftlog
 from raftlog.errors import InvalidRecord
 from tests.archive import s3_servers
+from tests.data.tables.kinds_of_tables_kit import send
 from tests.data.tables.lake_kit import Lake
 
 pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.usefixtures("ray_data")]
-
-
-def send(log: raftlog.Log, topic: str, *records: tuple[Any, Any]) -> None:
-    """Send (key, value) pairs as JSON. A value of None is sent as a tombstone."""
-    log.create_topic(topic, partitions=2, exist_ok=True)
-    with log.producer() as producer:
-        for key, value in records:
-            producer.send(topic, value and json.dumps(value).encode(), key=json.dumps(key).encode())
 
 
 def run(log: raftlog.Log, topic: str, lake: Lake, schema: Any, reading: Any = None, **options: Any) -> None:

@@ -14,7 +14,10 @@ from raftlog.processing.pipelines.stages import plan_stages
 from raftlog.processing.state_table import StateFormat, window_results
 from raftlog.serde import string
 from raftlog.testing import ProcessDriver
-from tests.processing.stateful.test_state import StateWorld
+from tests.processing.aggregates.aggregates_kit import TIME, encoded, result, rows, values_of, world
+from tests.processing.stateful.state_kit import StateWorld
+
+__all__ = ["world"]
 
 ALL = {
     "records": agg.count(),
@@ -23,32 +26,6 @@ ALL = {
     "median": agg.quantile("x", 0.5),
 }
 SUM = windows.tumbling("1s", agg.sum("x"))
-TIME = EventTime("1s", "at")
-
-
-@pytest.fixture
-def world():
-    with StateWorld() as world:
-        yield world
-
-
-def encoded(at, x):
-    return json.dumps({"at": at, "x": x}).encode()
-
-
-def rows(values):
-    return [(b"k", encoded(1, x), 0) for x in values]
-
-
-def values_of(records):
-    return [json.loads(each.value)["value"] for each in records]
-
-
-def result(aggregates, values):
-    driver = ProcessDriver(windows.tumbling("1s", aggregates), event_time=TIME)
-    for x in values:
-        driver.send(encoded(1, x), b"k")
-    return values_of(driver.drain())[0]
 
 
 @pytest.mark.parametrize("early", [False, True])

@@ -1,6 +1,5 @@
 """Checks the rules that all aggregates follow. A new one is tested as soon as ``raftlog.agg`` has it."""
 
-import inspect
 import json
 import random
 import sys
@@ -13,16 +12,8 @@ from raftlog.processing.aggregates.aggregate_set import AggregateSet
 from raftlog.processing.aggregates.aggregates import BUILT_IN, result_of
 from raftlog.processing.windows.panes import stored_window
 from raftlog.testing import ProcessDriver
+from tests.processing.aggregates.every_aggregate_kit import EVERY
 
-
-def example_of(name):
-    """Return an aggregate of the field ``x``, with 0.5 for any further argument that it requires."""
-    function = getattr(agg, name)
-    _, *others = inspect.signature(function).parameters.values()
-    return function("x", *[0.5 for each in others if each.default is each.empty])
-
-
-EVERY = {name: example_of(name) for name in BUILT_IN}
 each_aggregate = pytest.mark.parametrize("name", EVERY)
 
 

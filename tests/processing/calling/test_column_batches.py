@@ -16,7 +16,7 @@ from raftlog import regroup
 from raftlog.errors import ConfigError, InvalidRecord, ProcessingFailed
 from raftlog.serde import json as json_serde
 from tests.client.transaction_kit import OTHER, TOPIC
-from tests.processing.workers.test_process_loop import GROUP, ProcessWorld
+from tests.processing.workers.process_loop_kit import GROUP, ProcessWorld
 
 pytestmark = pytest.mark.filterwarnings("ignore:::ray")
 

@@ -15,7 +15,7 @@ import raftlog
 from raftlog import EventTime, Output, State, serde, windows
 from raftlog.errors import ConfigError, InvalidRecord
 from raftlog.processing.pipelines.arguments import describe_work
-from tests.processing.stateful.test_state import StateWorld
+from tests.processing.stateful.state_kit import StateWorld
 
 
 class Order(pydantic.BaseModel):

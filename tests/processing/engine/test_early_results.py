@@ -10,7 +10,7 @@ from raftlog.errors import ConfigError
 from raftlog.processing.engine.call import StateCall
 from raftlog.processing.engine.early_results import early_items
 from raftlog.testing import ProcessDriver
-from tests.processing.aggregates.test_aggregate_properties import (
+from tests.processing.aggregates.aggregate_properties_kit import (
     ALL,
     SHAPES,
     Engine,
@@ -19,7 +19,7 @@ from tests.processing.aggregates.test_aggregate_properties import (
     window_of,
     without_shortcuts,
 )
-from tests.processing.stateful.test_state import StateWorld
+from tests.processing.stateful.state_kit import StateWorld
 
 KINDS = {
     "aggregates": ([ALL], {}),

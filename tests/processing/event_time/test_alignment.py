@@ -4,7 +4,7 @@ import pytest
 
 from raftlog import EventTime
 from raftlog.processing.stateful.peers import ADVANCING_S, Peers
-from tests.processing.stateful.test_state import StateWorld
+from tests.processing.stateful.state_kit import StateWorld
 
 pytestmark = pytest.mark.slow
 

@@ -14,12 +14,12 @@ from raftlog.processing.state.store import Store
 from raftlog.processing.stateful.topic import StateTopic
 from raftlog.state.metadata import MetadataState
 from raftlog.stateful import FOREVER
-from tests.processing.stateful.test_state import COUNT, ON_TIME, StateWorld, count
+from tests.processing.event_time.event_time_kit import DAY, at
+from tests.processing.stateful.state_kit import COUNT, ON_TIME, StateWorld, count
 
 FORWARD = EventTime(0, forward=True)
 UPSTREAM = EventTime("upstream")
 FIRST, SECOND = ("in", "middle", "first"), ("middle", "out", "second")
-DAY = 86_400_000
 
 
 @pytest.fixture
@@ -38,10 +38,6 @@ def stages():
 
 def regroup(_):
     return Output(b"", b"all")
-
-
-def at(*times, key=b"k"):
-    return [(key, b"", each) for each in times]
 
 
 # -- late records and failed windows -------------------------------------------------------------------------

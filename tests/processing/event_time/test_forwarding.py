@@ -15,7 +15,7 @@ from raftlog.processing.state.layout import Forwarded, InputProgress, Summary, f
 from raftlog.record.feature_levels import SUMMARY_LEVEL
 from raftlog.state.metadata import MetadataState
 from raftlog.stateful import FOREVER, NEVER
-from tests.processing.stateful.test_state import COUNT, ON_TIME, StateWorld
+from tests.processing.stateful.state_kit import COUNT, ON_TIME, StateWorld
 
 WORK = describe_work("in", "out", "g", lambda record: None, None, {"event_time": EventTime(0, forward=True)})
 

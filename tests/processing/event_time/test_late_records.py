@@ -7,8 +7,8 @@ import pytest
 from raftlog import EventTime, State, agg, joins, regroup, serde, windows
 from raftlog.errors import ProcessingFailed
 from raftlog.testing import ProcessDriver
-from tests.processing.event_time.test_event_time import at
-from tests.processing.stateful.test_state import COUNT, StateWorld
+from tests.processing.event_time.event_time_kit import at
+from tests.processing.stateful.state_kit import COUNT, StateWorld
 
 
 @pytest.fixture

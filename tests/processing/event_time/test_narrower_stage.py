@@ -5,7 +5,7 @@ import pytest
 
 from raftlog import EventTime, agg, regroup, windows
 from raftlog.processing.event_time.forwarding import Forwarder
-from tests.processing.stateful.test_state import StateWorld
+from tests.processing.stateful.state_kit import StateWorld
 
 pytestmark = pytest.mark.slow
 

@@ -10,31 +10,15 @@ from raftlog.processing.event_time.idleness import Observation, Sightings
 from raftlog.processing.pipelines.arguments import describe_work
 from raftlog.processing.stateful import ownership
 from raftlog.testing import ProcessDriver
-from tests.processing.event_time.test_event_time import DAY, at
-from tests.processing.stateful.test_state import COUNT, ON_TIME, StateWorld
+from tests.processing.event_time.event_time_kit import DAY, at
+from tests.processing.event_time.punctual_kit import IDLE, NAMED, counted, stop_broker, world
+from tests.processing.stateful.state_kit import COUNT, ON_TIME
+
+__all__ = ["world"]
 
 HOUR = DAY // 24
 YEAR = 365 * DAY
-IDLE = EventTime("1s", idle="5s")
-NAMED = windows.tumbling("1s", agg.count())
 REGROUPED = regroup("in"), "out", "g"
-
-
-@pytest.fixture
-def world():
-    with StateWorld(partitions=2) as world:
-        yield world
-
-
-def counted(world):
-    assert world.records("g.late") == []
-    return sum(each[3] for each in world.windows())
-
-
-def stop_broker(world, seconds):
-    world.cluster.kill_broker(0)
-    world.loop.run_for(seconds)
-    world.cluster.start_broker(0)
 
 
 # -- observed silence ----------------------------------------------------------------------------------------

@@ -18,8 +18,8 @@ from raftlog.errors import RaftlogError, StateMismatch
 from raftlog.processing.pipelines.stages import plan_stages
 from raftlog.processing.sources.task_source import source_for
 from raftlog.processing.state.layout import PROGRESS_KEY
-from tests.processing.pipelines.test_regroup_properties import SETTINGS, rows_of_duckdb
-from tests.processing.stateful.test_state import StateWorld
+from tests.processing.pipelines.regroup_properties_kit import SETTINGS, rows_of_duckdb
+from tests.processing.stateful.state_kit import StateWorld
 
 MINUTE, MINUTES = 60_000, 300
 WINDOW = windows.tumbling("1m", agg.sum("v"))

@@ -10,8 +10,8 @@ from raftlog.processing.pipelines.stages import plan_stages
 from raftlog.processing.state.layout import forwarded_in
 from raftlog.state.metadata import MetadataState
 from raftlog.testing import ProcessDriver
-from tests.processing.event_time.test_event_time import DAY, at
-from tests.processing.stateful.test_state import COUNT, StateWorld
+from tests.processing.event_time.event_time_kit import DAY, at
+from tests.processing.stateful.state_kit import COUNT, StateWorld
 
 HOUR = DAY // 24
 START = 19_000 * DAY

@@ -11,7 +11,7 @@ import pytest
 from raftlog import RetryLater, regroup
 from raftlog.errors import ProcessingFailed
 from raftlog.processing.failures.evidence import Findings
-from tests.processing.failures.test_failures import MODES, Pipeline, cases
+from tests.processing.failures.failures_kit import MODES, Pipeline, cases
 
 
 def broken(mode, kind="raises", count=30):

@@ -10,35 +10,13 @@ import pytest
 from raftlog import EventTime, Output, State, joins, windows
 from raftlog.processing.failures.evidence import LONE_RECORDS_MAX, NETWORK_WAIT_S
 from tests.client.group_kit import TOPIC
-from tests.processing.failures.test_failures import MODES
-from tests.processing.stateful.test_state import StateWorld
-from tests.processing.workers.test_status import World as StatusWorld
+from tests.processing.failures.evidence_kit import World
+from tests.processing.failures.failures_kit import MODES
+from tests.processing.workers.status_kit import World as StatusWorld
 
 JSON = {"value_deserializer": json.loads}
 JOINED = ["in", "right"], "out", "g"
 ON_TIME = EventTime(0)
-
-
-class World(StateWorld):
-    def numbers(self, numbers, topic="in", bad=(), bad_value=b"<html>"):
-        """Write records whose keys and values are these numbers, with the current time."""
-        now = self.loop.wall_ms()
-        self.write(((b"%d" % n, bad_value if n in bad else b"%d" % n, now) for n in numbers), topic)
-
-    def keys(self, topic="out"):
-        exists = topic in self.ask(lambda log: log.topics())
-        return sorted(int(each.key) for each in self.records(topic)) if exists else []
-
-    def down_for(self, seconds, error=ConnectionRefusedError):
-        """Return a function that raises for this long, and then returns an output."""
-        until = self.loop.time() + seconds
-
-        def serve(*_):
-            if self.loop.time() < until:
-                raise error
-            return b"served"
-
-        return serve
 
 
 @pytest.fixture

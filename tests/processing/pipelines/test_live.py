@@ -8,8 +8,8 @@ import pytest
 from raftlog import EventTime, agg, joins, regroup, windows
 from raftlog.processing.event_time import idleness
 from raftlog.processing.pipelines.stages import plan_stages
-from tests.processing.event_time.test_punctual import counted, stop_broker, world
-from tests.processing.stateful.test_state import StateWorld
+from tests.processing.event_time.punctual_kit import counted, stop_broker, world
+from tests.processing.stateful.state_kit import StateWorld
 
 __all__ = ["world"]
 

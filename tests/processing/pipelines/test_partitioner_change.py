@@ -8,7 +8,7 @@ from raftlog import State, regroup
 from raftlog.errors import StateMismatch
 from raftlog.processing.pipelines.reshaping import preview_pipeline
 from raftlog.processing.pipelines.stages import plan_stages
-from tests.processing.growth.test_growth import INTERNAL, KEYS, GrowthWorld, collect
+from tests.processing.growth.growth_kit import INTERNAL, KEYS, GrowthWorld, collect
 
 pytestmark = pytest.mark.slow
 

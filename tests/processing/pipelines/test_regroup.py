@@ -19,39 +19,13 @@ from raftlog.errors import ConfigError, GroupNotEmpty, ProcessingFailed, StateMi
 from raftlog.processing.pipelines.stages import plan_stages
 from raftlog.testing import ProcessDriver
 from tests.client.admin.health_kit import found_by
-from tests.processing.stateful.test_state import COUNT, ON_TIME, StateWorld, count
+from tests.processing.pipelines.regroup_kit import BY_VALUE, NAMES, World, by_value, pair
+from tests.processing.stateful.state_kit import COUNT, ON_TIME, count
 
 HOUR = 3_600_000
 
 
-def by_value(record: Record) -> Output:
-    return Output(record.value, record.value)
-
-
-def pair(left: Record, right: Record | None) -> bytes:
-    return left.value + b"+" + (b"none" if right is None else right.value)
-
-
-BY_VALUE = regroup("in", by_value)
-NAMES = BY_VALUE, "out", "g"
 AS_OF = joins.as_of(pair, how="left")
-
-
-class World(StateWorld):
-    def create(self, name: str, partitions: int = 1) -> None:
-        self.ask(lambda log: log.create_topic(name, partitions))
-
-    def topics(self) -> list[str]:
-        return self.ask(lambda log: log.topics())
-
-    def describe(self, group: str = "g") -> Any:
-        return self.ask(lambda log: log.describe_group(group))
-
-    def now_ms(self) -> int:
-        async def read(log: Any) -> int:
-            return log._connected().runtime.wall_ms()
-
-        return self.ask(read)
 
 
 @pytest.fixture

@@ -8,8 +8,8 @@ import pytest
 from raftlog import Output, Record, State, agg, regroup, serde, windows
 from raftlog.errors import ConfigError, InvalidField, ProcessingFailed
 from raftlog.processing.pipelines.stages import plan_stages
-from tests.processing.aggregates.test_aggregates import world
-from tests.processing.stateful.test_state import COUNT, ON_TIME, count
+from tests.processing.aggregates.aggregates_kit import world
+from tests.processing.stateful.state_kit import COUNT, ON_TIME, count
 
 __all__ = ["world"]
 

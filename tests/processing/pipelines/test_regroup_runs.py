@@ -10,8 +10,8 @@ from raftlog import EventTime, regroup, serde
 from raftlog.processing.calling.output_check import OutputCheck
 from raftlog.processing.engine import copying, function
 from raftlog.processing.workers import sending
-from tests.processing.aggregates.test_aggregate_properties import seeds
-from tests.processing.stateful.test_state import COUNT, ON_TIME, StateWorld
+from tests.processing.aggregates.aggregate_properties_kit import seeds
+from tests.processing.stateful.state_kit import COUNT, ON_TIME, StateWorld
 
 START = 10**12
 PAGES = [["/", "é", ""], [7, -1, 2**70], ["7", 7, True, 1]]

@@ -25,8 +25,8 @@ from raftlog.processing.pipelines.stages import plan_stages
 from raftlog.processing.workers import pipeline
 from raftlog.processing.workers.gating import loop_id_of
 from tests.client.admin.health_kit import found_by
-from tests.processing.pipelines.test_regroup import BY_VALUE, NAMES, World, by_value
-from tests.processing.stateful.test_state import COUNT, ON_TIME
+from tests.processing.pipelines.regroup_kit import BY_VALUE, NAMES, World, by_value
+from tests.processing.stateful.state_kit import COUNT, ON_TIME
 
 
 @pytest.fixture

@@ -12,8 +12,9 @@ from raftlog.client.work.retries import retry_topic_for
 from raftlog.processing.failures import failure_report
 from raftlog.processing.pipelines.arguments import describe_work
 from raftlog.processing.workers.meter import measure_backlog
-from tests.processing.failures.test_failures import MODES, Pipeline, cases
-from tests.processing.stateful.test_state import StateWorld
+from tests.processing.failures.failures_kit import MODES, Pipeline, cases
+from tests.processing.sources.retries_kit import echo, numbers
+from tests.processing.stateful.state_kit import StateWorld
 
 RETRIES = "raftlog.retry.g.in"
 
@@ -24,14 +25,6 @@ def retry(world, topic="in", letters="all", **options):
 
 def listed(world, topic="in", **options):
     return world.ask(lambda log: log.dead_letters(topic, **options))
-
-
-def numbers(world, topic="out"):
-    return sorted(int(each.split()[0]) for each in world.values(topic))
-
-
-def echo(record, state=None):
-    return record.value
 
 
 def broken(record, state=None):

@@ -16,7 +16,7 @@ from raftlog.record import worker_status
 from raftlog.state.metadata import MetadataState
 from raftlog.telemetry import catalogue
 from tests.client.group_kit import GROUP, TOPIC
-from tests.processing.workers.test_status import World, copy
+from tests.processing.workers.status_kit import World, copy
 
 MODES = pytest.mark.parametrize(
     "settings",

@@ -5,9 +5,9 @@ import pytest
 from raftlog import agg, joins, windows
 from raftlog.client.admin.health.wrong_results import unmatched_inputs
 from tests.client.admin.health_kit import found_by
-from tests.processing.aggregates.test_aggregates import TIME, encoded, rows, world
-from tests.processing.pipelines.test_regroup import pair
-from tests.processing.stateful.test_state import ON_TIME, StateWorld
+from tests.processing.aggregates.aggregates_kit import TIME, encoded, rows, world
+from tests.processing.pipelines.regroup_kit import pair
+from tests.processing.stateful.state_kit import ON_TIME, StateWorld
 
 __all__ = ["world"]
 

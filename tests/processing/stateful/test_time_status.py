@@ -9,8 +9,8 @@ from raftlog.errors import ConfigError
 from raftlog.record.time_status import RECENT_S, LateRecords, PartitionTime, TimeStatus
 from raftlog.telemetry import catalogue
 from tests.client.group_kit import GROUP, TOPIC
-from tests.processing.stateful.test_state import COUNT, ON_TIME, write
-from tests.processing.workers.test_status import World
+from tests.processing.stateful.state_kit import COUNT, ON_TIME, write
+from tests.processing.workers.status_kit import World
 
 
 @pytest.fixture

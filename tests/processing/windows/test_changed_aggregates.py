@@ -10,9 +10,9 @@ from raftlog import EventTime, agg, windows
 from raftlog.errors import ProcessingFailed, StateMismatch
 from raftlog.processing.state_table import StateFormat
 from raftlog.processing.windows.aggregate_change import AggregateChange
-from tests.processing.aggregates.test_aggregate_properties import seeds
-from tests.processing.aggregates.test_aggregates import TIME, encoded, rows, values_of, world
-from tests.processing.stateful.test_state import StateWorld
+from tests.processing.aggregates.aggregate_properties_kit import seeds
+from tests.processing.aggregates.aggregates_kit import TIME, encoded, rows, values_of, world
+from tests.processing.stateful.state_kit import StateWorld
 
 __all__ = ["world"]
 

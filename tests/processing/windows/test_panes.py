@@ -15,7 +15,7 @@ from raftlog.processing.state_table import StateFormat
 from raftlog.processing.windows.aggregate_change import AggregateChange
 from raftlog.state.metadata import MetadataState
 from raftlog.testing import ProcessDriver
-from tests.processing.aggregates.test_aggregate_properties import (
+from tests.processing.aggregates.aggregate_properties_kit import (
     ALL,
     Engine,
     check_with_duckdb,
@@ -24,8 +24,8 @@ from tests.processing.aggregates.test_aggregate_properties import (
     seeds,
     window_of,
 )
-from tests.processing.aggregates.test_every_aggregate import EVERY
-from tests.processing.stateful.test_state import StateWorld
+from tests.processing.aggregates.every_aggregate_kit import EVERY
+from tests.processing.stateful.state_kit import StateWorld
 
 SHAPES = [(800, 100, 0), (1500, 100, 30), (33_000, 500, 0)]
 MERGED = {name: each for name, each in EVERY.items() if name != "distinct"}

@@ -16,8 +16,8 @@ from raftlog.errors import TransactionAborted
 from raftlog.processing import transaction_budget
 from raftlog.processing.sources import crash_counts
 from raftlog.processing.workers.process_loop import ProcessLoop
-from tests.processing.stateful.test_state import StateWorld
-from tests.processing.workers.test_process_loop import STEPS
+from tests.processing.stateful.state_kit import StateWorld
+from tests.processing.workers.process_loop_kit import STEPS
 
 BATCH = 5
 NUMBERS = [str(number) for number in range(120)]

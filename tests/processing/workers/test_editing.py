@@ -21,7 +21,7 @@ from raftlog.processing.workers import outcome
 from raftlog.processing.workers.registry import _fingerprint
 from raftlog.testing import LocalCluster
 from tests.client.transaction_kit import OTHER, TOPIC
-from tests.processing.workers.test_process_loop import GROUP, ProcessWorld, upper
+from tests.processing.workers.process_loop_kit import GROUP, ProcessWorld, upper
 from tests.ray.waiting import PATIENCE_S, until
 
 WARNING = "already running that group with other code"

@@ -13,8 +13,8 @@ from raftlog import Output, Record, State, aio
 from raftlog.client.producer.transaction_manager import TransactionManager
 from raftlog.errors import TransactionAborted
 from tests.client.transaction_kit import OTHER, TOPIC
-from tests.processing.stateful.test_state import StateWorld
-from tests.processing.workers.test_process_loop import GROUP, STEPS, ProcessWorld, expected, upper
+from tests.processing.stateful.state_kit import StateWorld
+from tests.processing.workers.process_loop_kit import GROUP, STEPS, ProcessWorld, expected, upper
 
 
 class Watched:

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from raftlog.processing.failures.network_errors import is_network_failure
-from tests.processing.failures.test_evidence import World
+from tests.processing.failures.evidence_kit import World
 
 
 class ServiceError(Exception):

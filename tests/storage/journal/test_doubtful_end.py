@@ -14,8 +14,8 @@ from raftlog.storage.journal.scan import scan_journal
 from raftlog.storage.manifest import load_manifest
 from raftlog.storage.store import BrokerStore
 from simulator.environment.disk import CrashMode, SimDisk
+from tests.storage.flush_interval_kit import CALM
 from tests.storage.storage_kit import DISK_ID, Writer, append, grow, run, spec, submit
-from tests.storage.test_flush_interval import CALM
 
 
 async def synced(random: Random | None = None) -> tuple[SimDisk, str, int, int]:

@@ -1,0 +1,21 @@
+"""Helpers that test_forced_recovery.py shares with other tests."""
+
+from __future__ import annotations
+
+from raftlog.broker.bootstrap.forced_recovery import examine, force_recovery
+from raftlog.broker.bootstrap.loss_assessment import LossAssessment
+from tests.broker.host_kit import Host
+
+
+def recover(host: Host) -> LossAssessment:
+    disks = host.cluster.disks
+
+    async def work() -> LossAssessment:
+        stores, by_broker, loss = await examine({str(broker_id): disk for broker_id, disk in disks.items()})
+        await force_recovery(loss, stores, by_broker, 0, lambda _: None)
+        return loss
+
+    loss = host.cluster.run(work(), node="recover")
+    for broker_id, disk in list(disks.items()):
+        disks[broker_id] = disk.kill()
+    return loss

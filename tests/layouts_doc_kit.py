@@ -1,0 +1,81 @@
+"""Helpers that test_layouts_doc.py shares with other tests."""
+
+from __future__ import annotations
+
+import typing
+from collections.abc import Iterator
+from typing import Any, Final
+
+import msgspec
+
+from raftlog.archive import cuts, log_salvage, point_settings
+from raftlog.state import groups, metadata_commands, partition, transactions
+from raftlog.state.command import CommandCodec
+from raftlog.storage import identity, manifest, scrubber, snapshot_file
+from raftlog.storage.repair import missing_records
+from raftlog.storage.segments import index
+
+MACHINES: Final[dict[str, tuple[Any, CommandCodec[Any], tuple[str, ...]]]] = {
+    "Metadata": (
+        metadata_commands,
+        metadata_commands.CODEC,
+        (
+            "_Snapshot",
+            "_SecuredSnapshot",
+            "_ArchivedSnapshot",
+            "_GroupedSnapshot",
+            "_GapsSnapshot",
+            "_DeploymentsSnapshot",
+            "_LossesSnapshot",
+            "_KnownLossesSnapshot",
+        ),
+    ),
+    "Partitions": (
+        partition,
+        partition._codec,
+        (
+            "_Snapshot",
+            "_CompactedSnapshot",
+            "_QueuesSnapshot",
+            "_ResultsSnapshot",
+            "_SchedulesSnapshot",
+            "_QueueDetailsSnapshot",
+            "_RemovedTombstonesSnapshot",
+        ),
+    ),
+    "Consumer groups": (
+        groups,
+        groups.CODEC,
+        ("_Snapshot", "_ClassicSnapshot", "_MixedSnapshot", "_KeptSnapshot"),
+    ),
+    "Transactional ids": (
+        transactions,
+        transactions._codec,
+        ("_Snapshot", "_OnceSnapshot", "_PackedSnapshot"),
+    ),
+}
+"""Maps each section title to the state machine's command module, its codec, and its snapshot layouts (oldest
+version first).
+"""
+FILES: Final[dict[str, tuple[Any, type]]] = {
+    "IDENTITY": (identity, identity.Identity),
+    "MANIFEST": (manifest, manifest.Manifest),
+    "MISSING": (missing_records, missing_records._Missing),
+    "SCRUB": (scrubber, scrubber._Progress),
+    "`.snap`": (snapshot_file, snapshot_file.LogSnapshot),
+    "`.idx`, first part": (index, index.SegmentSummary),
+    "a cut": (cuts, cuts.Cut),
+    "`points/policy`": (point_settings, point_settings.Policy),
+    "the spare copy of the metadata": (log_salvage, log_salvage.SpareMetadata),
+}
+
+
+def fields(cls: type) -> Iterator[tuple[str, Any, Any]]:
+    """Yield the name, type and default of each field."""
+    if issubclass(cls, msgspec.Struct):
+        for each in msgspec.structs.fields(cls):
+            made = each.default_factory
+            yield each.name, each.type, each.default if made is msgspec.NODEFAULT else made()
+    else:  # a NamedTuple
+        for name, kind in typing.get_type_hints(cls).items():
+            yield name, kind, msgspec.NODEFAULT

@@ -1,0 +1,29 @@
+"""Helpers that test_foreign_compression.py shares with other tests."""
+
+from __future__ import annotations
+
+import gzip
+
+import cramjam
+from aiokafka.codec import gzip_encode, snappy_encode
+
+from raftlog.record.batch import BATCH_HEADER_BYTES, Compression, UnsealedBatch
+from raftlog.record.codec import encode_batch
+
+VALUES = [b"value %d" % number * 20 for number in range(3_000)]
+"""The values are large enough to need several blocks in xerial's snappy framing."""
+FOREIGN = {
+    "gzip": (Compression.GZIP, gzip_encode),
+    "gzip with a file name": (Compression.GZIP, lambda plain: gzip.compress(plain, mtime=5)),
+    "snappy, framed": (Compression.SNAPPY, snappy_encode),
+    "snappy": (Compression.SNAPPY, lambda plain: bytes(cramjam.snappy.compress_raw(plain))),
+}
+
+
+def foreign(name: str, values: list[bytes] = VALUES) -> bytes:
+    """Return a batch that is compressed as another client would compress it."""
+    kind, encode = FOREIGN[name]
+    plain = encode_batch(values, None, 1_000)
+    return b"".join(
+        UnsealedBatch((encode(plain[BATCH_HEADER_BYTES:]),), kind, len(values), 1_000, 1_000).seal()
+    )

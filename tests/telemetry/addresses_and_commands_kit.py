@@ -1,0 +1,11 @@
+"""Helpers that test_addresses_and_commands.py shares with other tests."""
+
+from __future__ import annotations
+
+import subprocess
+
+
+def split_by_bash(words: str) -> list[str]:
+    """Return the arguments into which bash expands this text."""
+    command = ["bash", "-c", f"printf '%s\\0' {words}"]
+    return subprocess.check_output(command, env={"LC_ALL": "C.UTF-8"}).decode().split("\0")[:-1]
