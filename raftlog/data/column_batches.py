@@ -12,7 +12,6 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-import pandas as pd
 import pyarrow.compute as pc
 from ray.data.block import BlockAccessor
 
@@ -30,6 +29,7 @@ from raftlog.data.typed import TypedValues, plain_column, values_of
 from raftlog.errors import ConfigError
 from raftlog.record.arrow import pa
 from raftlog.record.columns import SCHEMA, columns_of, table_of
+from raftlog.record.encoding import is_data_frame
 from raftlog.schemas.framing import without_ids
 from raftlog.schemas.inferring import schema_for
 from raftlog.schemas.schema_arguments import schema_of
@@ -143,7 +143,7 @@ def _as_table(returned: Any) -> pa.Table:
     """Convert a batch, or the batches that a generator yields, to one table."""
     tables = []
     for part in returned if isinstance(returned, Iterator) else [returned]:
-        if not isinstance(part, Mapping | pd.DataFrame | pa.Table | pa.RecordBatch):
+        if not (isinstance(part, Mapping | pa.Table | pa.RecordBatch) or _is_pandas(part)):
             raise ConfigError(
                 f"a value of type {type(part).__name__}, but with batch_format it must return columns: a "
                 "dict of arrays or lists, a pandas.DataFrame or a pyarrow.Table"
@@ -156,9 +156,13 @@ def _as_table(returned: Any) -> pa.Table:
     return pa.concat_tables(tables, promote_options="permissive") if tables else pa.table({})
 
 
+def _is_pandas(returned: object) -> bool:
+    return is_data_frame(returned) and hasattr(returned, "index")  # a DataFrame of Polars has no index
+
+
 def _is_reordered(returned: Any, rows: pa.Table, given: pa.Table) -> bool:
     """Return whether a DataFrame's index, or a column that the function has kept, is in another order."""
-    if isinstance(returned, pd.DataFrame):
+    if _is_pandas(returned):
         positions = list(range(len(rows)))
         if {*returned.index} == {*positions} and list(returned.index) != positions:
             return True
