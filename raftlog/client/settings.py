@@ -223,7 +223,8 @@ class ProcessSettings(TypedDict, total=False):
     - batch_bytes = ...: A batch stops waiting for more records once its values total this many bytes. With
       ``batch_size``, the default is 64 MiB. If nothing else determines the value, it is 1048576.
     - batch_ms = 5: How long a batch that is not full waits for more records. A window without early results,
-      and a ``regroup`` without ``fn`` before it, wait for 250 ms unless you set a lower value.
+      and a ``regroup`` without ``fn`` before it, wait for 250 ms unless you set a lower value. A join, and a
+      window with ``early="batch"``, wait for 50 ms.
     - transaction_timeout_ms = 15000: The transaction timeout. A transaction is open only while its results
       are being written. If a worker dies during that time, readers of the topic wait for this long, unless a
       worker with the same ``transactional_id`` replaces it.
