@@ -22,7 +22,6 @@ from raftlog.client.cluster.metadata_cache import PartitionView
 from raftlog.client.consumer.offsets import UNKNOWN_TERM
 from raftlog.errors import CorruptBatch, CorruptFrame
 from raftlog.record.batch import BatchHeader
-from raftlog.record.codec import decode_batch
 from raftlog.record.control import is_aborted
 from raftlog.record.frame import FRAME_HEADER_BYTES, FrameHeader, FrameKind, iter_frames
 from raftlog.record.types import TopicPartition
@@ -290,13 +289,13 @@ class AssignedPartition:
             end = min(end, self.index_of(self.stop_offset))
         return max(end - self.cursor, 0)
 
-    def use_decoder(self, decode: Decoder) -> bool:
-        """Decode the remaining records again if they are columns, and ``decode`` would produce a list. Return
+    def use_decoder(self, decode: Decoder, *, needs_list: bool) -> bool:
+        """Decode the remaining records again if they are columns, and the caller needs a list. Return
         False if no record remains.
         """
         if self.cursor >= len(self.decoded):
             return False
-        if decode is decode_batch and not isinstance(self.decoded, list):
+        if needs_list and not isinstance(self.decoded, list):
             decoded = [record for each in self._batches for record in decode(each, *self.name, check=False)]
             self.decoded = decoded[len(decoded) - len(self.decoded) :]
         return True

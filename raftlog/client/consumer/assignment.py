@@ -285,7 +285,9 @@ class Assignment:
                 self._moved[each] = None
             before = each.buffer.taken_bytes
             try:
-                found = each.use_decoder(decode) or each.decode_next(decode, join)
+                found = each.use_decoder(decode, needs_list=decode is decode_batch) or each.decode_next(
+                    decode, join
+                )
             except RaftlogError as error:
                 each.jump(each.position, last_term=each.position_term, error=error)
                 found = False

@@ -374,7 +374,7 @@ class ConsumerCore:
             raise Closed("the consumer is closed")
         assignment_state.undo = {}
         found = assignment_state.current.available() > 0 and assignment_state.current.use_decoder(
-            decode_batch
+            decode_batch, needs_list=True
         )
         assignment_state.enqueue_updated_partitions()
         for _ in range(0 if found else len(assignment_state.round_robin)):
