@@ -23,9 +23,11 @@ SHRINK_RUNS_MAX: Final = 40
 CPU_SECONDS_MAX: Final = 120.0
 """The CPU time limit, which ends a run that loops forever within a single callback. A run normally takes 2 to
 20 seconds for every 15 brokers."""
-TOTAL_LOSS_CPU_FACTOR: Final = 4
+LONG_RUN_CPU_FACTOR: Final = 4
 """Runs with a total loss get this multiple of the limit. Their clients commit transactions without a pause,
-so a cluster with fast disks does much more work in the same virtual time."""
+so a cluster with fast disks does much more work in the same virtual time. Runs with processors get it too,
+because they may take six virtual minutes to drain.
+"""
 
 
 class CpuTimeExceeded(KeyboardInterrupt):
@@ -97,7 +99,8 @@ def run_once(profile: Profile) -> Result:
     result = Result(profile)
     begin = time.process_time()
     workload = Workload(profile)
-    factor = max(TOTAL_LOSS_CPU_FACTOR if profile.total_loss else 1, profile.brokers // 15)
+    is_long = profile.total_loss or profile.processors is not None
+    factor = max(LONG_RUN_CPU_FACTOR if is_long else 1, profile.brokers // 15)
     _run_and_judge(result, workload.run, CPU_SECONDS_MAX * factor)
     cluster = workload.cluster
     for broker_id in sorted(cluster.brokers):

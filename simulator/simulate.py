@@ -254,7 +254,7 @@ exit codes:
   2  wrong arguments, or a package is missing
   3  crash: an unexpected error
   4  liveness: a quorum made no progress, a cluster without faults held elections, or a run did not end in
-     time (virtual, or 120 seconds of CPU time; more for large clusters and total losses)
+     time (virtual, or 120 seconds of CPU time; more for large clusters, total losses and processors)
   5  correctness: a guarantee or an invariant is broken
   6  some kind of fault or event never happened in 50 or more seeds, or a seed did not repeat its run
   7  a planted bug was not found, or a run without it fails, too
