@@ -5,6 +5,7 @@
             [clojure.java.io :as io]
             [clojure.string :as string]
             [elle.viz]
+            [jepsen.checker :as checker]
             [jepsen.core :as jepsen]
             [jepsen.generator :as gen]
             [jepsen.redpanda.client :as client]
@@ -12,7 +13,8 @@
             [jepsen.tests :as tests]
             [jepsen.tests.kafka :as kafka]
             [judge.planted :as planted]
-            [judge.records :as records]))
+            [judge.records :as records]
+            [judge.results :as results]))
 
 (def last-read-s
   "The time limit for the final reads. They use all of it if they wait for an offset of a transaction whose
@@ -60,6 +62,13 @@
         (.createNewFile (io/file "begun")))
       (until-healed (gen/update generator test context event)))))
 
+(defn- with-short-results
+  "Wraps a checker, so that Jepsen can print its results quickly even if there are many anomalies."
+  [wrapped]
+  (reify checker/Checker
+    (check [_ test history options]
+      (results/shorten (checker/check wrapped test history options)))))
+
 (defn- describe-test [{:strs [nodes rate transactions subscribe]}]
   (let [chosen    (assoc choices :txn? transactions, :sub-via #{(if subscribe :subscribe :assign)})
         workload  (queue/workload chosen)
@@ -67,9 +76,10 @@
         last-read (gen/filter #(not= :debug-topic-partitions (:f %)) (:final-generator workload))]
     (merge tests/noop-test
            chosen
-           (select-keys workload [:client :checker])
            {:name      "raftlog"
             :nodes     nodes
+            :client    (:client workload)
+            :checker   (with-short-results (:checker workload))
             :generator (gen/clients
                          (gen/phases (until-healed (gen/stagger (/ rate) (:generator workload)))
                                      (gen/time-limit last-read-s last-read)))})))
@@ -89,10 +99,7 @@
   (let [ops     (into [] (:history test))
         ends    (frequencies (map :type (filter records/ended? ops)))
         bad     (set (:bad-error-types results))
-        times   (fn [anomaly]
-                  (let [seen (results anomaly)]
-                    (or (:count seen) (apply + (vals (:unseen seen))))))
-        counted #(zipmap % (map times %))]
+        counted (partial results/counts results)]
     {:valid     (string/replace (str (:valid? results)) ":" "")
      :ok        (ends :ok 0)
      :failed    (ends :fail 0)
