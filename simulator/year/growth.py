@@ -59,9 +59,7 @@ MAY_GROW: Final = (
         for what in ("RaftLog._run_*", "Segment.terms")
     ),
     *(
-        MayGrow(
-            what, "A run with few workloads does not fill the 40 expired ids.", "__transactions", limit=40
-        )
+        MayGrow(what, "A run with few workloads keeps up to 40 expired ids.", "__transactions", limit=40)
         for what in ("TransactionsState.transactions", "Ended")
     ),
     MayGrow(

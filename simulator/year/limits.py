@@ -6,7 +6,7 @@ changed.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Final
 from unittest.mock import patch
@@ -53,8 +53,12 @@ _CONSTANTS: Final = (
 
 
 @contextmanager
-def small_limits(*, has_all_workloads: bool) -> Iterator[None]:
-    """Within the block, reduce the limits that no setting controls."""
+def small_limits(only: Collection[str]) -> Iterator[None]:
+    """Within the block, reduce the limits that no setting controls.
+
+    Args:
+        only: The names of the selected workloads. It is empty if all workloads run.
+    """
     usual_spec = metadata_replica.metadata_spec
 
     def small_spec(members: Sequence[tuple[int, int]], own: int) -> ReplicaSpec:
@@ -63,6 +67,6 @@ def small_limits(*, has_all_workloads: bool) -> Iterator[None]:
     # A suspended program can continue only if the brokers still have its expired transactional id. The limit
     # must therefore cover the suspended programs, and the ids that other programs abandon in the meantime. A
     # run with few workloads needs a lower limit, or its ids would seem to grow throughout the year.
-    expired_ids = (transaction_replica, "EXPIRED_IDS_KEPT", 80 if has_all_workloads else 40)
+    expired_ids = (transaction_replica, "EXPIRED_IDS_KEPT", min(6 * len(only), 40) if only else 80)
     with hurried((*_CONSTANTS, expired_ids)), patch.object(metadata_replica, "metadata_spec", small_spec):
         yield

@@ -72,7 +72,7 @@ class Year:
         with ExitStack() as stack:
             # A queue worker would otherwise take over the signal handlers of the simulator's own process.
             stack.enter_context(patch.object(aio_work, "stopped_by_signals", nullcontext))
-            stack.enter_context(small_limits(has_all_workloads=not self._profile.workloads))
+            stack.enter_context(small_limits(self._profile.workloads))
             site.bootstrap()
             for workload in self._workloads:
                 workload.set_up(stack)
