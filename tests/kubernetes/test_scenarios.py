@@ -3,15 +3,11 @@
 After each ``step``, the cluster must become healthy without further help, and must have every acknowledged
 record once. Unless the step has an outage, no write may fail either. A scenario reuses the installation of
 the one before it, but can also run alone.
-
-After a power cut of Redis's node, the step itself deletes the head's pod, as the manual tells users to.
 """
 
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
-from contextlib import contextmanager
 
 import pytest
 
@@ -160,7 +156,7 @@ def test_redis_loses_power(installed, outcome):
         kubectl("delete", "pod", "raftlog-redis-0")
         assert until("a new Redis is ready", node_with_redis) == node
         kubectl("uncordon", *others)
-    with step(f"{node} loses power and {outcome}, and the head's pod is deleted"):
+    with step(f"{node} loses power and {outcome}"):
         if outcome == "returns":
             power_cycle(node)
         else:
@@ -168,6 +164,17 @@ def test_redis_loses_power(installed, outcome):
     if outcome == "is deleted":
         machines.set_power(node, is_on=True)
         until(f"{node} has joined again", lambda: node in ready_nodes())
+
+
+def test_redis_hangs_without_a_restart_of_the_head(installed):
+    head = head_pod().name
+    restarts = ("get", "pod", head, "--output=jsonpath={.status.containerStatuses[0].restartCount}")
+    before = kubectl(*restarts)
+    with step("Redis does not respond for 90 seconds"):
+        pause = 'export REDISCLI_AUTH="$REDIS_PASSWORD"; redis-cli client pause 90000 && redis-cli ping'
+        assert kubectl("exec", "raftlog-redis-0", "--", "sh", "-c", pause).split() == ["OK", "PONG"]
+    assert "raftlog cannot check Redis" in kubectl("logs", head, "--since=5m")
+    assert kubectl(*restarts) == before
 
 
 def test_7_an_autoscaled_pool(installed):
@@ -274,31 +281,16 @@ def cut_power(node: str) -> None:
 
 
 def power_cycle(node: str) -> None:
-    with new_head_if_redis_was_on(node):
-        cut_power(node)
-        machines.set_power(node, is_on=True)
-        until(f"{node} is ready", lambda: node in ready_nodes())
+    cut_power(node)
+    machines.set_power(node, is_on=True)
+    until(f"{node} is ready", lambda: node in ready_nodes())
 
 
 def lose_node(node: str, *, with_claim: str | None = None) -> None:
-    with new_head_if_redis_was_on(node):
-        cut_power(node)
-        if with_claim:
-            lose_volume(with_claim)
-        kubectl("delete", "node", node)
-
-
-@contextmanager
-def new_head_if_redis_was_on(node: str) -> Iterator[None]:
-    """After the block, follow "When pods or nodes go away" in docs/operate/kubernetes.md.
-
-    Ray would otherwise wait on its old connection to Redis until TCP gives up, and no pod could join.
-    """
-    head, had_redis = head_pod(), node_with_redis() == node
-    yield
-    if had_redis and head.node != node:
-        until("Redis is ready again", node_with_redis)
-        kubectl("delete", "pod", head.name)
+    cut_power(node)
+    if with_claim:
+        lose_volume(with_claim)
+    kubectl("delete", "node", node)
 
 
 def node_with_redis() -> str | None:

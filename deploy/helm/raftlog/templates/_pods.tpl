@@ -45,6 +45,12 @@ containers:
         {{- if eq .role "head" }}
         until raftlog autostart; do sleep 5; done &
         {{- end }}
+        {{- if and (eq .role "head") (eq $values.head.faultTolerance "redis") }}
+        {{- /* A liveness probe would replace KubeRay's own. SIGTERM would begin a drain, which needs Redis. */}}
+        python -I - << 'END_OF_PROGRAM' && kill -KILL $ray &
+        {{- .root.Files.Get "watch_redis.py" | trim | nindent 8 }}
+        END_OF_PROGRAM
+        {{- end }}
         wait $ray
     envFrom:
       {{- if $values.archive.existingSecret }}
