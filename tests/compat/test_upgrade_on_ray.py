@@ -64,6 +64,7 @@ class Upgrade:
         self.written: list[int] = []
         self._options = (*DATA, "--archive", self.archive, "--replace-after", "600")
         self._clicks: list[tuple[str, str, int]] = []
+        self._batches: list[list[tuple[str, str, int]]] = []
         self._points: dict[str, list[int]] = {}
         self._folder = folder
         self._sessions = sessions
@@ -178,13 +179,20 @@ class Upgrade:
         clicks = [(f"user-{second % 7}", f"page-{second % 5}", second) for second in seconds]
         with self._kafka.log.producer() as producer:
             producer.send_batch("payments", [b"%d" % second for second in seconds])
-        self._run_pipeline(release, "batch", "end", clicks)
+        self._batches.append(clicks)
         self._clicks += clicks
+        self._run_pipeline(release, "batch", "end")
 
-    def _run_pipeline(self, release: str, name: str, until: str, clicks: list[tuple[str, str, int]]) -> None:
+    def _run_pipeline(self, release: str, name: str, until: str) -> None:
+        """Send all batches again, so that a forgotten id of ``log.once`` would make the counts wrong."""
         command = ("python", str(COUNT_CLICKS), name, self._kafka.kafka_servers, until)
-        done = self.of(release).run(*command, input=json.dumps(clicks))
+        done = self.of(release).run(*command, input=json.dumps(self._batches))
         assert done.returncode == 0, done.stderr
+
+    def state_partitions(self) -> int:
+        """Return the number of partitions to which the state behind ``regroup`` has grown."""
+        description = self.nodes.raftlog("topics", "describe", "batch-regrouped.state", "--json")
+        return len(json.loads(description)["partitions"])
 
     def deploy(self) -> None:
         """Deploy a second pipeline over the same clicks, with the old release."""
@@ -227,7 +235,7 @@ class Upgrade:
         ]
         counts = {"users": by_user, "pages": by_page, "regrouped": by_page, "hopping": hopping}
         for name in ("batch", "live"):
-            self._run_pipeline(release, name, "drain", [])
+            self._run_pipeline(release, name, "drain")
             for topic, expected in counts.items():
                 windows = self._read(f"{name}-{topic}")
                 written = sorted(((key, each["start"] // 1000), each["value"]) for key, each in windows)
@@ -242,7 +250,7 @@ class Upgrade:
 
 @pytest.fixture
 def upgrade(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Upgrade]:
-    """A running cluster of the last release, with a restored topic, open state and a deployment."""
+    """A running cluster of the last release, with a restored topic, a grown pipeline and a deployment."""
     monkeypatch.chdir(tmp_path)  # Ray's processes would otherwise import raftlog from the checkout.
     # raftlog would otherwise remember the cluster of the previous test, and refuse to start with other data.
     monkeypatch.setenv("RAFTLOG_STATE_DIR", str(tmp_path / "state"))
@@ -255,6 +263,8 @@ def upgrade(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Upgrade
             upgrade.start_old_cluster()
             upgrade.restore_orders(upgrade.old)
             upgrade.count_clicks(upgrade.old)
+            upgrade.count_clicks(upgrade.old)
+            assert upgrade.state_partitions() == 6
             upgrade.deploy()
             yield upgrade
         finally:
@@ -307,6 +317,7 @@ def test_a_stopped_cluster_can_be_upgraded_and_rolled_back_while_ray_keeps_runni
         upgrade.restore_orders(release)
     upgrade.drain_and_check_results(upgrade.new)
     assert upgrade.of(upgrade.new).values("orders") == upgrade.written
+    assert upgrade.state_partitions() == 12
 
 
 def _start_from_a_cut(upgrade: Upgrade, archive: str) -> None:

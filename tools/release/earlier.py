@@ -11,6 +11,7 @@ RELEASES: Final = {
     "1.2.0": "f24dd41e",
     "1.3.0": "e0477aed",
     "1.4.0": "971c611d",
+    "1.5.0": "93b51c65",
 }
 """Maps each released version to its commit or tag, oldest first."""
 LAST_RELEASE: Final = list(RELEASES.values())[-1]
