@@ -115,8 +115,9 @@ def _parts_of(value: object) -> Iterable[object]:
         return value.co_code, value.co_names, value.co_consts
     if isinstance(value, partial | MethodType | staticmethod | classmethod):
         return gc.get_referents(value)
-    if isinstance(value, type) and value.__module__.startswith("raftlog."):
-        return (value.__qualname__,)  # its code cannot change, and would use up most of the fingerprint
+    if isinstance(value, type) and value.__module__.partition(".")[0] in ("raftlog", "builtins"):
+        # Users do not edit these classes. Their methods would fill the fingerprint, and hide the user's code.
+        return (value.__qualname__,)
     if isinstance(value, type):
         return *value.__bases__, *filter(callable, vars(value).values())
     is_operator_part = type(value).__module__.startswith("raftlog.processing.")  # such as an aggregate

@@ -213,3 +213,14 @@ def test_a_cell_that_runs_again_has_the_same_code_unless_it_was_edited(name):
     cell = CELLS[name]
     assert run(cell) == run(f"# a new comment\n{cell}")
     assert run(cell) != run(cell.replace("7", "8"))
+
+
+def test_built_in_classes_leave_room_in_the_fingerprint_for_deeply_nested_code():
+    def run(constant):
+        function = partial(max, default=constant)
+        for _ in range(10):
+            function = (lambda inner: lambda record: inner(record))(function)
+        return _fingerprint([int, len, windows.tumbling("1m", agg.sum("amount")), function])
+
+    assert run(7) == run(7)
+    assert run(7) != run(8)
