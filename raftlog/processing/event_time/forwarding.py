@@ -12,6 +12,7 @@ from typing import Final
 
 from raftlog.client.work.work import Work
 from raftlog.processing.event_time.clock import highest
+from raftlog.processing.event_time.idleness import SilenceBound
 from raftlog.processing.event_time.partition import PartitionState, Promise
 from raftlog.processing.state.layout import Forwarded, Summary
 from raftlog.record.feature_levels import SUMMARY_LEVEL
@@ -20,7 +21,7 @@ from raftlog.stateful import FOREVER
 FORWARD_S: Final = 1.0
 """The interval at which a worker sends watermarks to the next stage. Urgent changes, such as the end of
 idleness or the progress of a replay, are sent at once. A paced stage with few partitions also sends them with
-all its records.
+its records whenever they may close a window.
 """
 
 
@@ -70,6 +71,22 @@ class Forwarder:
     def is_due(self, promises: Mapping[PartitionState, Promise], now: float) -> bool:
         """Return whether the next transaction should send these promises."""
         return now >= self._forward_at or any(part.must_forward_now(each) for part, each in promises.items())
+
+    def may_close_window(self, promises: Mapping[PartitionState, Promise]) -> bool:
+        """Return False if every watermark is known to be in the same tumbling window as when it was sent."""
+        if self._work.silence_bound is None:
+            return True
+        windows = SilenceBound(*self._work.silence_bound)
+        if windows.zone is not None or windows.hold_ms:
+            return True
+        for part, promise in promises.items():
+            sent = part.forwarded
+            # The next stage may be waiting for the confirmation that an idle partition is still empty.
+            if sent is None or sent.idle_limit is not None or promise.idle_limit is not None:
+                return True
+            if promise.limit >= windows(sent.limit):
+                return True
+        return False
 
     def message(
         self, promises: Mapping[PartitionState, Promise], partitions: int, feature_level: int

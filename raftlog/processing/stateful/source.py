@@ -299,7 +299,8 @@ class StateSource:
         level = self._topic.feature_level
         promises = self._forwarder.unsent(self._topic.partitions, level)
         is_cheap = bool(promises and items) and self._forwards_with_records()
-        if not (calls.is_winding_down or is_cheap or self._forwarder.is_due(promises, now)):
+        is_awaited = is_cheap and self._forwarder.may_close_window(promises)
+        if not (calls.is_winding_down or is_awaited or self._forwarder.is_due(promises, now)):
             promises = {}
         affected = [
             part
@@ -316,7 +317,7 @@ class StateSource:
         return items
 
     def _forwards_with_records(self) -> bool:
-        """Return whether every transaction with records should carry the watermarks, so that the next stage
+        """Return whether any transaction with records may carry the watermarks, so that the next stage
         closes its windows sooner. That costs little if transactions are paced, and write to few partitions.
         """
         sink = self._cluster.cache.topics.get(self._work.sink or "")

@@ -88,8 +88,9 @@ def test_a_live_window_commits_four_times_a_second_and_keeps_up(world):
 
 
 @pytest.mark.slow
-def test_a_regroup_forwards_its_watermarks_with_every_paced_commit(world):
-    world.start(TOTALS, names=NAMES, event_time=EventTime(0))
+@pytest.mark.parametrize("idle", [None, "1m"])
+def test_a_regroup_forwards_a_watermark_that_closes_a_window_with_its_next_commit(world, idle):
+    world.start(TOTALS, names=NAMES, event_time=EventTime(0, idle=idle))
     world.loop.run_for(3)
     first = world.loop.wall_ms() // 1000 * 1000 - 100_000
     for closed in range(8):
