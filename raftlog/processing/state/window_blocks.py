@@ -18,6 +18,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from functools import lru_cache, partial
 from itertools import compress
+from operator import itemgetter
 from typing import Any, Final, TypeAlias
 
 import msgspec
@@ -37,6 +38,8 @@ Windows: TypeAlias = dict[Bounds, dict[bytes, Any]]
 _encode: Final = msgspec.json.Encoder().encode
 _decode: Final = msgspec.json.Decoder().decode
 _split: Final = msgspec.json.Decoder(list[msgspec.Raw]).decode
+_format_bounds: Final = b"%d,%d".__mod__
+_bounds_of_row: Final = itemgetter(0, 1)
 _BRACKET: Final = ord("[")
 
 
@@ -45,8 +48,8 @@ def by_end(row: Sequence[Any]) -> tuple[int, int]:
     return row[1], row[0]
 
 
-def _header_of(bounds: Iterable[Sequence[int]]) -> bytes:
-    return b",".join([b"%d,%d" % (each[0], each[1]) for each in bounds]) + b";"
+def _header_of(bounds: Iterable[Bounds]) -> bytes:
+    return b",".join(map(_format_bounds, bounds)) + b";"
 
 
 def entry_start_of(bounds: Sequence[Bounds]) -> bytes:
@@ -202,7 +205,7 @@ class BlockCodec:
         """Encode a block."""
         if not slot:
             return self.encode_list(rows, version)
-        return _header_of(rows) + self.encode_list([row[2] for row in rows])
+        return _header_of(map(_bounds_of_row, rows)) + self.encode_list([row[2] for row in rows])
 
     def decode(self, slot: bytes, data: bytes | None) -> Rows:
         """Decode a block, which is empty if ``data`` is None."""

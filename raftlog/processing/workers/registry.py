@@ -94,9 +94,11 @@ def _fingerprint(roots: Iterable[object]) -> list[object]:
     waiting = deque(roots)
     while waiting and len(found) < _PARTS_MAX:
         value = waiting.popleft()
-        is_constant = type(value) in (str, bytes, int, float, bool)
-        found.append(value if is_constant else type(value).__name__)
-        waiting.extend(islice(_parts_of(value), _PARTS_MAX))
+        if value is None or type(value) in (str, bytes, int, float, bool):
+            found.append(value)
+        else:
+            found.append(type(value).__name__)
+            waiting.extend(islice(_parts_of(value), _PARTS_MAX))
     return found
 
 
