@@ -102,10 +102,14 @@ def test_the_container_of_the_head_exits_and_says_why(redis):
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True, "start_new_session": True}
     with (
         redis.connect() as head,
-        subprocess.Popen([*container["command"], script], env=variables, **pipes) as shell,
+        subprocess.Popen(
+            [*container["command"], script], env=variables, stderr=subprocess.STDOUT, **pipes
+        ) as shell,
     ):
         assert [shell.stdout.readline() for _ in range(10)] == ["checked\n"] * 10
         assert shell.poll() is None
         head.close()
-        assert "raftlog restarts Ray's head" in shell.stdout.read()
+        output = shell.stdout.read()
+        assert "\nraftlog restarts Ray's head" in output
+        assert "import socket" not in output
         assert shell.wait() == 128 + signal.SIGKILL

@@ -47,9 +47,12 @@ containers:
         {{- end }}
         {{- if and (eq .role "head") (eq $values.head.faultTolerance "redis") }}
         {{- /* A liveness probe would replace KubeRay's own. SIGTERM would begin a drain, which needs Redis. */}}
-        python -I - << 'END_OF_PROGRAM' && kill -KILL $ray &
+        watch_redis() { # Without a function, bash would log the whole program when the job ends.
+          python -I - << 'END_OF_PROGRAM'
         {{- .root.Files.Get "watch_redis.py" | trim | nindent 8 }}
         END_OF_PROGRAM
+        }
+        watch_redis && kill -KILL $ray &
         {{- end }}
         wait $ray
     envFrom:
