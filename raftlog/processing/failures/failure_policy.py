@@ -29,6 +29,9 @@ These are the further rules, each with its reason:
 - When a suspect succeeds, the others start afresh, and for 30 s a suspect must keep failing four times as
   long as that recovery took, up to 4 s. Under a rate limit, good records fail between successes, just as bad
   ones do.
+- After six or more failures in a row, the retries that follow the first witness wait twice as long as those
+  failures took, up to 4 s. Otherwise two calls that get past a rate limit would make dead letters
+  of all those records.
 - Each success allows one more simultaneous call, and each recovery four fewer. After an outage, the worker
   starts with one. A rate-limited or recovering service is not flooded. Bad records cost no concurrency,
   because they never recover.
@@ -106,6 +109,7 @@ _STALE_STREAK: Final = 32
 """After this many records have failed in a row, an earlier success no longer counts as proof that the
 function works. This happens under a strict rate limit, for example.
 """
+_REFILL_MAX_S: Final = 4.0
 _PATIENCE_FACTOR: Final = 4
 _PATIENCE_MAX_S: Final = 4.0
 _PATIENCE_LASTS_S: Final = 30.0
@@ -568,8 +572,16 @@ class FailurePolicy:
             suspect.witnessed = self.ticket(now)
             suspect.had_witness = suspect.witnessed.number
             if suspect.tries >= suspect.quick_tries and self.rules.retry_delay is None:
-                suspect.due_at = now
+                suspect.due_at = now + self._refill_s(now)
         return False
+
+    def _refill_s(self, now: float) -> float:
+        """Return how long the suspects wait for their retry, after the success that ends their streak."""
+        if self._streak <= LONE_RECORDS_MAX or self.failing_since is None:
+            return 0.0
+        # Under a rate limit, that success has used up the allowance, so immediate retries would all fail.
+        # The streak's duration shows roughly how long the limit takes to allow another call.
+        return min(2 * (now - self.failing_since), _REFILL_MAX_S)
 
     def _note_recovery(self, recovered: Suspect, now: float, ruling: Ruling) -> None:
         """Become more careful, because a record that had failed has turned out to be good."""

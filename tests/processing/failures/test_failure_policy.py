@@ -69,9 +69,9 @@ def test_an_outage_never_turns_a_good_record_into_a_dead_letter(threads, call_s)
         assert run(400, threads, call_s, fails, seed)[0] == bad, f"seed {seed}"
 
 
-@pytest.mark.slow_cases("0.5-1-1-0.01", "0.5-1-8-0.01", "0.5-1-128-0.01")
+@pytest.mark.slow_cases(*(f"{rate}-1-{threads}-0.01" for rate in (0.5, 1, 2) for threads in (1, 8, 128)))
 @timings
-@pytest.mark.parametrize(("per_second", "burst"), [(0.5, 1), (10, 1), (10, 20), (1000, 100)])
+@pytest.mark.parametrize(("per_second", "burst"), [(0.5, 1), (1, 1), (2, 1), (10, 1), (10, 20), (1000, 100)])
 def test_a_rate_limit_lets_nearly_all_records_through(threads, call_s, per_second, burst):
     bucket = {"tokens": burst, "at": 0.0}
 

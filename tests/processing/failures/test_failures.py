@@ -187,7 +187,7 @@ def test_rate_limit_spaces_out_the_calls(mode, kind):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("per_second", [2, 20, 100])
+@pytest.mark.parametrize("per_second", [2, 3, 20, 100])
 @cases()
 def test_a_rate_limited_service_gets_its_records_without_a_setting(mode, kind, per_second):
     with Pipeline(mode, kind) as pipeline:
