@@ -263,7 +263,8 @@ def test_the_manifest_holds_no_secret_and_no_state_that_applying_it_again_would_
 def test_only_the_head_starts_raftlog_and_never_creates_a_cluster():
     spec = ray_cluster().spec
     (script,) = spec.head_group_spec.template.spec.containers[0].args
-    assert re.findall(r"raftlog [^;]*", script) == ["raftlog autostart"]
+    commands = re.sub(r"(?s)'END_OF_PROGRAM'.*END_OF_PROGRAM", "", script)  # without watch_redis.py
+    assert re.findall(r"raftlog [^;]*", commands) == ["raftlog autostart"]
     for group in spec.worker_group_specs:
         assert "raftlog" not in group.template.spec.containers[0].args[0]
 
