@@ -30,8 +30,8 @@ These are the further rules, each with its reason:
   long as that recovery took, up to 4 s. Under a rate limit, good records fail between successes, just as bad
   ones do.
 - After six or more failures in a row, the retries that follow the first witness wait twice as long as those
-  failures took, up to 4 s. Otherwise two calls that get past a rate limit would make dead letters
-  of all those records.
+  failures took, unless that exceeds 4 s. Without the wait, two calls that get past a rate limit would make
+  dead letters of all those records.
 - Each success allows one more simultaneous call, and each recovery four fewer. After an outage, the worker
   starts with one. A rate-limited or recovering service is not flooded. Bad records cost no concurrency,
   because they never recover.
@@ -581,7 +581,9 @@ class FailurePolicy:
             return 0.0
         # Under a rate limit, that success has used up the allowance, so immediate retries would all fail.
         # The streak's duration shows roughly how long the limit takes to allow another call.
-        return min(2 * (now - self.failing_since), _REFILL_MAX_S)
+        wait_s = 2 * (now - self.failing_since)
+        # A longer streak is probably a run of bad records, which has delayed the good ones enough.
+        return wait_s if wait_s <= _REFILL_MAX_S else 0.0
 
     def _note_recovery(self, recovered: Suspect, now: float, ruling: Ruling) -> None:
         """Become more careful, because a record that had failed has turned out to be good."""
