@@ -105,7 +105,10 @@ class LossReports:
             aborts = _find_aborts(replica, Runs([*lost, *reported]))
             new += [each for each in aborts if each[0] not in known]
         if new and self._host.feature_level >= CONSENTS_LEVEL:
-            await self._metadata.call(ChangeKnownLosses(tuple(new), (), wall_ms))
+            # A loss that was reported before the upgrade gets no second report.
+            added = tuple((loss, "" if loss in self._reported_before_upgrade else text) for loss, text in new)
+            await self._metadata.call(ChangeKnownLosses(added, (), wall_ms))
+            self._reported_before_upgrade.difference_update(loss for loss, _ in new)
         else:
             for loss, report in [each for each in new if each[0] not in self._reported_before_upgrade]:
                 await self._metadata.call(StoreLoss(DAMAGED, report, 1, wall_ms))

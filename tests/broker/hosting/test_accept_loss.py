@@ -563,3 +563,22 @@ def test_a_lost_broker_of_the_previous_release_does_not_prevent_the_consent(monk
         assert ranges(accept(host)) == [(4, 6)]
         host.wait(lambda: host.find(new) and not host.replica(new).assignment.leaving, 180)
         assert read_all(host) == (without(4, 5), [])
+
+
+@pytest.mark.slow
+def test_an_upgrade_does_not_repeat_the_report_of_a_skipped_range(monkeypatch) -> None:
+    monkeypatch.setattr(MetadataState, "level_max", 11)
+    with closing(filled(1)) as host:
+        monkeypatch.setattr(MetadataState, "level_max", FEATURE_LEVEL_MAX)
+        enable_setting(host)
+        restart(host, 0)
+        host.wait(lambda: host.leader_id is not None)
+        spoil(host, 0, 12)
+        assert read_all(host) == (without(12), [])
+        host.loop.run_for(40.0)
+        assert acknowledge_all(host) == [f"{TOPIC}[0] skips the damaged records at offset 12"]
+        assert not known_losses(host)
+        assert host.cluster.run(Admin(host.client("admin")).upgrade(), node="admin") == FEATURE_LEVEL_MAX
+        host.wait(lambda: known_losses(host))
+        assert acknowledge_all(host) == []
+        assert read_all(host) == (without(12), [])
