@@ -57,7 +57,7 @@ def _say(text: str) -> None:
 
 def _describe(loss: PendingLoss) -> str:
     from raftlog.client.admin.health.phrases import brokers_phrase
-    from raftlog.client.admin.pending_losses import ARCHIVE, UNREADABLE
+    from raftlog.client.admin.pending_losses import ARCHIVE, UNPROVEN, UNREADABLE
     from raftlog.client.cluster.coordinators import GROUPS_TOPIC, TRANSACTIONS_TOPIC
     from raftlog.record.consents import name_ranges
 
@@ -71,9 +71,13 @@ def _describe(loss: PendingLoss) -> str:
         return f"{name}, {place}: only {brokers_phrase(loss.brokers)}, drained and down, may have the records"
     if loss.cause == UNREADABLE:
         return f"{name}, {place}: no disk can read the records, but they may be intact"
+    if loss.cause == UNPROVEN:
+        return f"{name}, {place}: some of the records may be intact, but cannot be verified"
     if loss.cause == ARCHIVE:
         return f"{name}, {place}: the archive has the only copy, which is missing or damaged"
-    return f"{name}, {place}: every copy of the records is corrupt"
+    return (
+        f"{name}, {place}: every copy of this range is corrupt, and any intact records within it are lost too"
+    )
 
 
 def _describe_archive(loss: PendingLoss) -> str:

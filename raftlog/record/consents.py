@@ -56,9 +56,13 @@ class BlockedRange(msgspec.Struct, frozen=True, array_like=True):
     start: int
     end: int
     brokers: tuple[int, ...]
-    """The brokers that may have the range, but do not respond. If there are none, the range is unreadable."""
+    """The brokers that may have the range, but do not respond."""
     age_s: int
     """For how many seconds this replica has been waiting for the range."""
+    is_unproven: bool = False
+    """True if the range has valid batches between two corrupt places, which may belong to another log. If
+    this is False and there are no ``brokers``, the range is unreadable.
+    """
 
 
 def ranges_of(known: Iterable[KnownLoss], *kinds: str) -> Runs:

@@ -20,7 +20,7 @@ from typing import Final, NamedTuple, TypeAlias, cast
 
 import msgspec
 
-from raftlog.errors import DamagedData, RaftlogError
+from raftlog.errors import DamagedData, RaftlogError, StorageFull
 from raftlog.record.volume import Volume
 from raftlog.storage.checked_file import decode_checked_as, encode_checked
 from raftlog.storage.disk import Disk
@@ -247,7 +247,7 @@ class Scrubber:
         return _File(
             (log.spec.replica_id, _SEGMENT, segment.base_index),
             segment.path,
-            partial(self._check_segment, segment),
+            partial(self._check_segment, log, segment),
             partial(self._store.damage.add_damaged_segment, segment),
             partial(log.has_segment, segment),
         )
@@ -282,8 +282,8 @@ class Scrubber:
             lambda: log.volumes.is_listed(volume) and not log.removed,
         )
 
-    async def _check_segment(self, segment: Segment) -> None:
-        """Verify a segment's header and flushed entries."""
+    async def _check_segment(self, log: ReplicaLog, segment: Segment) -> None:
+        """Verify a segment's header and flushed entries, and bring its index file up to date."""
         if segment.missing:
             # The repair checks the whole segment, and whether its lost records can now be read here or on a
             # peer.
@@ -296,3 +296,8 @@ class Scrubber:
             )
         async for _ in read_segment(self._device, SealedSegment.of(segment), segment.last_index, READ_BYTES):
             pass
+        # After a restart, only the CRCs in the index file prove the entries between two damaged places. The
+        # newest segment of a quiet partition could otherwise lack that file for years.
+        if segment.index_saved_position < segment.end_position:
+            with suppress(StorageFull):  # The next pass tries again.
+                await self._store.seal(log, save_index=True)

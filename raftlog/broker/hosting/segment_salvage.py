@@ -215,8 +215,14 @@ class _PeerFile:
         self._send = partial(host.router.send_for_payload, broker_id, timeout=_TIMEOUT_S)
         self._request = partial(SegmentBytesRequest, replica_id, segment.base_index, segment.base_offset)
         self._end = end
+        self._last_read = 0, b""
 
     async def read(self, position: int, size: int) -> bytes:
+        # Each entry is read again after a scan has found it. A request for each small entry would keep the
+        # partition offline for minutes.
+        start, last = self._last_read
+        if start <= position and position + size <= start + len(last):
+            return last[position - start : position - start + size]
         data, size, is_unreadable = bytearray(), min(size, self._end - position), False
         while len(data) < size:
             response, chunk = await self._send(self._request(position + len(data), size - len(data)))
@@ -225,7 +231,10 @@ class _PeerFile:
                 break
             data += chunk
         self.is_unreadable |= is_unreadable
-        return mark_unreadable(bytes(data)) if is_unreadable else bytes(data)
+        if is_unreadable:
+            return mark_unreadable(bytes(data))
+        self._last_read = position, bytes(data)
+        return self._last_read[1]
 
     def try_read(self, position: int, size: int) -> None:
         return None

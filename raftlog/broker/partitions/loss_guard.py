@@ -10,13 +10,15 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from typing import Final
 
-from raftlog.broker.partitions.other_copies import BlockedRanges, check_accepted
+from raftlog.broker.partitions.other_copies import BlockedRanges, check_accepted, check_unproven
 from raftlog.broker.partitions.record_replica import RecordReplica
 from raftlog.errors import Busy, DamagedData, RaftlogError
 from raftlog.record.consents import KnownLoss
 from raftlog.storage.segments.segment import Segment
 
 _RECHECK_MS: Final = 30_000
+_RECHECK_UNPROVEN_MS: Final = 3_600_000
+"""Corruption rarely passes, and each check of unproven records copies all of them from the peers again."""
 
 
 class LossGuard:
@@ -66,13 +68,15 @@ class LossGuard:
     async def _read_every_copy(self, segment: Segment) -> None:
         host, log = self._partition.host, self._partition.log
         if self.is_backing_off:
-            raise Busy(f"the damaged records in {segment.path} could not be given up a moment ago")
+            raise Busy(f"the damaged records in {segment.path} could not be given up at the last check")
         try:
             await host.salvage.salvage(segment, is_final=True)
-            if await host.store.damage.recheck_missing(log, segment):
+            scan = await host.store.damage.recheck_missing(log, segment)
+            if scan.is_unreadable:
                 check_accepted(host, log.spec, [part.span(log.spec) for part in segment.missing])
+            check_unproven(host, log.spec, scan.unproven)
         except RaftlogError as error:
-            if "blocked" in error.details and not error.brokers:
+            if "blocked" in error.details and not (error.brokers or "is_unproven" in error.details):
                 # The repair takes over. It reports the unreadable records, and keeps readers from skipping
                 # them.
                 host.store.damage.add_damaged_segment(segment)
@@ -96,7 +100,8 @@ class LossGuard:
         if "blocked" in error.details:
             self.blocked = self.blocked or BlockedRanges(self._partition.host)
             self.blocked.note(error)
-            self._next_check_ms = self._partition.host.now_ms() + _RECHECK_MS
+            delay_ms = _RECHECK_UNPROVEN_MS if "is_unproven" in error.details else _RECHECK_MS
+            self._next_check_ms = self._partition.host.now_ms() + delay_ms
             self._known_at_last_check = self._partition.known_losses
 
     def reset(self) -> None:

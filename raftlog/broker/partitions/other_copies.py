@@ -2,7 +2,8 @@
 
 Two things must hold. Every replica that may have the records has responded, or is permanently gone. And all
 copies are known to be corrupt, or else a user has accepted the loss of exactly these records: a copy that a
-disk merely cannot read may be intact.
+disk merely cannot read may be intact, and so may the unproven records between two corrupt places
+(:mod:`raftlog.storage.repair.missing_records`).
 
 Until then, the checks in this module raise Busy, with the blocked ranges in the error's details.
 """
@@ -13,7 +14,7 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 
 from raftlog.broker.partitions.host import PartitionHost
 from raftlog.errors import Busy, RaftlogError
-from raftlog.net.rpc_repair import WAITS_FOR_BROKERS, WAITS_FOR_DISK
+from raftlog.net.rpc_repair import WAITS_FOR_BROKERS, WAITS_FOR_CONSENT, WAITS_FOR_DISK
 from raftlog.record.consents import ACCEPTED, BlockedRange, covers, name_ranges, ranges_of
 from raftlog.record.runs import Runs
 from raftlog.state.image import Topic
@@ -32,6 +33,14 @@ def check_accepted(host: PartitionHost, spec: ReplicaSpec, unreadable: Sequence[
     if blocked := [each for each in Runs(unreadable) if not covers(accepted, *each)]:
         place = name_ranges(blocked, is_internal=spec.internal)
         raise Busy(f"it needs the records at {place}, but {WAITS_FOR_DISK}", blocked=blocked, brokers=())
+
+
+def check_unproven(host: PartitionHost, spec: ReplicaSpec, unproven: Sequence[tuple[int, int]]) -> None:
+    """Raise Busy, unless a user has accepted the loss of all these ranges, which have unproven records."""
+    accepted = accepted_ranges(host.image, spec)
+    if blocked := [each for each in unproven if not covers(accepted, *each)]:
+        message = f"the damage at {name_ranges(blocked)} {WAITS_FOR_CONSENT}"
+        raise Busy(message, blocked=blocked, brokers=(), is_unproven=True)
 
 
 def check_responded(
@@ -81,6 +90,7 @@ class BlockedRanges:
     def __init__(self, host: PartitionHost) -> None:
         self._host = host
         self._brokers: tuple[int, ...] = ()
+        self._is_unproven = False
         self._since_ms: dict[tuple[int, int], int] = {}
 
     def note(self, error: RaftlogError) -> None:
@@ -88,13 +98,14 @@ class BlockedRanges:
         if "blocked" in error.details:
             now_ms = self._host.now_ms()
             earlier = self._since_ms if error.brokers == self._brokers else {}
-            self._brokers = error.brokers
+            self._brokers, self._is_unproven = error.brokers, "is_unproven" in error.details
             self._since_ms = {each: _find_since_ms(each, earlier.items(), now_ms) for each in error.blocked}
 
     def describe(self) -> Iterator[BlockedRange]:
         """Yield the blocked ranges, with their ages."""
         for (start, end), since_ms in self._since_ms.items():
-            yield BlockedRange(start, end, self._brokers, (self._host.now_ms() - since_ms) // 1000)
+            age_s = (self._host.now_ms() - since_ms) // 1000
+            yield BlockedRange(start, end, self._brokers, age_s, self._is_unproven)
 
 
 def _find_since_ms(span: tuple[int, int], earlier: Iterable[tuple[tuple[int, int], int]], now_ms: int) -> int:

@@ -68,6 +68,6 @@ async def find_lasting_faults(router: LeaderRouter, topic: Topic) -> list[KnownL
             if topic.internal and len(topic.partitions[row.partition].hosts) > 1:
                 continue  # A replicated internal topic never skips entries.
             for each in row.blocked:
-                if not each.brokers and each.age_s >= LASTING_S:
+                if not (each.brokers or each.is_unproven) and each.age_s >= LASTING_S:
                     lasting.setdefault(row.partition, Runs()).add(each.start, each.end)
     return [KnownLoss(topic.topic_id, index, ACCEPTED, *each) for index in lasting for each in lasting[index]]

@@ -13,6 +13,7 @@ from raftlog.record.consents import covers
 from raftlog.record.runs import Runs
 
 UNREADABLE: Final = "unreadable"
+UNPROVEN: Final = "unproven"
 CORRUPT: Final = "corrupt"
 DRAINED: Final = "drained"
 ARCHIVE: Final = "archive"
@@ -29,6 +30,7 @@ class PendingLoss(Description, frozen=True):
     """Why the records cannot be read:
 
     - "unreadable": no disk can read them, but they may be intact.
+    - "unproven": some may be intact, but corruption on both sides of them prevents their verification.
     - "corrupt": every copy of them is corrupt.
     - "drained": only drained brokers that do not respond may still have them.
     - "archive": only the archive has them, and its object is missing or damaged.
@@ -71,17 +73,17 @@ def find_pending_losses(topic: TopicRow, index: int, rows: Mapping[int, ReplicaR
     if not (leaders or is_automatic) and lost_power(partition.replicas, faults) and drained.issuperset(down):
         end, term = max(row.end_offset for row in rows.values()), max(row.term for row in rows.values())
         found.append(loss(POWER_FAILURE, end, None, down, term))
-    blocked: dict[tuple[int, ...], Runs] = {}
+    blocked: dict[tuple[str, tuple[int, ...]], Runs] = {}
     for each in (each for row in rows.values() for each in row.blocked if drained.issuperset(each.brokers)):
-        blocked.setdefault(each.brokers, Runs()).add(each.start, each.end)
+        cause = DRAINED if each.brokers else UNPROVEN if each.is_unproven else UNREADABLE
+        blocked.setdefault((cause, each.brokers), Runs()).add(each.start, each.end)
     accepted = Runs(each for row in rows.values() for each in row.accepted)
-    for brokers, ranges in blocked.items():
-        cause = DRAINED if brokers else UNREADABLE
+    for (cause, brokers), ranges in blocked.items():
         found += [loss(cause, *each, brokers) for each in ranges if brokers or not covers(accepted, *each)]
     archived = Runs(each for row in leaders for each in row.archive_faults)
     found += [loss(ARCHIVE, *each) for each in archived if not covers(accepted, *each)]
     if not is_automatic:
-        named = Runs([*accepted, *blocked.get((), ())])
+        named = Runs([*accepted, *blocked.get((UNREADABLE, ()), ()), *blocked.get((UNPROVEN, ()), ())])
         corrupt = Runs(each for row in leaders or rows.values() for each in row.missing)
         found += [loss(CORRUPT, *each) for each in corrupt if not covers(named, *each)]
     return found

@@ -38,6 +38,7 @@ from raftlog.storage.repair.log_repair import LogRepair
 from raftlog.storage.repair.missing_entries import skip_lost_in_journal
 from raftlog.storage.repair.missing_records import (
     DamagedRange,
+    SegmentScan,
     apply_scan,
     find_damaged_ranges,
     load_missing,
@@ -264,18 +265,17 @@ class DamageRegistry:
             if found and not segment.missing:
                 segment.missing = found
                 log.collect_missing()
-                if await self.recheck_missing(log, segment):
+                if (await self.recheck_missing(log, segment)).is_unreadable and segment.missing:
                     self.add_damaged_segment(segment)
 
-    async def recheck_missing(self, log: ReplicaLog, segment: Segment) -> bool:
+    async def recheck_missing(self, log: ReplicaLog, segment: Segment) -> SegmentScan:
         """Read a segment's lost ranges from the device again, and stop skipping the entries that are valid.
-
-        Returns:
-            True if the disk could not read some of the entries that are still skipped.
+        Return the result of that scan.
         """
         with suppress(FileNotFoundError):
             await self._disk.drop_cache(segment.path)
-        found, is_unreadable = await scan_running_segment(self._disk, segment)
+        scan = await scan_running_segment(self._disk, segment)
+        found = scan.segment
         is_known = all(
             any(
                 old.first_index <= new.first_index <= new.last_index <= old.last_index
@@ -287,7 +287,7 @@ class DamageRegistry:
             self.add_damaged_segment(segment)  # Only a repair may give up further entries.
         elif found.missing != segment.missing:
             await self._apply_scan(log, segment, found)
-        return is_unreadable and bool(segment.missing)
+        return scan
 
     async def _apply_scan(self, log: ReplicaLog, segment: Segment, found: Segment) -> None:
         if not log.has_segment(segment):

@@ -139,7 +139,7 @@ async def frames_after(
             header = FrameHeader(data, match.start())
             if not lowest <= header.index <= highest:
                 continue
-            if await _is_valid_frame(file, at, data[match.start() :], header.length):
+            if await _is_valid_frame(file, at, memoryview(data)[match.start() :], header.length):
                 end = at + header.length
                 yield at, header
 
@@ -215,7 +215,7 @@ async def _read_overlapping_chunks(file: DiskFile, position: int) -> AsyncIterat
         position += len(data) - FRAME_HEADER_BYTES + 1
 
 
-async def _is_valid_frame(file: DiskFile, position: int, known: bytes, length: int) -> bool:
+async def _is_valid_frame(file: DiskFile, position: int, known: Buffer, length: int) -> bool:
     """Return whether a valid frame (encoded entry) of ``length`` bytes starts at ``position``."""
     if not FRAME_HEADER_BYTES <= length <= FRAME_BYTES_MAX:
         return False

@@ -11,6 +11,9 @@ only if the checksum chain leads from it to an entry whose CRC is known from the
 index file or the journal (WAL). If there is no such frame, the segment ends with the missing range, and the
 log continues in a new segment.
 
+Frames between two damaged places may have correct checksums, and yet lead to no known CRC. Their records are
+*unproven*. They are part of the missing range, but are deleted only if the user has accepted the loss.
+
 A range that the disk cannot read may be intact, so it is skipped only if the user has accepted the loss. A
 skipped range stays in its file, and is checked again by each restart and scrub, and before the segment is
 converted to a volume.
@@ -27,15 +30,8 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from raftlog.errors import CorruptFrame, DamagedData
-from raftlog.record.frame import (
-    FRAME_BYTES_MAX,
-    FRAME_HEADER_BYTES,
-    FrameHeader,
-    FrameKind,
-    frame_length,
-    parse_frame,
-)
+from raftlog.errors import DamagedData
+from raftlog.record.frame import FRAME_HEADER_BYTES, FrameHeader, FrameKind
 from raftlog.storage.checked_file import decode_checked_as, encode_checked
 from raftlog.storage.disk import Disk, DiskFile, Write
 from raftlog.storage.repair.intact_frames import READ_BYTES, frames_after
@@ -116,6 +112,8 @@ class SegmentScan(NamedTuple):
     """A new Segment object, whose ``missing`` attribute lists the ranges without valid entries."""
     is_unreadable: bool
     """True if the disk could not read some pages, so that those ranges may be intact."""
+    unproven: list[tuple[int, int]]
+    """The start and end offsets of the missing ranges that have unproven records."""
 
     def check(self, on_unreadable: OnUnreadable) -> None:
         """Call ``on_unreadable`` if the ranges without valid entries may be intact."""
@@ -168,7 +166,7 @@ async def find_damaged_ranges(
         # The segment's real size is unknown, so pretend that the segment is huge. The scan then continues
         # past a damaged entry, instead of mistaking it for the end of the segment.
         end = replace(await _find_end(disk, segment, checkpoint), position=_BEYOND_ANY_SEGMENT)
-    found, _ = await _scan_for_lost_ranges(disk, segment, end)
+    found = (await _scan_for_lost_ranges(disk, segment, end)).segment
     assert found.index is not None
     positions = [*found.index.positions, found.end_position]
     slots = [(part, positions.index(part.position)) for part in found.missing]
@@ -291,7 +289,7 @@ async def _find_end(disk: Disk, segment: Segment, checkpoint: Checkpoint) -> _Se
 
 async def _scan_for_lost_ranges(disk: Disk, segment: Segment, end: _SegmentEnd) -> SegmentScan:
     """Scan a whole segment file, without changing its content."""
-    found = segment.empty_copy()
+    found, unproven = segment.empty_copy(), []
     with contextlib.closing(_WatchedFile(await disk.open(segment.path, create=True))) as file:
         found.header_written = True
         known = {end.index: end.crc} | await _indexed_crcs(disk, segment)
@@ -304,9 +302,10 @@ async def _scan_for_lost_ranges(disk: Disk, segment: Segment, end: _SegmentEnd) 
                 await scan_frames(file, found, end.index, read_bytes=READ_BYTES)
             if found.last_index >= end.index:
                 break
-            await _skip_lost_range(disk, file, found, end, known)
+            if await _skip_lost_range(disk, file, found, end, known):
+                unproven.append(found.missing[-1].span(segment.spec))
     found.append_position = found.end_position
-    return SegmentScan(found, file.is_unreadable)
+    return SegmentScan(found, file.is_unreadable, unproven)
 
 
 async def _indexed_crcs(disk: Disk, segment: Segment) -> dict[int, int]:
@@ -324,48 +323,56 @@ def _crcs_in(index: SparseIndex) -> dict[int, int]:
     return {at - 1: crc for at, crc in zip(index.indexes, index.prev_crcs, strict=True)}
 
 
-async def _chains_to_known_crc(
-    file: DiskFile, position: int, header: FrameHeader, known: Mapping[int, int]
-) -> bool:
-    """Return whether the frame (encoded entry) at ``position`` belongs to this log, by following its checksum
-    chain to a known CRC.
+async def _find_proven_frame(
+    file: DiskFile, segment: Segment, last_index: int, known: Mapping[int, int]
+) -> tuple[tuple[int, FrameHeader] | None, bool]:
+    """Find the first frame (encoded entry) after the damage from which the checksum chain leads to a known
+    CRC.
+
+    Returns:
+        The frame's position and header, or None. The second item is True if unproven records precede it.
     """
-    index, crc = header.index - 1, header.prev_crc
-    while index not in known:
-        head = await file.read(position, FRAME_HEADER_BYTES)
-        try:
-            found = parse_frame(await file.read(position, min(frame_length(head), FRAME_BYTES_MAX)))
-        except CorruptFrame:
-            return False
-        if (found.index, found.prev_crc) != (index + 1, crc):
-            return False
-        position, index, crc = position + found.length, found.index, found.crc
-    return bool(crc == known[index])
+    anchors = set(known.items())
+    head = await file.read(segment.end_position, FRAME_HEADER_BYTES)
+    if len(head) == FRAME_HEADER_BYTES:
+        damaged = FrameHeader(head)
+        is_next = (damaged.index, damaged.prev_crc) == (segment.last_index + 1, segment.last_crc)
+        if is_next and damaged.index not in known:
+            anchors.add((damaged.index, damaged.crc))  # The damaged entry's header looks intact.
+    chain_start, expected = None, None
+    has_seen_records = has_unproven = False
+    async for position, header in frames_after(
+        file, segment.end_position, segment.last_index + 2, last_index
+    ):
+        previous, own = (header.index - 1, header.prev_crc), (header.index, header.crc)
+        if (position, previous) != expected:
+            chain_start, has_unproven = (position, header), has_seen_records
+        if previous in anchors or own in anchors:
+            return chain_start, has_unproven
+        expected = position + header.length, own
+        has_seen_records |= header.kind == FrameKind.BATCH
+    return None, has_seen_records
+
+
+async def _find_offset(file: DiskFile, start: int, index: int, end: _SegmentEnd) -> int:
+    """Return the offset at which the log continues with the entry ``index``, which lies at ``start``."""
+    async for position, header in frames_after(file, start, index, end.index):
+        if header.kind == FrameKind.BATCH:
+            return batch_base_offset(await file.read(position, header.length))
+    return end.offset
 
 
 async def _skip_lost_range(
     disk: Disk, file: DiskFile, segment: Segment, end: _SegmentEnd, known: Mapping[int, int]
-) -> None:
-    """Mark the range up to the next valid entry, or up to the segment's end, as missing."""
+) -> bool:
+    """Mark the range up to the next valid entry, or up to the segment's end, as missing. Return whether the
+    range has unproven records.
+    """
     start = segment.end_position
-    following: tuple[int, FrameHeader] | None = None
-    offset = end.offset
-    head = await file.read(start, FRAME_HEADER_BYTES)
-    if len(head) == FRAME_HEADER_BYTES:
-        damaged = FrameHeader(head)
-        if (damaged.index, damaged.prev_crc) == (segment.last_index + 1, segment.last_crc):
-            # The damaged entry's header looks intact, so use its CRC.
-            known = {damaged.index: damaged.crc, **known}
-    async for position, header in frames_after(file, start, segment.last_index + 2, end.index):
-        if following is None:
-            if not await _chains_to_known_crc(file, position, header, known):
-                continue
-            following = position, header
-        if header.kind == FrameKind.BATCH:
-            offset = batch_base_offset(await file.read(position, header.length))
-            break
+    following, has_unproven = await _find_proven_frame(file, segment, end.index, known)
     if following is not None:
         position, header = following
+        offset = await _find_offset(file, position, header.index, end)
         after = replace(end, index=header.index - 1, crc=header.prev_crc, offset=offset, position=position)
     else:
         after = end
@@ -390,3 +397,4 @@ async def _skip_lost_range(
             segment.terms.append((end.index, end.term))
     else:
         index.add(after.position, after.index + 1, after.offset, segment.max_timestamp, after.crc)
+    return has_unproven

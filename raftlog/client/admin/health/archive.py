@@ -51,7 +51,7 @@ def archive_faults(survey: Survey) -> Iterator[Problem]:
     if left_out:
         what = f"the archive lacks the newest records of {counted(left_out, 'partition')} with no leader or"
         what += " with a damaged log"
-        yield Problem("archive", "attention", what, "bring back their brokers")
+        yield Problem("archive", "attention", what, "bring back their brokers, or resolve the damage")
     yield from _archive_losses(cluster)
     faulty = {each.id: each.archive_fault for each in cluster.brokers if each.archive_fault}
     if faulty:

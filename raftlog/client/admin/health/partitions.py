@@ -10,14 +10,14 @@ from raftlog.client.admin.health.archive import unsaved_s
 from raftlog.client.admin.health.phrases import brokers_phrase, counted, format_names, is_or_are, nodes_phrase
 from raftlog.client.admin.health.report import Problem
 from raftlog.client.admin.health.survey import Survey
-from raftlog.client.admin.pending_losses import ARCHIVE, CORRUPT, DRAINED, UNREADABLE
+from raftlog.client.admin.pending_losses import ARCHIVE, CORRUPT, DRAINED, UNPROVEN, UNREADABLE
 from raftlog.client.cluster.leaderless import (
     POWER_LOSS_CAUSE,
     RECOVER_ADVICE,
     accept_loss_command,
     lost_power,
 )
-from raftlog.net.rpc_repair import WAITS_FOR_ARCHIVE, WAITS_FOR_BROKERS, WAITS_FOR_DISK
+from raftlog.net.rpc_repair import WAITS_FOR_ARCHIVE, WAITS_FOR_BROKERS, WAITS_FOR_CONSENT, WAITS_FOR_DISK
 from raftlog.record.consents import name_ranges
 from raftlog.util.commands import shell_command
 from raftlog.util.visible import visible
@@ -113,7 +113,7 @@ def leaderless_partitions(survey: Survey) -> Iterator[Problem]:
 
 def blocked_repairs(survey: Survey) -> Iterator[Problem]:
     """Report damaged replicas whose repair is waiting for a broker that is down, for a disk's read errors to
-    end, or for the archive.
+    end, for the archive, or for a user's consent.
     """
     for topic in survey.all_topics:
         for each in topic.partitions:
@@ -121,6 +121,8 @@ def blocked_repairs(survey: Survey) -> Iterator[Problem]:
                 yield _awaited_brokers(survey, topic, each, fault)
             if _find_fault(each, WAITS_FOR_DISK) or _name_losses(survey, topic, each, UNREADABLE):
                 yield _unreadable_records(survey, topic, each)
+            if place := _name_losses(survey, topic, each, UNPROVEN):
+                yield _unproven_records(survey, topic, each.index, place)
             if fault := _find_fault(each, WAITS_FOR_ARCHIVE):
                 disks = brokers_phrase(sorted(each.faults))
                 yield Problem(
@@ -184,6 +186,18 @@ def _unreadable_records(survey: Survey, topic: TopicDescription, partition: Part
     )
 
 
+def _unproven_records(survey: Survey, topic: TopicDescription, index: int, place: str) -> Problem:
+    skip = survey.command("raftlog consume", topic.name, skip_unreadable=True)
+    return Problem(
+        "repair",
+        "attention",
+        f"the damage in {visible(topic.name)}[{index}] at {place} {WAITS_FOR_CONSENT}; consumers cannot read "
+        "them, and compaction, archiving and new replicas stop there",
+        f"{skip} reads the remaining records; copy the segment file if you want to examine it, and then "
+        f"give up the range with {accept_loss_command(topic.name, survey.cluster.name)}",
+    )
+
+
 def _is_internal(survey: Survey, topic: TopicDescription) -> bool:
     return any(each.name == topic.name for each in survey.cluster.internal)
 
@@ -205,7 +219,8 @@ def _name_losses(survey: Survey, topic: TopicDescription, partition: PartitionDe
 
 def _is_blocked(partition: PartitionDescription) -> bool:
     return any(
-        _find_fault(partition, each) for each in (WAITS_FOR_DISK, WAITS_FOR_BROKERS, WAITS_FOR_ARCHIVE)
+        _find_fault(partition, each)
+        for each in (WAITS_FOR_DISK, WAITS_FOR_BROKERS, WAITS_FOR_ARCHIVE, WAITS_FOR_CONSENT)
     )
 
 

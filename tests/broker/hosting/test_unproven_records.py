@@ -1,0 +1,129 @@
+"""Intact records between two corrupt places are either readable, or kept until a user gives them up."""
+
+from __future__ import annotations
+
+from contextlib import closing
+
+import pytest
+
+from raftlog.broker.hosting.segment_salvage import SegmentSalvage
+from raftlog.record.consents import LASTING_S
+from raftlog.storage.repair.missing_records import _WatchedFile
+from tests.broker.archiving.cut_maker_kit import Cutting
+from tests.broker.host_kit import TOPIC, Host
+from tests.broker.hosting.lost_everywhere_kit import accept, enable_setting
+from tests.broker.hosting.only_replica_kit import read_all
+from tests.broker.hosting.passing_read_errors_kit import flush
+from tests.broker.hosting.unreadable_disks_kit import problems, scrub
+
+RECORDS = 40
+
+
+def fill(host: Host, count: int = RECORDS, size: int = 1000) -> Host:
+    """Write records to the newest segment, which has no index file yet."""
+    host.loop.lift_limits()
+    host.loop.on_step = None  # The invariants do not allow for lost entries.
+    host.produce(count, size=size)
+    host.wait(host.is_equal)
+    flush(host)
+    return host
+
+
+def restart_with_damage(host: Host, *offsets: int) -> None:
+    """Erase each of these records on every disk, together with the header of the next one."""
+    paths = {each: host.replica(each).log.segments[-1].path for each in host.cluster.brokers}
+    for broker_id, path in paths.items():
+        host.cluster.kill_broker(broker_id)
+        disk = host.cluster.disks[broker_id]
+        for offset in offsets:
+            start, end = (disk.content(path).index(b"%d:xxxx" % each) for each in (offset, offset + 1))
+            disk.overwrite(path, start, bytes(end - start))
+    host.cluster.start_all()
+    host.wait(lambda: host.leader_id is not None)
+
+
+def count_copies(host: Host, offset: int) -> int:
+    return sum(
+        b"%d:xxxx" % offset in disk.content(path)
+        for disk in host.cluster.disks.values()
+        for path in disk.paths()
+        if path.endswith(".seg")
+    )
+
+
+def test_unproven_records_are_deleted_only_with_consent() -> None:
+    with closing(fill(Host(7, internal_partitions=1))) as host:
+        restart_with_damage(host, 10, 30)
+        host.produce(2)
+        remaining = [*range(10), *range(32, host.count)]
+        assert read_all(host) == (remaining, [(10, 32)])
+        host.loop.run_for(90.0)
+        assert count_copies(host, 20) == 3
+        (report,) = problems(host).values()
+        assert "offsets 10 to 31 surrounds records that may be intact" in report
+        assert f"`raftlog accept-loss {TOPIC} " in report
+        (loss,) = accept(host)
+        assert (loss.cause, loss.start_offset, loss.end_offset) == ("unproven", 10, 32)
+        host.wait(lambda: count_copies(host, 20) == 0, 120)
+        assert read_all(host) == (remaining, [])
+        assert list(problems(host)) == ["missing"]
+
+
+@pytest.mark.slow
+def test_the_setting_lets_consumers_skip_unproven_records_but_deletes_nothing() -> None:
+    with closing(fill(Host(7, internal_partitions=1))) as host:
+        restart_with_damage(host, 10, 30)
+        host.loop.run_for(LASTING_S + 90.0)
+        enable_setting(host)
+        assert read_all(host) == ([*range(10), *range(32, RECORDS)], [])
+        host.loop.run_for(90.0)
+        assert count_copies(host, 20) == 3
+        assert [each.cause for each in accept(host)] == ["unproven"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("brokers", [1, 3])
+def test_archiving_waits_for_the_consent(brokers: int) -> None:
+    with closing(Cutting(7, brokers)) as host:
+        host.loop.run_for(5.0)
+        host.cluster.store.is_away = True
+        fill(host)
+        host.loop.call_later(0.1, setattr, host.cluster.store, "is_away", False)
+        restart_with_damage(host, 10, 30)
+        host.loop.run_for(120.0)
+        assert count_copies(host, 20) == brokers
+        assert set(problems(host)) == {"repair", "archive"}
+        newest = host.numbers[-1]
+        host.wait(lambda: host.numbers[-1] > newest)  # The other partitions are still archived.
+        assert [each.cause for each in accept(host)] == ["unproven"]
+        host.produce(1)
+        host.wait_for_cut(200.0)
+
+
+@pytest.mark.quick_cases("1")
+@pytest.mark.parametrize("brokers", [1, 3])
+def test_after_a_scrub_only_the_damaged_records_are_lost(brokers: int) -> None:
+    with closing(fill(Host(7, brokers, internal_partitions=1))) as host:
+        scrub(host)
+        restart_with_damage(host, 10, 30)
+        assert read_all(host)[1] == [(10, 12), (30, 32)]
+
+
+def test_a_corrupt_checksum_does_not_cost_the_next_record() -> None:
+    with closing(fill(Host(7, 1, internal_partitions=1))) as host:
+        log, disk = host.leader.log, host.cluster.disks[0]
+        (entry,) = host.cluster.run(log.entries(20, 21, 1))
+        path = log.segments[-1].path
+        disk.flip(path, disk.content(path).index(entry.crc.to_bytes(4, "big")))
+        restart_with_damage(host)
+        assert len(read_all(host)[0]) == RECORDS - 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("owner", "name"), [(_WatchedFile, "read"), (SegmentSalvage, "serve_segment")])
+def test_the_repair_does_not_read_each_unproven_record_separately(monkeypatch, owner, name) -> None:
+    calls, original = [], getattr(owner, name)
+    monkeypatch.setattr(owner, name, lambda *arguments: calls.append(name) or original(*arguments))
+    with closing(fill(Host(7, internal_partitions=1), 400, 10)) as host:
+        restart_with_damage(host, 10, 390)
+        assert 0 < len(calls) < 380
