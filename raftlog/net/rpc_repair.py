@@ -18,8 +18,6 @@ those brokers follow it.
 """
 WAITS_FOR_DISK: Final = "no replica can read them from its disk"
 """The corresponding phrase for a replica whose repair is waiting for a disk's read errors to end."""
-WAITS_FOR_CONSENT: Final = "surrounds records that may be intact, but cannot be verified"
-"""The corresponding phrase for a leader that keeps a damaged segment until a user accepts the loss."""
 WAITS_FOR_ARCHIVE: Final = "waits for the archive, which may have them"
 """The corresponding phrase for a replica whose repair is waiting for the archive to respond."""
 

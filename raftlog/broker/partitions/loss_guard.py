@@ -25,7 +25,7 @@ class LossGuard:
     """Guards the conversions of one partition's replica.
 
     Attributes:
-        note: The reason why the last conversion has to wait, or an empty string.
+        note: The fault for which the last conversion has to wait, or an empty string.
         blocked: The ranges for which it has to wait, or None.
     """
 
@@ -96,11 +96,14 @@ class LossGuard:
 
     def postpone(self, error: RaftlogError) -> None:
         """Record why damaged records cannot be given up now."""
-        self.note = f"cannot be repaired now: {error}"
+        is_unproven = "is_unproven" in error.details
+        # A replica with a note counts as out of sync. With unproven records, that would block the rolling
+        # upgrade to the feature level at which their loss can be accepted.
+        self.note = "" if is_unproven else f"cannot be repaired now: {error}"
         if "blocked" in error.details:
             self.blocked = self.blocked or BlockedRanges(self._partition.host)
             self.blocked.note(error)
-            delay_ms = _RECHECK_UNPROVEN_MS if "is_unproven" in error.details else _RECHECK_MS
+            delay_ms = _RECHECK_UNPROVEN_MS if is_unproven else _RECHECK_MS
             self._next_check_ms = self._partition.host.now_ms() + delay_ms
             self._known_at_last_check = self._partition.known_losses
 

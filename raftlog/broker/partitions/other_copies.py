@@ -14,7 +14,7 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 
 from raftlog.broker.partitions.host import PartitionHost
 from raftlog.errors import Busy, RaftlogError
-from raftlog.net.rpc_repair import WAITS_FOR_BROKERS, WAITS_FOR_CONSENT, WAITS_FOR_DISK
+from raftlog.net.rpc_repair import WAITS_FOR_BROKERS, WAITS_FOR_DISK
 from raftlog.record.consents import ACCEPTED, BlockedRange, covers, name_ranges, ranges_of
 from raftlog.record.runs import Runs
 from raftlog.state.image import Topic
@@ -37,9 +37,9 @@ def check_accepted(host: PartitionHost, spec: ReplicaSpec, unreadable: Sequence[
 
 def check_unproven(host: PartitionHost, spec: ReplicaSpec, unproven: Sequence[tuple[int, int]]) -> None:
     """Raise Busy, unless a user has accepted the loss of all these ranges, which have unproven records."""
-    accepted = accepted_ranges(host.image, spec)
-    if blocked := [each for each in unproven if not covers(accepted, *each)]:
-        message = f"the damage at {name_ranges(blocked)} {WAITS_FOR_CONSENT}"
+    given_up = accepted_ranges(host.image, spec)
+    if blocked := [each for each in unproven if not covers(given_up, *each)]:
+        message = f"the damage at {name_ranges(blocked)} surrounds records that may be intact"
         raise Busy(message, blocked=blocked, brokers=(), is_unproven=True)
 
 

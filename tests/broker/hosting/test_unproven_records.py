@@ -7,6 +7,8 @@ from contextlib import closing
 import pytest
 
 from raftlog.broker.hosting.segment_salvage import SegmentSalvage
+from raftlog.client.admin.readiness import why_not_ready
+from raftlog.client.admin.topics import Admin
 from raftlog.record.consents import LASTING_S
 from raftlog.storage.repair.missing_records import _WatchedFile
 from tests.broker.archiving.cut_maker_kit import Cutting
@@ -14,6 +16,7 @@ from tests.broker.host_kit import TOPIC, Host
 from tests.broker.hosting.lost_everywhere_kit import accept, enable_setting
 from tests.broker.hosting.only_replica_kit import read_all
 from tests.broker.hosting.passing_read_errors_kit import flush
+from tests.broker.hosting.replica_repair_kit import restart
 from tests.broker.hosting.unreadable_disks_kit import problems, scrub
 
 RECORDS = 40
@@ -67,6 +70,20 @@ def test_unproven_records_are_deleted_only_with_consent() -> None:
         host.wait(lambda: count_copies(host, 20) == 0, 120)
         assert read_all(host) == (remaining, [])
         assert list(problems(host)) == ["missing"]
+
+
+@pytest.mark.slow
+def test_unproven_records_do_not_prevent_a_rolling_restart() -> None:
+    with closing(fill(Host(7, internal_partitions=1))) as host:
+        restart_with_damage(host, 10, 30)
+        for broker_id in range(3):
+            restart(host, broker_id)
+            host.produce(1)
+            host.loop.run_for(90.0)
+            assert "may be intact" in problems(host)["repair"]
+            survey = host.cluster.run(Admin(host.client("admin")).survey(10.0), node="admin")
+            assert why_not_ready(*survey, lambda _: True) == ""
+        assert count_copies(host, 20) == 3
 
 
 @pytest.mark.slow

@@ -17,7 +17,7 @@ from raftlog.client.cluster.leaderless import (
     accept_loss_command,
     lost_power,
 )
-from raftlog.net.rpc_repair import WAITS_FOR_ARCHIVE, WAITS_FOR_BROKERS, WAITS_FOR_CONSENT, WAITS_FOR_DISK
+from raftlog.net.rpc_repair import WAITS_FOR_ARCHIVE, WAITS_FOR_BROKERS, WAITS_FOR_DISK
 from raftlog.record.consents import name_ranges
 from raftlog.util.commands import shell_command
 from raftlog.util.visible import visible
@@ -188,13 +188,15 @@ def _unreadable_records(survey: Survey, topic: TopicDescription, partition: Part
 
 def _unproven_records(survey: Survey, topic: TopicDescription, index: int, place: str) -> Problem:
     skip = survey.command("raftlog consume", topic.name, skip_unreadable=True)
+    accept = accept_loss_command(topic.name, survey.cluster.name)
     return Problem(
         "repair",
         "attention",
-        f"the damage in {visible(topic.name)}[{index}] at {place} {WAITS_FOR_CONSENT}; consumers cannot read "
-        "them, and compaction, archiving and new replicas stop there",
-        f"{skip} reads the remaining records; copy the segment file if you want to examine it, and then "
-        f"give up the range with {accept_loss_command(topic.name, survey.cluster.name)}",
+        f"the damage in {visible(topic.name)}[{index}] at {place} surrounds records that may be intact, but "
+        "cannot be verified; consumers cannot read them, and compaction, archiving and new replicas stop "
+        "there",
+        f"{skip} reads the remaining records; to examine the others, copy the file that a broker's log "
+        f'names after "continues without some records"; {accept} then gives them up',
     )
 
 
@@ -219,8 +221,7 @@ def _name_losses(survey: Survey, topic: TopicDescription, partition: PartitionDe
 
 def _is_blocked(partition: PartitionDescription) -> bool:
     return any(
-        _find_fault(partition, each)
-        for each in (WAITS_FOR_DISK, WAITS_FOR_BROKERS, WAITS_FOR_ARCHIVE, WAITS_FOR_CONSENT)
+        _find_fault(partition, each) for each in (WAITS_FOR_DISK, WAITS_FOR_BROKERS, WAITS_FOR_ARCHIVE)
     )
 
 
