@@ -12,7 +12,7 @@ from simulator.year.site import HOUR_MS
 from simulator.year.workloads.workload import Workload
 
 _TOPIC: Final = "meter-history"
-_METER: Final = "meter"
+_METER: Final = "replay-meter"
 _RECORDS: Final = (6, 3)
 """The number of records that each partition has in an hour."""
 
