@@ -21,6 +21,7 @@ from raftlog.archive.points import last_point_with, resolve_point
 from raftlog.archive.records import offset_after
 from raftlog.archive.topics import ArchivedTopics
 from raftlog.client.admin.kept_offsets import keep_offsets
+from raftlog.client.consumer.group_membership import NATIVE_MEMBER_ID
 from raftlog.client.producer.aio_producer import Producer
 from raftlog.config import ProducerConfig
 from raftlog.errors import (
@@ -105,32 +106,29 @@ class Readers:
         # offsets. If the topic already exists, an interrupted restore is being resumed, and its first attempt
         # has made this check.
         if self._copy.name not in self._target.topics:
-            await self._check_no_kafka_members(present, groups)
+            await self._check_no_kafka_members(present)
         if self._target.serves_kafka:
             self.warnings.append(
-                "Kafka consumers without a group, or that assign their own partitions, must be restarted, "
-                "because they keep their old offsets: stop them before the restore, and start them after it"
+                "Kafka producers, and Kafka consumers that have no group, assign their own partitions or "
+                "subscribe to a pattern, must be restarted, because they may keep old offsets or leaders: "
+                "stop them before the restore, and start them after it"
             )
         for name in sorted({*groups, *present}):
             await self._consider(name, groups.get(name))
         self.offsets = {name: {} for name in self._readers}
         await in_parallel(self._translate, self._copy.partitions)
 
-    async def _check_no_kafka_members(self, names: list[str], groups: dict[str, ArchivedGroup]) -> None:
-        """Raise GroupNotEmpty if running Kafka consumers would keep their old offsets in the restored topic.
+    async def _check_no_kafka_members(self, names: list[str]) -> None:
+        """Raise GroupNotEmpty if a Kafka consumer in one of these groups subscribes to the topic.
 
-        Kafka consumers track their positions by topic name. With the classic group protocol, any member may
-        still have its old positions. With the newer protocol, only a member that has not yet released the
-        deleted topic's partitions has them.
+        Kafka consumers track their positions by topic name, so they may keep their old offsets. Even after it
+        has released the deleted partitions, librdkafka keeps their leader epochs. It then ignores the leaders
+        of the restored topic, whose epochs are lower, and stops reading without an error.
         """
         topic, found = self._copy.name, list[tuple[str, MemberRow]]()
-        existing = {each.topic_id for each in self._target.topics.values()}
         for row in filter(None, await in_parallel(lambda name: describe(self._target.cluster, name), names)):
-            offsets = groups[row.group_id].offsets.values() if row.group_id in groups else ()
-            may_be_kafka = self._target.serves_kafka and not (offsets and all(it.order for it in offsets))
             for member in (each for each in row.members if topic in each.topics):
-                holds_deleted = member.state == "unrevoked" or not existing.issuperset(member.assigned)
-                if row.protocol == "classic" or (may_be_kafka and holds_deleted):
+                if row.protocol == "classic" or not NATIVE_MEMBER_ID.fullmatch(member.member_id):
                     found.append((row.group_id, member))
         if found:
             listed = sorted(
@@ -138,7 +136,7 @@ class Readers:
             )
             raise GroupNotEmpty(
                 f"cannot restore topic {topic!r} while these Kafka consumers are running, because they would "
-                f"skip or repeat records: {', '.join(listed)}",
+                f"stall, or skip or repeat records: {', '.join(listed)}",
                 members=[each.member_id for _, each in found],
                 hint="stop them, repeat the command, and then start them again. A consumer that was killed "
                 "remains a member until its session has timed out",

@@ -10,7 +10,7 @@ import random
 import re
 from collections import Counter
 from collections.abc import Callable
-from contextlib import closing, suppress
+from contextlib import ExitStack, closing, suppress
 from functools import cache
 from pathlib import Path
 
@@ -281,3 +281,26 @@ def test_every_reader_has_each_acknowledged_record_once(client, seed, tmp_path, 
             mistake()
             operator.work()
         operator.check()
+
+
+def test_a_restore_rejects_a_kafka_consumer_that_has_released_the_deleted_partitions(tmp_path):
+    """librdkafka keeps the deleted topic's leader epochs, and would ignore the restored topic's leaders."""
+
+    def count_partitions() -> list[int]:
+        groups = [site.log.describe_group(each) for each in site.log.groups()]
+        return [len(each.partitions) for group in groups for each in group.members if each.state == "stable"]
+
+    with closing(LocalSite(tmp_path, kafka=True)) as site, ExitStack() as stack:
+        site.log.create_topic(SOURCE, 1)
+        kafka = Program(site, "kafka", programs.confluent_client, "consumer")
+        for each in (kafka, Program(site, "native", programs.native_group)):
+            each.start()
+            stack.callback(each.stop)
+        until("both have the partition", lambda: count_partitions() == [1, 1])
+        site.log.delete_topic(SOURCE)
+        until("both have released it", lambda: count_partitions() == [0, 0])
+        said = " ".join(site.run(f"raftlog topics restore {SOURCE}", "y\n").output.split())
+        assert re.findall("in group '(.+?)'", said) == ["kafka"]
+        kafka.stop()
+        until("the Kafka consumer has left", lambda: count_partitions() == [0])
+        assert site.run(f"raftlog topics restore {SOURCE}", "y\n").exit_code == 0

@@ -24,6 +24,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import re
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
 from dataclasses import dataclass
@@ -57,6 +58,10 @@ from raftlog.record.types import TopicPartition
 
 log = logging.getLogger("raftlog.client")
 
+NATIVE_MEMBER_ID: Final = re.compile("[0-9a-f]{32}")
+"""Matches the member ids of raftlog's own consumers in every release. A Kafka consumer's id is a UUID in
+base64 or with hyphens.
+"""
 HEARTBEAT_TIMEOUT_S: Final = 10.0
 """A heartbeat is resent if there is no response within this time."""
 WAIT_MS: Final = 3_000
