@@ -140,7 +140,8 @@ def run_year(profile: Profile, on_month: Callable[[Year], None] = lambda year: N
     result = Result(profile)
     begin = time.process_time()
     year = Year(profile.seed, profile.year, on_month)
-    _run_and_judge(result, year.run, CPU_SECONDS_MAX * profile.year.months)
+    # The visits after the last month cost about as much as one more month.
+    _run_and_judge(result, year.run, CPU_SECONDS_MAX * (profile.year.months + 1))
     cluster = year.site.cluster
     if result.verdict is not Verdict.GOOD:
         result.text += f" (on day {year.site.day})"
