@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import pytest
 
+from raftlog.broker.partitions.volume_transfer import VolumeTransfer
 from raftlog.storage.volumes.check import check_volume
+from raftlog.storage.volumes.replica_volumes import ReplicaVolumes
 from tests.broker.partitions.compaction_kit import Compacted
 from tests.broker.partitions.volume_repair_kit import compacted, damage, first_volume
 
@@ -46,4 +50,36 @@ def test_a_volume_that_is_missing_after_a_restart_is_fetched_again() -> None:
     host.cluster.start_broker(victim)
     host.wait(lambda: host.cluster.disks[victim].paths().count(path) == 1)
     host.cluster.run(check_volume(host.cluster.disks[victim], path))
+    host.close()
+
+
+@pytest.mark.slow
+def test_a_volume_that_only_the_preferred_leader_had_is_built_again(monkeypatch) -> None:
+    """The next leader used to hand the leadership back before it had compacted its own segments."""
+
+    async def fetch_nothing(*_: object) -> bool:
+        return False
+
+    async def compact_slowly(*arguments, **options):
+        await asyncio.sleep(10.0)
+        return await compact(*arguments, **options)
+
+    compact = ReplicaVolumes.compact
+    monkeypatch.setattr(ReplicaVolumes, "compact", compact_slowly)
+    host = Compacted(1)
+    host.loop.lift_limits()
+    host.loop.run_for(20.0)
+    preferred = host.leader_id
+    with monkeypatch.context() as patch:
+        patch.setattr(VolumeTransfer, "fetch", fetch_nothing)
+        host.put(30)
+        host.wait(lambda: host.leader.log.start_offset >= 200)
+        damage(host, preferred, 0.5)
+        log = host.leader.log
+        host.cluster.brokers[preferred].store.damage.add_damaged_volume(
+            log.spec.replica_id, log.volumes.listed[0]
+        )
+    host.wait(lambda: are_whole(host) and host.are_compacted(200), 600)
+    host.wait(lambda: host.leader_id == preferred)
+    host.check(host.consume())
     host.close()
