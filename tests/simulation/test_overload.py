@@ -172,6 +172,7 @@ def test_the_simulator_notices_a_leader_that_is_replaced_without_a_fault(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(BrokerLiveness, "heard_ms", lambda *_: 0)  # treat every busy broker as dead
-    # About half of the seeds expose this bug, and any change to the timing decides anew which ones do.
+    # Only about half of the seeds expose this bug. With one fixed seed, an unrelated change to the
+    # simulated timing could make the test fail.
     kinds = (run_once(replace(RUSH, seed=seed)).kind for seed in range(1, 7))
     assert (Verdict.CORRECTNESS, "calm") in kinds
