@@ -109,9 +109,9 @@ class TestStream:
         looks: list[float] = []
         look = streaming.find_spans
 
-        def spied(*args: Any) -> Any:
+        def spied(*args: Any, **options: Any) -> Any:
             looks.append(time.monotonic())
-            return look(*args)
+            return look(*args, **options)
 
         monkeypatch.setattr(streaming, "find_spans", spied)
         stream = raftlog.stream("idle", group="i", max_seconds=0.01, log=log)
