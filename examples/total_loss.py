@@ -103,7 +103,7 @@ def send(log: Log, end: int) -> None:
 
 def wait_for(count: Callable[[], int], wanted: int, what: str) -> None:
     """Wait until ``count()`` reaches ``wanted``. Raise TimeoutError if it makes no progress for
-    PATIENCE_S.
+    STALL_TIMEOUT_S.
     """
     seen, deadline = -1, 0.0
     while (now := count()) < wanted:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -28,7 +29,8 @@ def test_all_sums_are_right_after_twenty_kills() -> None:
     )
     lines = result.stdout.splitlines()
     assert result.returncode == 0, (result.stdout, result.stderr)
-    assert sum(line.startswith("killed a ") for line in lines) == 20
+    # Ray's own messages go to the same pipe, so one of them may begin the line.
+    assert len(re.findall(r"killed a \w+ with ", result.stdout)) == 20, result.stdout
     assert lines[-1] == "2,020,656 flights are in the table, each once: all sums are right"
 
 
