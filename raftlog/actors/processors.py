@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, Final
 import ray
 from ray.exceptions import ActorUnavailableError, RayActorError, RayTaskError, RuntimeEnvSetupError
 
+from raftlog.actors.futures import result_of
 from raftlog.actors.options import Actor, processor_options
 from raftlog.actors.ray_connection import init_ray
 from raftlog.client.work.gate import GatedLoop
@@ -137,7 +138,7 @@ class ActorWorker:
     async def _call(self, method: str, *arguments: object) -> Any:
         _check_ray()
         try:
-            return await asyncio.wrap_future(getattr(self._actor, method).remote(*arguments).future())
+            return await result_of(getattr(self._actor, method).remote(*arguments))
         except RayTaskError as error:  # user code has raised, perhaps about an actor of its own
             if isinstance(error.cause, WorkerLost):
                 raise WorkerLost(str(error.cause)) from error

@@ -13,6 +13,7 @@ import ray
 from ray.exceptions import RayError
 
 from raftlog.actors.broker import find_broker, running_brokers
+from raftlog.actors.futures import result_of
 from raftlog.actors.options import Actor
 from raftlog.actors.ray_connection import attach_ray
 from raftlog.client.cluster.connections import Address
@@ -109,5 +110,4 @@ def _find_actors(cluster: str) -> dict[Address, Actor]:
 
 
 def _call(actor: Actor, message: bytes) -> asyncio.Future[bytes]:
-    future: asyncio.Future[bytes] = asyncio.wrap_future(actor.exchange.remote(message).future())
-    return future
+    return result_of(actor.exchange.remote(message))

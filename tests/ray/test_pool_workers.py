@@ -6,6 +6,9 @@ import asyncio
 import copy
 import os
 import signal
+import subprocess
+import sys
+from pathlib import Path
 
 import pytest
 import ray
@@ -174,3 +177,14 @@ def test_workers_fit_into_a_placement_group_of_cpus(log, topic, workers):
         assert pool.wait(PATIENCE_S).records_in == 2
     finally:
         remove_placement_group(group)
+
+
+def test_a_program_survives_ray_shutdown_with_running_workers(log, tmp_path):
+    done = subprocess.run(
+        [sys.executable, Path(__file__).with_name("shutdown_driver.py"), tmp_path, log.name],
+        env=os.environ | {"RAY_ADDRESS": ray.get_runtime_context().gcs_address},
+        capture_output=True,
+        text=True,
+    )
+    assert done.returncode == 0, done.stderr
+    assert "Ray was shut down while the workers of log.process were running" in done.stdout
