@@ -36,6 +36,7 @@ class Tutorial:
         self.code.mkdir()
         guide = manual.read(manual.ROOT / "docs/start/tutorial.md")
         self.program = re.findall(r"```python\n(.*?)```", guide, re.DOTALL)[-1]
+        (self.filter,) = re.findall(r"`(where=lambda .*?)`", guide)
         self.flights, self.now_ms, self.is_over = [], 1_362_736_800_000, threading.Event()
         log.create_topic("takeoffs", partitions=3)
 
@@ -137,8 +138,7 @@ def test_the_pipeline_is_changed_rolled_back_and_rewound(tutorial):
     assert rows[0][4] is None
     assert rows[-1] == expected[-1]
 
-    where = 'where=lambda flight: flight.value["distance"] > 500'
-    assert "warning" not in tutorial.deploy('"takeoffs", predict', f'"takeoffs", predict, {where}')
+    assert "warning" not in tutorial.deploy('"takeoffs", predict', f'"takeoffs", predict, {tutorial.filter}')
     assert "open windows drop delay=" in tutorial.deploy(', "delay": agg.mean("predicted")', "")
 
     jobs = tutorial.running_jobs()
