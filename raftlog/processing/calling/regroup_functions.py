@@ -101,7 +101,8 @@ def _call(function: RecordFunction, record: Record) -> Any:
         if type(record.value) is bytes and str(error).startswith(("byte indices", "'bytes' object has no")):
             raise InvalidField(
                 f"the functions of regroup receive the value as bytes: {error}",
-                hint="to read fields, pass value_deserializer=raftlog.serde.json to log.process",
+                hint="to read fields, call record.json(), or pass value_deserializer=raftlog.serde.json to "
+                "log.process",
             ) from error
         raise
 
