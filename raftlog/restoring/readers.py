@@ -109,9 +109,9 @@ class Readers:
             await self._check_no_kafka_members(present)
         if self._target.serves_kafka:
             self.warnings.append(
-                "Kafka producers, and Kafka consumers that have no group, assign their own partitions or "
-                "subscribe to a pattern, must be restarted, because they may keep old offsets or leaders: "
-                "stop them before the restore, and start them after it"
+                "every Kafka producer and consumer that has used the deleted topic must be restarted, even "
+                "if it has left its group, because it may keep old offsets or leaders: end those programs "
+                "before the restore, and start them after it"
             )
         for name in sorted({*groups, *present}):
             await self._consider(name, groups.get(name))
@@ -138,8 +138,9 @@ class Readers:
                 f"cannot restore topic {topic!r} while these Kafka consumers are running, because they would "
                 f"stall, or skip or repeat records: {', '.join(listed)}",
                 members=[each.member_id for _, each in found],
-                hint="stop them, repeat the command, and then start them again. A consumer that was killed "
-                "remains a member until its session has timed out",
+                hint="stop them, repeat the command, and then start them again. Unsubscribing is not enough, "
+                "so end their programs, and kill any that hangs. A consumer that was killed, or that has a "
+                "group.instance.id, remains a member until its session has timed out",
             )
 
     async def _consider(self, name: str, group: ArchivedGroup | None) -> None:

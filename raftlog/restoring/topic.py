@@ -195,7 +195,7 @@ class TopicRestore:
         )
         return TopicExists(
             f"topic {name!r} already exists: it was created again after its deletion, perhaps by a running "
-            "Kafka producer",
+            "Kafka producer or consumer",
             topic=name,
             hint="to end with the records of both topics, first stop the topic's producers and consumers. "
             f"Then run {', '.join(steps)}, and start them again",
