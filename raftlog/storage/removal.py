@@ -21,6 +21,8 @@ _PAUSE_FACTOR: Final = 2
 """The pause after each truncation step is this multiple of the step's duration, so removal is fast on a fast
 device.
 """
+PAUSE_S_MAX: Final = 2.0
+"""Without this limit, a step during which the process was suspended would delay the removal twice as long."""
 
 
 def remove_file(path: Path, is_urgent: Callable[[], bool]) -> None:
@@ -59,4 +61,4 @@ def _free_in_steps(fd: int, is_urgent: Callable[[], bool]) -> None:
         size -= STEP_BYTES
         os.ftruncate(fd, size)
         os.fsync(fd)  # Without this, the file system would merge the steps into one large discard.
-        time.sleep(_PAUSE_FACTOR * (time.perf_counter() - began))
+        time.sleep(min(_PAUSE_FACTOR * (time.perf_counter() - began), PAUSE_S_MAX))

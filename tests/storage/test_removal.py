@@ -1,11 +1,14 @@
 """Large files are removed without delaying syncs and without affecting open readers or links."""
 
 import asyncio
+import itertools
 import os
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
+from raftlog.storage import removal
 from raftlog.storage.real_disk import RealDisk
 from raftlog.storage.removal import STEP_BYTES, remove_file
 
@@ -35,6 +38,15 @@ def test_the_remaining_space_is_freed_at_once_if_it_is_urgent(tmp_path: Path, fr
     remove_file(path, lambda: len(freed) == 2)
     assert not path.exists()
     assert len(freed) == 2
+
+
+def test_a_suspension_does_not_cause_a_long_pause(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    hours, pauses = itertools.count(step=3_600), []
+    monkeypatch.setattr(removal, "time", SimpleNamespace(perf_counter=hours.__next__, sleep=pauses.append))
+    path = tmp_path / "segment"
+    path.write_bytes(CONTENT)
+    remove_file(path, lambda: False)
+    assert pauses == [removal.PAUSE_S_MAX] * 5
 
 
 @pytest.mark.parametrize("size", [0, 1, STEP_BYTES])
