@@ -498,7 +498,8 @@ class ClusterClient:
                 # A busy broker takes a while to describe thousands of partitions. The slower the response,
                 # the longer the client therefore waits before the next refresh.
                 await asyncio.wait(asked, timeout=_REFRESH_WAIT_S, return_when=asyncio.FIRST_COMPLETED)
-                await asyncio.sleep(loop.time() - begin - WATCH_S)
+                # Without the limit, a process that was suspended for a day would not refresh for another day.
+                await asyncio.sleep(min(loop.time() - begin - WATCH_S, _REFRESH_WAIT_S))
         finally:
             self._is_refreshing = False
 

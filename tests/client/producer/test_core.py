@@ -633,3 +633,23 @@ def test_acks_0_finds_the_new_leader_by_refreshing_periodically(world: SimWorld)
 
     world.run(work())
     assert partition.values() == numbered(2)
+
+
+@pytest.mark.parametrize("tenths", range(10, 21))
+def test_acks_0_keeps_refreshing_after_a_suspension(world: SimWorld, tenths: int) -> None:
+    """The suspensions begin at all points of the refresh cycle."""
+    (partition,) = world.cluster.create(TOPIC)
+
+    async def work() -> None:
+        async with world.log() as log, log.producer(acks=0, linger_ms=0) as producer:
+            await (await producer.send(TOPIC, b"0000"))
+            await asyncio.sleep(tenths / 10)
+            world.loop.leap(3_600)
+            await asyncio.sleep(0.1)
+            world.cluster.move(partition, 1)
+            await asyncio.sleep(3)
+            await (await producer.send(TOPIC, b"0001"))
+            await asyncio.sleep(0.1)
+
+    world.run(work(), seconds=4_000)
+    assert partition.values() == numbered(2)
