@@ -10,12 +10,13 @@ from types import SimpleNamespace
 
 import pytest
 
+from raftlog.broker.hosting.loss_reports import LossReports
 from raftlog.client.cluster.producer_id_pool import Identity, Lease, ProducerIdPool
 from simulator.checks.observed_state import Violation
 from simulator.run import Verdict, run_once
 from simulator.swarm import Profile
 from simulator.year import growth
-from simulator.year.calendar import draw_visits
+from simulator.year.calendar import Visit, draw_visits
 from simulator.year.census import ObjectCounter, Size
 from simulator.year.growth import MayGrow, check_growth, is_growing
 from simulator.year.incidents import INCIDENTS
@@ -49,6 +50,19 @@ def test_the_clock_leaps_only_when_restarted_processors_have_read_their_input() 
     result = run_once(Profile(1, year=year))
     assert result.faults["programs crash"]
     assert (result.verdict, result.text) == (Verdict.GOOD, "")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_removed", [True, False])
+def test_a_consent_must_be_gone_by_the_second_visit_after_its_record_expired(monkeypatch, is_removed) -> None:
+    monkeypatch.setattr("simulator.year.run.draw_visits", lambda *_: [Visit(1), Visit(20), Visit(30)])
+    if not is_removed:
+        monkeypatch.setattr(LossReports, "_is_due", lambda *_: False)
+    result = run_once(Profile(0, year=YearProfile(workloads=("damage",))))
+    if is_removed:
+        assert (result.verdict, result.text) == (Verdict.GOOD, "")
+    else:
+        assert result.text.endswith("have outlived their records (on day 30)")
 
 
 class Broken(Workload):

@@ -22,6 +22,7 @@ _TOPIC: Final = "unread"
 _WORN_TOPIC: Final = "worn"
 _REPAIR_DAYS_MAX: Final = 7
 _LOSS_INTERVAL_DAYS: Final = 14
+_RETENTION_DAYS: Final = 3
 _COMMIT_S: Final = 0.6
 _REPORT_S: Final = 5.0
 _CONVERSION_S: Final = 30.0
@@ -50,8 +51,9 @@ class Damage(Workload):
         self.site.create_topic(_TOPIC, retention_ms=None)
         self.site.run(self.writer, self._write())
         self._damage: _Damage | None = None
-        self.site.create_topic(_WORN_TOPIC, retention_ms="3d")
-        self._next_loss_day = 0
+        self.site.create_topic(_WORN_TOPIC, retention_ms=f"{_RETENTION_DAYS}d")
+        self._loss_day = -_LOSS_INTERVAL_DAYS
+        self._visits_since_expiry = 0
 
     async def _write(self, topic: str = _TOPIC) -> None:
         async with self.log.producer() as producer:
@@ -72,6 +74,8 @@ class Damage(Workload):
                 yield f"{path} of broker {broker_id} has been damaged since day {day}"
 
     def visit(self) -> None:
+        if self.site.day > self._loss_day + _RETENTION_DAYS:
+            self._visits_since_expiry += 1
         if not self._is_due():
             return
         site, cluster = self.site, self.site.cluster
@@ -84,12 +88,16 @@ class Damage(Workload):
         self._damage = _Damage(site.day, broker_id, path, disk.content(path)[:size])
         site.random.choice([disk.flip, disk.make_unreadable])(path, site.random.randrange(size))
         site.counts["unread files damaged"] += 1
-        if site.day >= self._next_loss_day:
+        if site.day >= self._loss_day + _LOSS_INTERVAL_DAYS:
             self._lose_a_record()
 
     def _lose_a_record(self) -> None:
         site, cluster, operator = self.site, self.site.cluster, self.site.connect(OPERATOR)
         if known := [each.image.known_losses for each in cluster.brokers.values() if each.image.known_losses]:
+            if self._visits_since_expiry == 1:
+                # Retention can remove the record only today. The leader reviews an old consent once an
+                # hour, which is longer than this visit lasts.
+                return
             raise Violation(f"the consents {known[0]} have outlived their records")
         # The archive gets a copy of the record with the next cut, so begin just after one.
         site.run(OPERATOR, operator.mark_point(f"worn-{site.day}", keep="1h"))
@@ -105,7 +113,7 @@ class Damage(Workload):
         site.run_for(_REPORT_S)
         if not site.run(OPERATOR, operator.accept_loss(_WORN_TOPIC)):
             return  # A cut has come in between, so the archive has supplied the record.
-        self._next_loss_day = site.day + _LOSS_INTERVAL_DAYS
+        self._loss_day, self._visits_since_expiry = site.day, 0
         losses = site.run(OPERATOR, operator.describe_cluster()).losses or ()
         site.run(OPERATOR, operator.acknowledge([each.id for each in losses if each.cause == DAMAGED]))
         site.run_for(_CONVERSION_S)
