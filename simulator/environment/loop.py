@@ -305,6 +305,14 @@ class SimLoop(asyncio.BaseEventLoop):
         for hook in self.on_kill:
             hook(node)
 
+    def abandon(self, handle: object) -> None:
+        """Keep a handle that nobody will close, such as an open transaction, until the loop closes.
+
+        The garbage collector would otherwise close it, at a time that the seed does not determine, and in
+        whichever node is running then.
+        """
+        self._graveyard.append(handle)
+
     def _discard(self, node: SimNode) -> None:
         """Remove the node's pending callbacks, timers and tasks, but keep references to them.
 

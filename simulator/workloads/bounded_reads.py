@@ -119,6 +119,7 @@ class BoundedReads:
                 await asyncio.sleep(rng.choice([0, 0.3, 1.0]))
 
         if how == "abandon":
+            self._cluster.loop.abandon(block)
             await write(await block.begin())
             return
         async with block as txn:

@@ -4,6 +4,7 @@ seeds."""
 from __future__ import annotations
 
 import asyncio
+import gc
 from collections.abc import Callable
 from typing import Any
 
@@ -24,6 +25,7 @@ from raftlog.storage.store import BrokerStore
 from simulator.checks.history import History
 from simulator.run import Verdict, run_once
 from simulator.swarm import Profile, draw
+from simulator.workloads.bounded_reads import ReadsProfile
 from simulator.workloads.workload import Workload
 
 SEEDS = (1, 5, 6, 8, 9, 11, 15, 35, 46)
@@ -65,6 +67,23 @@ def test_a_seed_repeats_its_run(seed: int) -> None:
     history, trace = run(draw(seed))
     assert (history, trace) == run(draw(seed))
     assert trace != run(Profile(seed, values=5, fault_count=0))[1]
+
+
+@pytest.mark.slow
+def test_garbage_collection_does_not_change_a_run_with_abandoned_transactions() -> None:
+    def trace(collect) -> int:
+        workload = Workload(Profile(1, values=5, fault_count=0, reads=ReadsProfile(writes=16)))
+        for seconds in range(2, 20, 2):
+            workload.cluster.loop.call_later(seconds, collect)
+        gc.disable()
+        try:
+            workload.run()
+            return workload.cluster.loop.trace
+        finally:
+            gc.enable()
+            workload.close()
+
+    assert trace(gc.collect) == trace(lambda: None)
 
 
 Patch = pytest.MonkeyPatch

@@ -12,6 +12,7 @@ import pytest
 
 from raftlog.broker.hosting.loss_reports import LossReports
 from raftlog.client.cluster.producer_id_pool import Identity, Lease, ProducerIdPool
+from raftlog.client.producer.core import ProducerCore
 from simulator.checks.observed_state import Violation
 from simulator.run import Verdict, run_once
 from simulator.swarm import Profile
@@ -42,6 +43,15 @@ def test_a_seed_repeats_its_year() -> None:
     first, second = run_once(profile), run_once(profile)
     assert (first.verdict, first.text) == (Verdict.GOOD, "")
     assert (first.steps, first.trace) == (second.steps, second.trace)
+
+
+@pytest.mark.slow
+def test_the_garbage_collector_closes_no_producer_of_a_killed_process(monkeypatch) -> None:
+    monkeypatch.setattr("simulator.year.workloads.bounded_reads._ENDINGS", ("abandon",))
+    closed = []
+    monkeypatch.setattr(ProducerCore, "leave_soon", lambda core: closed.append(core.about()))
+    result = run_once(Profile(1, year=YearProfile(months=1, workloads=("once", "bounded", "transactions"))))
+    assert (result.verdict, closed) == (Verdict.GOOD, [])
 
 
 @pytest.mark.slow

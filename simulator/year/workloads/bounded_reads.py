@@ -47,6 +47,7 @@ class BoundedReads(Workload):
         txn = site.run(_TASK, self._open())
         committed = site.run(self.writer, self._write())
         if ending == "abandon":
+            site.loop.abandon(txn)
             site.kill(_TASK)
         else:
             site.loop.run_as(_TASK, self._end(txn, ending))

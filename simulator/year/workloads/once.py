@@ -55,4 +55,4 @@ class Once(Workload):
         log = self.site.connect(_WORKER)
         for value in values:
             await self._run_task(log, value)
-        await log.once(f"abandoned on day {self.site.day}").begin()
+        self.site.loop.abandon(await log.once(f"abandoned on day {self.site.day}").begin())

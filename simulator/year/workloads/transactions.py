@@ -58,5 +58,6 @@ class Transactions(Workload):
 
     async def _leave_open(self) -> None:
         producer = self.site.connect(_CRASHER).producer(transactional_id=f"crasher-{self.site.day}")
+        self.site.loop.abandon(producer)
         transaction = await producer.transaction().__aenter__()
         await (await transaction.send(_TOPIC, b"never committed"))
