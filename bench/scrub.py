@@ -38,7 +38,7 @@ def set_rate(actor: Any, bytes_per_s: float) -> None:
         (log,) = (each for each in broker.store.logs.values() if each.spec.topic == "stored")
         broker.scrubber._paced.bytes_per_s = bytes_per_s
         while bytes_per_s:
-            await broker.scrubber._check_segment(log.segments[0])
+            await broker.scrubber._check_segment(log, log.segments[0])
 
     if hasattr(actor, "scrubbing") and not actor.scrubbing.cancel():
         actor.scrubbing.result()
