@@ -783,7 +783,8 @@ class GroupHeartbeatResponse(Struct, frozen=True):
     """True if the consumer group's rebalance is complete for this member.
 
     The member then has all the partitions intended for it, and neither it nor another member still has to
-    release any. The default is True, because older coordinators do not send the field.
+    release any. An empty assignment is complete only once the partitions' owners have shown that they are
+    alive. The default is True, because older coordinators do not send the field.
     """
 
 

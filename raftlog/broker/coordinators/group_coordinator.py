@@ -165,6 +165,8 @@ class _Session:
     revoke_by_ms: int | None = None
     rejoin_deadline_ms: int | None = None
     """The deadline for a classic member to send the JoinGroup or SyncGroup that the group is waiting for."""
+    is_waiting_for_owners: bool = False
+    """Whether the member was last told that its empty assignment is not final."""
 
     @property
     def due_ms(self) -> int:
@@ -270,9 +272,23 @@ class GroupCoordinator:
                 self._sessions.pop((group.group_id, each.member_id), None)
                 self.renew_session(group.group_id, each, now_ms)
         self.renew_session(group.group_id, member, now_ms, connection)
+        return self._decide_response(update, member, request)
+
+    def _decide_response(
+        self, update: GroupUpdate, member: Member, request: GroupHeartbeatRequest
+    ) -> Decision[GroupHeartbeatResponse]:
+        """Build the response to a heartbeat, and decide whether it has news for the member."""
         unknown = (member.epoch, member.revision) != (request.member_epoch, request.revision)
         interval = max(1, member.session_timeout_ms // 3)
         in_place = has_reached_target(member, update.epoch)
+        has_update = unknown
+        if in_place and not member.assigned:
+            # The partitions' owners may be dead, until a heartbeat has moved them to the group's epoch. If an
+            # empty assignment were final before then, a read until the end would leave their records unread.
+            in_place = all(each.epoch == update.epoch for each in update.members.values() if each.assigned)
+            session = self._sessions[request.group_id, member.member_id]
+            has_update |= in_place and session.is_waiting_for_owners
+            session.is_waiting_for_owners = not in_place
         if member.state != MemberState.UNREVOKED and not in_place:
             interval = min(interval, RECONCILE_INTERVAL_MS)
         answer = GroupHeartbeatResponse(
@@ -282,7 +298,7 @@ class GroupCoordinator:
             heartbeat_ms=interval,
             in_place=in_place,
         )
-        return Decision(update.commands(), answer, unknown)
+        return Decision(update.commands(), answer, has_update)
 
     def _begin_group_update(
         self,

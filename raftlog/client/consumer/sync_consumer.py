@@ -270,7 +270,7 @@ class Consumer(Handle, Generic[ValueT]):
                 transaction holds back such records, the iteration waits until it has ended or is ten seconds
                 old, unless it belongs to this process. Otherwise it stops there, and logs a warning. A group
                 member first waits for its share of the partitions, which other members may have to give up.
-                If there are more members than partitions, that share may be empty, and the iteration ends
+                If other live members own all partitions, that share is empty, and the iteration ends
                 immediately. If compaction passes the end during the read, a consumer without a group
                 continues as far as compaction has got, and a group gets the newer records in its next run.
                 With None the iteration continues forever.

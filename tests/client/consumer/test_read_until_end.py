@@ -65,3 +65,24 @@ def test_member_without_partitions_finishes_immediately() -> None:
         assert (two, first.done()) == ([], False)
         world.until(first.done)
         assert one == [*range(100)]
+
+
+@pytest.mark.parametrize("fate", ["dies with the brokers", "is killed", "falls silent"])
+def test_member_without_partitions_takes_over_from_a_dead_member(fate) -> None:
+    with GroupWorld(1) as world:
+        world.reader("one")
+        world.until(lambda: world.is_shared(1))
+        if fate == "dies with the brokers":
+            for broker_id in list(world.cluster.brokers):
+                world.cluster.kill_broker(broker_id)
+            world.loop.kill("one")
+            world.cluster.start_all()
+        elif fate == "is killed":
+            world.loop.kill("one")
+        else:
+            world.loop.pause("one")
+            world.loop.run_for(5.0)
+        world.produce(0, 10)
+        two, second = until_the_end(world, "two")
+        world.until(second.done)
+        assert two == [*range(10)]
