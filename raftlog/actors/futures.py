@@ -8,11 +8,32 @@ from typing import Any, Final
 import ray
 
 from raftlog.actors.options import Ref
+from raftlog.actors.ray_internals import ray_private
 
 _ended_during_shutdown: Final[list[Ref]] = []
 """The calls that ended during ``ray.shutdown()``. They are never freed, because Ray exits the process if a
 thread frees an ObjectRef just after the shutdown has destroyed the core worker.
 """
+
+
+class RaySession:
+    """This process's current connection to Ray. Actor handles are valid only while it is open."""
+
+    def __init__(self) -> None:
+        self._node = _current_node()
+
+    @property
+    def is_open(self) -> bool:
+        """False after ``ray.shutdown()``, even if the program has called ``ray.init()`` again."""
+        return ray.is_initialized() and _current_node() is self._node
+
+
+def _current_node() -> object:
+    """Return an object that each ``ray.init()`` creates anew, or None with Ray Client.
+
+    The public runtime context is no alternative, because reading it after a shutdown starts a new Ray.
+    """
+    return ray_private("worker", "global_worker", "node")
 
 
 def result_of(call: Ref) -> asyncio.Future[Any]:

@@ -19,8 +19,8 @@ from typing import TYPE_CHECKING, Any, Final
 import ray
 from ray.exceptions import ActorUnavailableError, RayActorError, RayTaskError, RuntimeEnvSetupError
 
-from raftlog.actors.futures import result_of
-from raftlog.actors.options import Actor, processor_options
+from raftlog.actors.futures import RaySession, result_of
+from raftlog.actors.options import Actor, Ref, processor_options
 from raftlog.actors.ray_connection import init_ray
 from raftlog.client.work.gate import GatedLoop
 from raftlog.client.work.work import ProcessStats, Work
@@ -129,16 +129,36 @@ class ActorWorker:
     """A :class:`~raftlog.processing.workers.supervisor.Worker` that is a Ray actor."""
 
     def __init__(self, options: dict[str, Any], log: Log, work: Work, function: Callable[..., Any]) -> None:
-        _check_ray()
+        self._session = RaySession()
+        self._check_ray()
         names = ("num_cpus", "num_gpus", "resources", "accelerator_type")
         needed = [f"{name}={options[name]!r}" for name in names if options.get(name)]
         self.resources = ", ".join(needed) or "a node that matches its options"
         self._actor: Actor = ProcessorActor.options(**options).remote(log, work, function)
 
-    async def _call(self, method: str, *arguments: object) -> Any:
-        _check_ray()
+    def _check_ray(self) -> None:
+        """Raise Closed after ``ray.shutdown()``, because any further call would start a new Ray instance."""
+        if not self._session.is_open:
+            raise Closed(
+                "Ray was shut down while the workers of log.process were running",
+                hint="stop the processing before you call ray.shutdown()",
+            )
+
+    async def _result_of(self, call: Ref) -> Any:
+        """Wait for a call, or raise Closed after ``ray.shutdown()``, which can leave it pending for ever."""
+        result = result_of(call)
         try:
-            return await result_of(getattr(self._actor, method).remote(*arguments))
+            while not result.done():
+                self._check_ray()
+                await asyncio.wait([result], timeout=REPORT_S)
+            return result.result()
+        finally:
+            result.cancel()
+
+    async def _call(self, method: str, *arguments: object) -> Any:
+        self._check_ray()
+        try:
+            return await self._result_of(getattr(self._actor, method).remote(*arguments))
         except RayTaskError as error:  # user code has raised, perhaps about an actor of its own
             if isinstance(error.cause, WorkerLost):
                 raise WorkerLost(str(error.cause)) from error
@@ -193,18 +213,9 @@ class ActorWorker:
 
     def kill(self) -> None:
         """Kill the actor, or cancel its creation."""
-        if ray.is_initialized():
+        if self._session.is_open:
             with suppress(RayActorError):  # the actor has already exited
                 ray.kill(self._actor)
-
-
-def _check_ray() -> None:
-    """Raise Closed after ``ray.shutdown()``, because any further call would start a new Ray instance."""
-    if not ray.is_initialized():
-        raise Closed(
-            "Ray was shut down while the workers of log.process were running",
-            hint="stop the processing before you call ray.shutdown()",
-        )
 
 
 def _inherits_placement_group() -> bool:

@@ -110,4 +110,7 @@ def _find_actors(cluster: str) -> dict[Address, Actor]:
 
 
 def _call(actor: Actor, message: bytes) -> asyncio.Future[bytes]:
+    if not ray.is_initialized():
+        # The call could start a new local Ray. The next connection attaches only to one that is running.
+        raise ConnectionLost("Ray was shut down in this process")
     return result_of(actor.exchange.remote(message))

@@ -179,12 +179,18 @@ def test_workers_fit_into_a_placement_group_of_cpus(log, topic, workers):
         remove_placement_group(group)
 
 
-def test_a_program_survives_ray_shutdown_with_running_workers(log, tmp_path):
+def run_driver(name, *arguments):
     done = subprocess.run(
-        [sys.executable, Path(__file__).with_name("shutdown_driver.py"), tmp_path, log.name],
+        [sys.executable, Path(__file__).with_name(name), *arguments],
         env=os.environ | {"RAY_ADDRESS": ray.get_runtime_context().gcs_address},
         capture_output=True,
         text=True,
     )
     assert done.returncode == 0, done.stderr
-    assert "Ray was shut down while the workers of log.process were running" in done.stdout
+    return done.stdout
+
+
+def test_a_program_survives_ray_shutdown_with_running_workers(log, tmp_path):
+    output = run_driver("shutdown_driver.py", tmp_path, log.name)
+    assert "Ray was shut down while the workers of log.process were running" in output
+    run_driver("reinit_driver.py", log.name)
