@@ -29,9 +29,10 @@ class RaySession:
 
 
 def _current_node() -> object:
-    """Return an object that each ``ray.init()`` creates anew, or None with Ray Client.
+    """Return Ray's private Node object for this process, or None if the process uses Ray Client.
 
-    The public runtime context is no alternative, because reading it after a shutdown starts a new Ray.
+    Each ``ray.init()`` creates a new Node, so the object identifies the session. The public runtime context
+    cannot be used for this, because reading it after a shutdown can start a new Ray.
     """
     return ray_private("worker", "global_worker", "node")
 
