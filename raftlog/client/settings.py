@@ -175,10 +175,9 @@ class ProcessSettings(TypedDict, total=False):
     """Settings, as in :class:`raftlog.config.ProcessConfig`:
 
     - semantics = 'exactly-once': The delivery semantics.
-    - retries = ...: How many times the function is retried for a record on which it raised an exception. By
-      default, the worker also waits out outages, and retries for as long as they last. If you set
-      ``retries``, a record is a dead letter after that many, even in an outage. With "at-most-once" the
-      default is 0, because each call may have side effects. If nothing else determines the value, it is 3.
+    - retries = ...: If you set this, a record becomes a dead letter after this many retries, even during an
+      outage. If you omit it, the worker waits out outages, and retries a bad record at least three times.
+      With "at-most-once", omitting it means no retries, because each call may have side effects.
     - retry_delay = None: The delay in seconds before a failed record is retried. It doubles with each retry,
       but does not grow beyond an hour. By default, the first retries take a tenth of a second in all.
     - rate_limit = None: The maximum number of records per second for which the function is called, across all
@@ -194,11 +193,11 @@ class ProcessSettings(TypedDict, total=False):
       in order.
     - dead_letters = None: The dead-letter topic, for records on which the function still raises after all
       retries. Defaults to the source's name with ".dead" appended. The topic is created if it does not exist.
-    - batch_records = ...: The maximum number of input records in one batch. If you set this, each batch has
-      its own transaction. Otherwise an exactly-once worker with a backlog may commit several batches
-      together. During a commit, a worker may already call the function for one further batch. The default
-      rises to ``2 * batch_size * threads`` if that is larger, and to 10,000 for a window with named
-      aggregates. If nothing else determines the value, it is 500.
+    - batch_records = ...: If you set this, each transaction has at most this many input records. If you omit
+      it, a worker takes batches of up to 500 records, and an exactly-once worker with a backlog commits
+      several of them together, which is faster. A batch then has ``2 * batch_size * threads`` records if that
+      is more, and 10,000 for a window with named aggregates. During a commit, a worker may already call the
+      function for one further batch.
     - batch_size = None: If set, the function receives lists of up to this many records, and returns one
       result for each. A result that is an exception makes its record a dead letter.
     - threads = 1: The number of simultaneous calls in each worker, also for ``async`` functions.
@@ -279,8 +278,9 @@ class QueueSettings(TypedDict, Generic[ValueT], total=False):
     - serde = None: Converts tasks and results to and from bytes. Pass a serde from ``raftlog.serde``, or an
       object with ``serialize`` and ``deserialize``. By default, tasks and results are written as by a
       producer, and read as bytes.
-    - retries = ...: How many times a failed task is retried before it goes to the dead-letter topic. If
-      nothing else determines the value, it is 3.
+    - retries = ...: If you set this, a task becomes a dead letter after this many retries, whatever made it
+      fail. If you omit it, a task gets three retries, but ``queue.work`` counts neither refused calls nor the
+      failures of code that has never worked. A stored value other than 3 counts as set.
     - retry_delay = ...: The delay in seconds before a failed task is retried. It doubles with each retry, but
       does not grow beyond an hour. If nothing else determines the value, it is 1.0.
     - time_limit = ...: The number of seconds after which a task counts as failed and is delivered to another

@@ -98,7 +98,10 @@ def source() -> str:
             text = f"- {field_name} = {'...' if field_name in model.matter_if_given else repr(field.default)}"
             if field_name in texts:
                 text += f": {texts[field_name]}"
-            if field_name in model.matter_if_given and field.default is not None:
+            # Passing the number that applies without the setting may behave differently. The description
+            # then says what omitting it means, and the number must not look like a default.
+            is_described = "you omit it" in texts.get(field_name, "")
+            if field_name in model.matter_if_given and field.default is not None and not is_described:
                 text += f" If nothing else determines the value, it is {field.default!r}."
             lines += textwrap.wrap(text, 110, initial_indent="    ", subsequent_indent="      ")
         lines += ['    """', ""]
@@ -145,6 +148,17 @@ def test_signatures_list_the_settings_for_notebooks(log: Any, method: str, model
     assert found["settings"].kind is inspect.Parameter.VAR_KEYWORD, (
         "the signature should still accept Kafka's setting names, which have dots"
     )
+
+
+@pytest.mark.parametrize(
+    ("method", "setting"), [("process", "retries"), ("process", "batch_records"), ("queue", "retries")]
+)
+def test_help_shows_no_default_that_behaves_differently_when_it_is_passed(method: str, setting: str) -> None:
+    text = inspect.getdoc(getattr(raftlog.Log, method)) or ""
+    entry = " ".join(text.partition(f"- {setting} = ...: ")[2].partition("\n- ")[0].split())
+    assert "If you omit it" in entry
+    assert "default" not in entry
+    assert "the value, it is" not in entry
 
 
 def displayed(method: str, model: type[Settings]) -> dict[str, Any]:

@@ -45,15 +45,15 @@ _DERIVED_DEFAULTS: Final = {
     ("producer", "acks"): '{default}, or 0 with `semantics="at-most-once"`',
     ("consumer", "enable_auto_commit"): '{default}, or true with `semantics="at-most-once"`',
     ("consumer", "on_lost"): "the value of `on_revoked`",
-    ("process", "batch_records"): "{default}, or `2 * batch_size * threads` if that is larger",
+    ("process", "batch_records"): "not set",
     ("process", "dead_letters"): "the name of the source topic, followed by `.dead`",
     ("process", "failures_max"): f"{FAILURES_MAX} if the function is a class, or if you use `batch_size`, "
     "more than one thread, `state`, `event_time` or `workers=(min, max)`. Otherwise, there is no limit",
-    ("process", "retries"): "`...`, which waits out outages, and retries a bad record {default} times. With "
-    '`semantics="at-most-once"`, the default is 0',
+    ("process", "retries"): "not set",
     ("process", "transactional_id"): "a new id at each start",
     ("queue", "dead_letters"): "the name of the queue, followed by `.dead`",
     ("queue", "result_serde"): "the value of `serde`",
+    ("queue", "retries"): "not set",
     ("broker", "tls_ca_file"): "the cluster's own certificate authority",
     ("serve", "cluster"): "the value of `RAFTLOG_CLUSTER`, or `default` if that variable is not set",
 }
