@@ -70,7 +70,12 @@ def work(
         _setting("json|string|MODULE:NAME", "Serializer for results, if it differs from --serde."),
     ] = None,
     retries: Annotated[
-        int | None, _setting("N", "How many times a failed task is retried. Default: 3.")
+        int | None,
+        _setting(
+            "N",
+            "Count every failure, and retry a task this many times. Without it, a task gets three retries, "
+            "but refused calls and the failures of code that has never worked do not count.",
+        ),
     ] = None,
     retry_delay: Annotated[
         float | None,

@@ -62,7 +62,11 @@ class AioWork:
     async def run(self, stop_timeout: float | None) -> int:
         """Process tasks until the queue is stopped. See :meth:`raftlog.aio.Queue.work`."""
         queue = self._queue
-        with stopped_by_signals(queue), joined_gate(queue._core, queue.stop) as gated:
+        with (
+            stopped_by_signals(queue),
+            joined_gate(queue._core, queue.stop) as gated,
+            self._running.judging(),
+        ):
             if gated is not None:
                 await wait_at_gate(queue._core, gated)
             self._workers = [
@@ -144,6 +148,8 @@ class AioWork:
                     is_abandoned = running.leave(task)
                 if is_abandoned:
                     return True
+                if pause_s := running.pause_s():
+                    await self._wait(running.may_hurry, pause_s)
         finally:
             running.receivers.discard(receiver)
         return False

@@ -36,6 +36,7 @@ from raftlog.net.rpc_queues import (
 )
 from raftlog.queues.results import ResultTopic
 from raftlog.queues.task_ids import TaskIds
+from raftlog.queues.task_judge import TaskJudge
 from raftlog.record.queue_settings import PROVISIONAL_REVISION, STORED_NAMES, StoredSettings
 from raftlog.record.types import Record
 
@@ -109,6 +110,8 @@ class QueueContext:
         self.dead_letter: Callable[[Record, str, str, BaseException, int], Output] = plain_dead_letter
         """Builds the dead letter of a task. ``log.process`` replaces it, because its dead letters differ."""
         self.counts: Final = TaskCounts()
+        self.judge: TaskJudge | None = None
+        """Excuses failures while ``queue.work`` runs. Without a judge, every failure counts."""
         self.is_closed = False
         self.is_inherited = False
         """True in a forked child process, where the queue still belongs to the parent."""
@@ -126,6 +129,11 @@ class QueueContext:
     def keeps_results(self) -> bool:
         """Whether this process writes results, if it is a worker."""
         return self.settings.results == "keep"
+
+    def counts_every_failure(self) -> bool:
+        """Return whether this program has passed ``retries``, or the stored value is not the default."""
+        default = QueueConfig.model_fields["retries"].default
+        return "retries" in self._given.model_fields_set or self.config.retries != default
 
     def limit_ms(self) -> int:
         """Return the time limit of a task in milliseconds, or 0 if there is none."""

@@ -31,6 +31,7 @@ from raftlog.errors import Closed, ConfigError, RaftlogError, RequestTimeout
 from raftlog.queues.core import QueueCore
 from raftlog.queues.receiver import TaskReceiver
 from raftlog.queues.task import ACTIVE, Task
+from raftlog.queues.task_judge import TaskJudge
 from raftlog.util.units import Span, seconds_of
 
 log = logging.getLogger("raftlog.client")
@@ -114,12 +115,43 @@ class RunningTasks:
         self._call_soon = call_soon
         self._changed = changed
         self._failed: FailureHandler = failed or _raised
+        context = core.context
+        self.judge: Final = TaskJudge(
+            context.topic, context.cluster.runtime.clock_s, context.counts_every_failure
+        )
+        """Receives the outcomes of tasks only within :meth:`judging`."""
+        self._has_paused_threads = False
+        self._has_serde = context.config.serde is not None
         self._lock = threading.Lock()
         self._tasks: set[Task] = set()
         self._task_running_alone: Task | None = None
         self._abandoned: set[Task] = set()
         """The tasks whose threads were replaced, until their functions return."""
         self._first_seen: WeakKeyDictionary[Task, float] = WeakKeyDictionary()
+
+    @contextmanager
+    def judging(self) -> Iterator[None]:
+        """Let the judge excuse failures during the block. Afterwards, the handle counts every failure."""
+        context = self._core.context
+        context.judge = self.judge
+        try:
+            yield
+        finally:
+            if context.judge is self.judge:  # another thread may have called work() on the same handle
+                context.judge = None
+
+    def pause_s(self) -> float:
+        """Return how long to wait for :meth:`may_hurry` before taking the next task. Call it after each task.
+
+        Raises:
+            ProcessingFailed: the worker must stop, because none of its results can be written.
+        """
+        if pause_s := self.judge.pause_s():
+            self._has_paused_threads = True
+        elif self._has_paused_threads and self.judge.stalled_at is None:
+            self._has_paused_threads = False
+            self._changed.wake()
+        return pause_s
 
     # -- tasks that hang -------------------------------------------------------------------------------------
 
@@ -176,6 +208,10 @@ class RunningTasks:
     def is_stopped(self) -> bool:
         """Return whether the queue is stopped."""
         return self._core.is_stopped
+
+    def may_hurry(self) -> bool:
+        """Return whether a thread can end its pause, because a task has succeeded or the queue is stopped."""
+        return self.judge.stalled_at is None or self._core.is_stopped
 
     def may_start_tasks(self) -> bool:
         """Return whether a thread can stop waiting for its turn to take tasks.
@@ -243,11 +279,18 @@ class RunningTasks:
         """Call the function and settle the task. If the function returns an awaitable, return that instead,
         for the caller to pass to :meth:`watch`.
         """
+        if self._has_serde and not self._deserialize(task):
+            return None
         result = call_guarded(fn, task)
         if inspect.isawaitable(result):
             return result
         self._settle(task, result)
         return None
+
+    def _deserialize(self, task: Task) -> bool:
+        with suppress(Closed):  # if the queue is closed, the task has already been released
+            return bool(task._owner.prepare(task))
+        return False
 
     async def watch(self, task: Task, work: Awaitable[Any]) -> None:
         """Await ``work``, and then report the task's outcome. Cancel ``work`` if this worker no longer holds

@@ -119,11 +119,18 @@ class Settler:
     def finish(self, task: Task, result: Any) -> None:
         """Mark a task as done, with an optional result."""
         if result is None or not self._context.keeps_results:
-            self._add_outcome(task, None)
-            return
-        self._add_outcome(
-            task, partial(self._finish_with_result, self._encoder.serialize_result(result) or b"")
-        )
+            end = None
+        else:
+            end = partial(self._finish_with_result, self._encoder.serialize_result(result) or b"")
+        if (judge := self._context.judge) is not None and judge.is_watching and not task.is_over:
+            judge.note_success(task)
+        self._add_outcome(task, end)
+
+    def fail_with_unwritable_result(self, task: Task, error: RaftlogError) -> None:
+        """Dead-letter a task whose work is done, but whose result cannot be written."""
+        if (judge := self._context.judge) is not None:
+            judge.note_unwritable_result(task, error)
+        self.fail(task, error)
 
     def give_back(self, task: Task, delay: Span | None, *, counts: bool) -> None:
         """Return a task to the queue. If ``counts`` is true, count a failed attempt, and dead-letter the task
@@ -155,6 +162,8 @@ class Settler:
         """Log an exception raised while processing a task, then retry or dead-letter the task."""
         config = self._context.config
         delay_s, is_counted = judge_task(error, task.failed, config.retries, config.retry_delay)
+        if is_counted and self._release_if_excused(task, error):
+            return
         if is_counted:
             if self._is_new_traceback(error) or delay_s is None:
                 warn_with_traceback(log, f"{task!r} failed: {format_error(error)}", error)
@@ -167,6 +176,20 @@ class Settler:
         else:
             self._context.counts.note_failure(format_error(error))
             self._add_outcome(task, partial(self.writer.release_task, int(is_counted), delay_s))
+
+    def _release_if_excused(self, task: Task, error: BaseException) -> bool:
+        """Release a failed task without counting the attempt if the judge excuses it. Return True if so."""
+        judge = self._context.judge
+        if judge is None or (delay_s := judge.excuse(task, error, self._context.config.retry_delay)) is None:
+            return False
+        message = f"{task!r} failed, but the attempt is not counted: {format_error(error)}"
+        if self._is_new_traceback(error):
+            warn_with_traceback(log, message, error)
+        else:
+            log.info("%s", message)
+        self._context.counts.note_failure(format_error(error))
+        self._add_outcome(task, partial(self.writer.release_task, 0, delay_s))
+        return True
 
     def _is_new_traceback(self, error: BaseException) -> bool:
         now = self._context.cluster.runtime.clock_s()
@@ -195,7 +218,7 @@ class Settler:
                 self._context.call_soon(self.collect)
 
     def prepare(self, task: Task) -> bool:
-        """Deserialise a task's value in place. If that fails, dead-letter the task and return False."""
+        """Deserialise a task's value in place. If that fails, settle the task and return False."""
         serde = self._context.config.serde
         if serde is None or task._raw is not None or task.value is None:
             return True
@@ -203,7 +226,8 @@ class Settler:
         try:
             msgspec.structs.force_setattr(task, "value", serde.deserialize(raw))
         except Exception as error:  # noqa: BLE001  user code may raise anything
-            self.fail(task, DeserializationError(f"cannot deserialise {task!r}: {error!r}", hint=""))
+            if not self._release_if_excused(task, error):
+                self.fail(task, DeserializationError(f"cannot deserialise {task!r}: {error!r}", hint=""))
             return False
         task._raw = raw
         return True
@@ -328,6 +352,8 @@ class Settler:
         """Forget these tasks, because the transaction that finishes them has committed."""
         self._context.counts.done += len(tasks)
         for task in tasks:
+            if (judge := self._context.judge) is not None and judge.is_watching:
+                judge.note_success(task)
             task._settle()
             if not task.is_lost:
                 self.worker.leases.forget(task.partition, Runs.of((task.offset,)))

@@ -86,7 +86,11 @@ class WorkThreads:
     def run(self, stop_timeout: float | None) -> int:
         """Process tasks until the queue is stopped. See :meth:`raftlog.Queue.work`."""
         queue = self._queue
-        with stopped_by_signals(queue), joined_gate(queue._core, queue.stop) as gated:
+        with (
+            stopped_by_signals(queue),
+            joined_gate(queue._core, queue.stop) as gated,
+            self._running.judging(),
+        ):
             try:
                 if gated is not None:
                     queue._io.call(wait_at_gate(queue._core, gated))
@@ -199,6 +203,8 @@ class WorkThreads:
                     is_abandoned = running.leave(task)
                 if is_abandoned:
                     return True
+                if pause_s := running.pause_s():
+                    self._wait(running.may_hurry, pause_s)
         finally:
             running.receivers.discard(receiver)
         return False

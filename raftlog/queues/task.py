@@ -265,7 +265,7 @@ class Task(Record[RecordT], frozen=False, eq=False, weakref=True, gc=True):  # t
                 self.done()
             except (InvalidRecord, SerializationError, RecordTooLarge) as unwritable:
                 # The work is done, and a retry would repeat it only to produce the same kind of result.
-                self.fail(unwritable)
+                self._owner.fail_with_unwritable_result(self, unwritable)
             return False
         if _is_exit_request(error):
             with suppress(Closed):  # if the queue is closed, the task has already been released

@@ -42,12 +42,17 @@ PROCESSING: Final = (
         "return True",
         Trouble(outage_s=4.0),
     ),
-    _in_outage(
+    Mutation(
         "any number of records in an outage counts as a few lone ones",
-        "failures.evidence",
+        "raftlog.client.work.patience",
         "LONE_RECORDS_MAX: Final = 5",
         "LONE_RECORDS_MAX: Final = 5000",
-        Trouble(outage_s=30.0, kind="rejected output"),
+        ("client crash",),
+        _ALONE
+        | {
+            "processors": ProcessorsProfile(trouble=Trouble(outage_s=30.0, kind="rejected output")),
+            "producers": 1,
+        },
     ),
     _in_outage(
         "a rejected output counts as the success of its call",

@@ -10,8 +10,8 @@ from dataclasses import dataclass
 from typing import Any, Final, Literal
 
 from raftlog.client.work.dead_letters import dead_letter_headers
+from raftlog.client.work.patience import LONE_RECORDS_MAX
 from raftlog.client.work.work import Output
-from raftlog.processing.failures.evidence import LONE_RECORDS_MAX
 from raftlog.processing.failures.failure_policy import LONE_AT_END_S
 from raftlog.record.types import Record
 

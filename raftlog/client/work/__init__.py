@@ -1,9 +1,11 @@
 """What ``queue.work`` and ``log.process`` have in common: calling the user's code, and handling its failures.
 
 Start reading at ``runner``, which makes every call of the user's function. ``retry_later`` lets that function
-postpone a record, and ``counted_retries`` computes the backoff after a failure. ``dead_letters`` builds the
-dead letter for a record that keeps failing, and ``retries`` names the topics through which dead letters are
-retried. ``work`` defines outputs, and the arguments and counters of a processor's workers.
+postpone a record, and ``counted_retries`` computes the backoff after a failure. ``network_errors`` recognizes
+the exceptions of unreachable services, and ``patience`` limits how long a worker excuses failures.
+``dead_letters`` builds the dead letter for a record that keeps failing, and ``retries`` names the topics
+through which dead letters are retried. ``work`` defines outputs, and the arguments and counters of a
+processor's workers.
 
 In a deployed program, each processing loop looks up its topics (``topic_lookup``), and then waits until the
 deployment supervisor lets it run (``gate``). ``protocol`` defines the messages between the program and the

@@ -1,8 +1,9 @@
 """Decides when a failed task is delivered again, if the number of retries is limited, and computes the
 backoff.
 
-Queues always limit the number of retries. ``log.process`` limits it only with some settings, and uses
-the same backoff if ``retry_delay`` is set. This module does no I/O and reads no clock.
+Queues count every failure that is not excused (``queues/task_judge.py``). ``log.process`` counts only with
+some settings, and uses the same backoff if ``retry_delay`` is set. This module does no I/O and reads no
+clock.
 """
 
 from __future__ import annotations

@@ -18,9 +18,10 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Any, Final, Literal, NamedTuple, TypeAlias, get_args
 
+from raftlog.client.work.network_errors import is_network_failure
+from raftlog.client.work.patience import LONE_RECORDS_MAX, NETWORK_WAIT_S
 from raftlog.client.work.runner import Raised, call_guarded
 from raftlog.errors import InvalidField
-from raftlog.processing.failures.network_errors import is_network_failure
 from raftlog.record.types import Record
 
 Code: TypeAlias = Literal["deserializer", "timestamp", "function", "timer", "output", "key"]
@@ -31,14 +32,6 @@ timer. "output" is the serializer and the check of outputs. "key" extracts the k
 ``where``. The last two run only in calls that produce an output.
 """
 
-LONE_RECORDS_MAX: Final = 5
-"""If the same user code fails for more records than this without succeeding for any, the worker assumes that
-the code is broken or its service is down, and does not dead-letter the records.
-"""
-NETWORK_WAIT_S: Final = 180.0
-"""How long to keep retrying a few records that fail with network errors, when no other record succeeds to
-show that the service is up. After this time, the records are dead-lettered.
-"""
 SILENT_CALLS_PER_FAILURE: Final = 3
 """How many successful calls it takes to outweigh one network error, for user code that never produces
 outputs.

@@ -63,10 +63,9 @@ from typing import Any, Final, NamedTuple
 
 from raftlog.client.cluster.retry import BACKOFF, Backoff
 from raftlog.client.work.counted_retries import retry_delay_s
+from raftlog.client.work.patience import LONE_RECORDS_MAX, NETWORK_WAIT_S
 from raftlog.client.work.work import Work
 from raftlog.processing.failures.evidence import (
-    LONE_RECORDS_MAX,
-    NETWORK_WAIT_S,
     Failure,
     Findings,
     History,

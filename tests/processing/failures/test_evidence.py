@@ -8,7 +8,7 @@ import re
 import pytest
 
 from raftlog import EventTime, Output, State, joins, windows
-from raftlog.processing.failures.evidence import LONE_RECORDS_MAX, NETWORK_WAIT_S
+from raftlog.client.work.patience import LONE_RECORDS_MAX, NETWORK_WAIT_S
 from tests.client.group_kit import TOPIC
 from tests.processing.failures.evidence_kit import World
 from tests.processing.failures.failures_kit import MODES

@@ -11,12 +11,13 @@ from contextlib import contextmanager, suppress
 
 import pytest
 
-from raftlog.processing.failures.network_errors import is_network_failure
+from raftlog.client.work.network_errors import is_network_failure, refusal_delay_s
 
 RESPONSES = {
     "hangs up": b"",
     "cuts the body": b"HTTP/1.1 200 OK\r\nContent-Length: 99\r\n\r\nab",
-    **{status: b"HTTP/1.1 %d X\r\nContent-Length: 0\r\n\r\n" % status for status in (400, 429, 503)},
+    **{status: b"HTTP/1.1 %d X\r\nContent-Length: 0\r\n\r\n" % status for status in (400, 502, 503)},
+    429: b"HTTP/1.1 429 X\r\nretry-after: 17\r\nContent-Length: 0\r\n\r\n",
 }
 
 
@@ -97,10 +98,11 @@ def with_botocore(url, timeout):
         pytest.param(with_botocore, marks=pytest.mark.slow),
     ],
 )
-def test_only_a_rejected_request_is_not_a_network_failure(get, behaviour):
+def test_network_failures_and_refusals_are_recognized(get, behaviour):
     with server(behaviour) as port, pytest.raises(Exception) as caught:  # noqa: PT011
         get(f"http://127.0.0.1:{port}", 0.05 if behaviour == "is silent" else 600)
     assert is_network_failure(caught.value) == (behaviour != 400)
+    assert refusal_delay_s(caught.value) == {"refuses": 0, 503: 0, 429: 17}.get(behaviour)
 
 
 def test_an_unreachable_grpc_server_is_a_network_failure():
@@ -112,6 +114,28 @@ def test_an_unreachable_grpc_server_is_a_network_failure():
     ):
         channel.unary_unary("/a/b")(b"")
     assert is_network_failure(caught.value)
+    assert refusal_delay_s(caught.value) == 0
+
+
+@pytest.mark.parametrize(
+    ("name", "message", "is_refusal"),
+    [
+        ("OperationalError", 'connection to server at "db", port 5432 failed: Connection refused', True),
+        ("OperationalError", "connection failed: FATAL:  the database system is starting up", True),
+        ("OperationalError", "(2003, \"Can't connect to MySQL server on 'db'\")", True),
+        ("OperationalError", "consuming input failed: server closed the connection unexpectedly", False),
+        ("OperationalError", "the connection is closed", False),
+        ("InterfaceError", "connection already closed", False),
+    ],
+)
+def test_a_database_has_refused_only_if_the_connection_was_never_established(name, message, is_refusal):
+    error = type(name, (Exception,), {})(message)
+    assert is_network_failure(error)
+    assert (refusal_delay_s(error) is not None) == is_refusal
+
+
+def test_the_text_of_a_record_in_another_error_is_not_a_refusal():
+    assert refusal_delay_s(ValueError("cannot parse the line 'connection refused'")) is None
 
 
 def test_causes_and_groups_are_searched():

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftlog.processing.failures.network_errors import is_network_failure
+from raftlog.client.work.network_errors import is_network_failure
 from tests.processing.failures.evidence_kit import World
 
 

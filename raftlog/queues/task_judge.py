@@ -1,0 +1,197 @@
+"""Decides which failures in ``queue.work`` use up no attempt, and how fast a failing worker takes tasks.
+
+A worker is *stalled* once more than five new tasks have failed since its last success, either because of
+the network or because it has never completed a task. A stalled worker takes new tasks slowly. Two kinds of
+failure are *excused*, which means that the task is released with a delay, and the attempt is not counted:
+
+- a refused call, for three minutes (:class:`~raftlog.client.work.patience.RefusalGrace`);
+- during the first ten minutes of a stall, a refused call, and any failure of code that has never worked.
+
+Unlike ``log.process``, a queue holds no failed task, so the judge knows only what this worker has seen.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import threading
+from collections import OrderedDict
+from collections.abc import Callable
+from typing import Final
+
+from raftlog.client.work.dead_letters import format_error
+from raftlog.client.work.network_errors import is_network_failure, refusal_delay_s
+from raftlog.client.work.patience import LONE_RECORDS_MAX, NETWORK_WAIT_S, RECONNECT_ADVICE, RefusalGrace
+from raftlog.errors import ProcessingFailed
+from raftlog.queues.task import Task
+
+log = logging.getLogger("raftlog.client")
+
+STALL_S: Final = 600.0
+"""A stalled worker counts failures again after this long, so that a program which waits for them ends."""
+DELAY_MAX_S: Final = 30.0
+"""The longest delay of an excused task, unless ``Retry-After`` or ``retry_delay`` asks for more."""
+PACE_MAX_S: Final = 2.0
+"""The longest interval between the new tasks that a stalled worker takes."""
+_PACE_MIN_S: Final = 0.1
+_PACE_GROWTH: Final = 0.02
+"""The share of a stall's duration that is added to the interval. The worker tries about 50 tasks in the first
+ten seconds, which gets it past a short run of bad ones.
+"""
+_REMEMBERED_S: Final = 3600.0
+"""A failed task is forgotten after this long, because another worker has probably finished it."""
+
+
+class TaskJudge:
+    """Follows the outcomes of the tasks of one ``queue.work`` call. Thread-safe.
+
+    Args:
+        topic: the queue's topic.
+        clock_s: returns the monotonic time.
+        is_counting: returns whether the user has asked for every failure to be counted.
+    """
+
+    def __init__(self, topic: str, clock_s: Callable[[], float], is_counting: Callable[[], bool]) -> None:
+        self.is_watching = True
+        """False while nothing is failing. Successes then need not be reported, which keeps them cheap."""
+        self.stalled_at: float | None = None
+        self.error: ProcessingFailed | None = None
+        """The error with which the worker must stop."""
+        self._topic = topic
+        self._clock_s = clock_s
+        self._is_counting = is_counting
+        self._lock = threading.Lock()
+        self._grace = RefusalGrace(f"queue {topic}")
+        self._has_succeeded = False
+        self._failing_since: OrderedDict[tuple[int, int], float] = OrderedDict()
+        self._streak = 0
+        """The number of tasks that have failed for the first time since the last success."""
+        self._newest_done: dict[tuple[int, int], int] = {}
+        """The highest offset of a completed task, for each partition and priority."""
+        self._unwritable_results = 0
+        self._owed_pauses = 0
+        """The number of new tasks that have failed in this stall, and for which no thread has paused yet."""
+        self._next_start_at = -math.inf
+        self._has_advised = False
+
+    @property
+    def has_never_worked(self) -> bool:
+        """Whether the worker has failed for more than five tasks, and completed none."""
+        return self.stalled_at is not None and not self._has_succeeded
+
+    def note_success(self, task: Task) -> None:
+        """Note that the worker has completed a task."""
+        key, line = (task.partition, task.offset), (task.partition, task.priority)
+        with self._lock:
+            if self.stalled_at is not None and self._clock_s() - self.stalled_at >= DELAY_MAX_S:
+                log.warning("queue %s: a task has succeeded, so the worker continues as usual", self._topic)
+            self._has_succeeded, self.stalled_at, self._streak, self._owed_pauses = True, None, 0, 0
+            self._failing_since.pop(key, None)
+            self._newest_done[line] = max(task.offset, self._newest_done.get(line, -1))
+            if key == self._grace.outlasted_by:
+                self._grace.resume()
+            self._forget_old_failures(self._clock_s())
+            self.is_watching = bool(self._failing_since)
+
+    def _forget_old_failures(self, now: float) -> None:
+        while now - next(iter(self._failing_since.values()), now) > _REMEMBERED_S:
+            self._failing_since.popitem(last=False)
+
+    def excuse(self, task: Task, error: BaseException, retry_delay_s: float) -> float | None:
+        """Note that a task has failed. Return the delay with which to release it if the failure is excused,
+        and None if the attempt counts.
+        """
+        is_network = is_network_failure(error)
+        if self._is_counting() or (self._has_succeeded and not is_network):
+            return None
+        key, asked_s = (task.partition, task.offset), refusal_delay_s(error)
+        with self._lock:
+            now = self._clock_s()
+            since = self._note_failure(task, error, now)
+            stalled_at = -math.inf if self.stalled_at is None else self.stalled_at
+            if is_network and self.stalled_at is not None and now >= stalled_at + NETWORK_WAIT_S:
+                self._advise_to_reconnect(now - stalled_at)
+            if now < stalled_at + STALL_S and (asked_s is not None or not self._has_succeeded):
+                waited_s, ends_at = now - min(since, stalled_at), stalled_at + STALL_S
+            elif asked_s is not None and self._grace.covers(key, repr(task), since, now):
+                waited_s, ends_at = now - since, since + NETWORK_WAIT_S
+            else:
+                return None
+        # Waiting for as long as the task has already been failing doubles the delay each time.
+        delay_s = max(asked_s or 0.0, retry_delay_s, _PACE_MIN_S, min(waited_s, DELAY_MAX_S))
+        return min(delay_s, ends_at - now)
+
+    def _note_failure(self, task: Task, error: BaseException, now: float) -> float:
+        """Record a failure, and return the time at which this worker first saw the task fail."""
+        key, self.is_watching = (task.partition, task.offset), True
+        self._forget_old_failures(now)
+        is_new = key not in self._failing_since
+        if is_new and self.stalled_at is None:
+            self._streak += 1
+            if self._streak > LONE_RECORDS_MAX:
+                self.stalled_at, self._next_start_at, self._has_advised = now, now, False
+                self._warn_if_never_worked(error)
+        # Retries are delivered before new tasks. If they slowed the worker down too, those of a few hundred
+        # dead hosts would keep it from ever reaching a task that succeeds. A task that precedes a completed
+        # one is probably the retry of another worker.
+        is_ahead = task.offset > self._newest_done.get((task.partition, task.priority), -1)
+        if self.stalled_at is not None and is_ahead and is_new:
+            self._owed_pauses += is_network_failure(error) or now < self.stalled_at + STALL_S
+        return self._failing_since.setdefault(key, now)
+
+    def _warn_if_never_worked(self, error: BaseException) -> None:
+        if not self._has_succeeded:
+            log.warning(
+                "queue %s: more than %d tasks have failed and none has succeeded, so the code may be broken "
+                "or its service down. For up to %.0f minutes, failed tasks are released without counting the "
+                "attempt. If the tasks themselves are bad, pass retries=3. The last error: %s",
+                *(self._topic, LONE_RECORDS_MAX, STALL_S / 60, format_error(error)),
+            )
+
+    def _advise_to_reconnect(self, seconds: float) -> None:
+        if not self._has_advised:
+            self._has_advised = True
+            log.warning(
+                "queue %s: tasks have failed because of the network for %.0f s, and none has succeeded. %s",
+                *(self._topic, seconds, RECONNECT_ADVICE),
+            )
+
+    def note_unwritable_result(self, task: Task, error: BaseException) -> None:
+        """Note that a task becomes a dead letter because its result cannot be written."""
+        with self._lock:
+            if self._has_succeeded or self._is_counting():
+                return
+            self._unwritable_results += 1
+            if self._unwritable_results > LONE_RECORDS_MAX and self.error is None:
+                self.error = ProcessingFailed(
+                    f"the worker of queue {self._topic!r} has stopped, because the results of "
+                    f"{self._unwritable_results} tasks could not be written, and no task has succeeded: "
+                    + format_error(error),
+                    hint="return a value that can be written, or pass a result_serde, and start the worker "
+                    "again. Those tasks are dead letters, and retrying them repeats their work",
+                    topic=task.topic,
+                    partition=task.partition,
+                    offset=task.offset,
+                )
+                self.error.__cause__ = error
+
+    def pause_s(self) -> float:
+        """Return how long the calling thread must wait before it takes its next task.
+
+        Raises:
+            ProcessingFailed: the worker must stop.
+        """
+        if self.error is not None:
+            raise self.error
+        if not self._owed_pauses:
+            return 0.0
+        with self._lock:
+            if self.stalled_at is None or not self._owed_pauses:
+                return 0.0
+            now = self._clock_s()
+            self._owed_pauses -= 1
+            # Each thread reserves the next free turn, so that the pace does not depend on their number.
+            turn_at = max(now, self._next_start_at)
+            interval_s = min(_PACE_MIN_S + _PACE_GROWTH * (turn_at - self.stalled_at), PACE_MAX_S)
+            self._next_start_at = turn_at + interval_s
+            return self._next_start_at - now
