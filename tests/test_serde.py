@@ -15,6 +15,7 @@ from pydantic.alias_generators import to_camel
 from raftlog import serde
 from raftlog.errors import ConfigError
 from raftlog.processing.state import values
+from raftlog.util import json_values
 
 
 class Order(pydantic.BaseModel):
@@ -176,7 +177,7 @@ def test_pydantic_warns_of_a_value_that_it_cannot_read(caplog):
 
 @pytest.mark.parametrize("value", [b"{}", {"key": b"ann"}, [b"a"]])
 def test_json_warns_once_of_base64_but_not_for_state(value, caplog):
-    serde._warn_of_base64.cache_clear()
+    json_values._warn_of_base64.cache_clear()
     assert values.decode(values.serde_for(serde.json).serialize(value)) == value
     assert caplog.messages == []
     assert serde.json.serialize(value) == serde.encode_with_models(value) == msgspec.json.encode(value)

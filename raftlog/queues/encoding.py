@@ -5,9 +5,14 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable
 from datetime import datetime
+from functools import partial, reduce
+from operator import getitem
 from typing import Any, Final, TypeAlias
 
+from pydantic import ValidationError
+
 from raftlog.client.producer.headers import above_all_limits, check_headers, read_headers
+from raftlog.client.work.runner import Raised, call_guarded
 from raftlog.compat.deprecation import warn_deprecated
 from raftlog.errors import (
     ConfigError,
@@ -18,10 +23,12 @@ from raftlog.errors import (
 from raftlog.queues.context import QueueContext
 from raftlog.queues.task import TaskId
 from raftlog.record.batch import BATCH_BYTES_LIMIT
-from raftlog.record.encoding import check_is_list, encode_key, encode_value
+from raftlog.record.encoding import check_is_list, encode_key, encode_result, encode_value, has_fields
 from raftlog.record.rows import as_bytes
 from raftlog.record.task_records import DUE_HEADER, ID_HEADER, ONLY_FOR_HEADER, PRIORITY_HEADER, PRIORITY_MAX
 from raftlog.record.types import BatchRange, GivenHeaders, RecordMetadata
+from raftlog.serde import json
+from raftlog.util import json_values
 from raftlog.util.units import Span, seconds_of
 
 Header: TypeAlias = tuple[str, bytes | None]
@@ -30,6 +37,9 @@ _ARGUMENT_HEADERS: Final = frozenset({DUE_HEADER, PRIORITY_HEADER, ID_HEADER, ON
 headers, the caller has forwarded those of another task.
 """
 _DELAY_LIMIT_S: Final = 10 * 365 * 86_400
+_RESULT_HINT: Final = (
+    "for results of another type, always open the queue with result_serde=raftlog.serde.json"
+)
 
 
 class TaskEncoder:
@@ -121,7 +131,26 @@ class TaskEncoder:
 
     def serialize_result(self, result: Any) -> bytes | None:
         """Serialise a task's result, and raise InvalidRecord or SerializationError if that is impossible."""
-        return self._serialize(result, "the result", self._result_serde)
+        serde = self._result_serde
+        if serde is None:
+            return result if result is None or type(result) is bytes else encode_result(result)
+        if self._context.config.result_serde is not None or serde == json:
+            return self._serialize(result, "the result", serde)
+        # The serde describes the tasks, and a result often has another type.
+        try:
+            data = as_bytes(serde.serialize(result), "serialised the result")
+            dropped = _dropped_fields(result, data, serde) if isinstance(result, dict) else []
+        except Exception as error:  # user code may raise anything
+            raise SerializationError(
+                f"cannot serialise the result of queue {self._context.topic!r}: {error!r}", hint=_RESULT_HINT
+            ) from error
+        if dropped:
+            raise SerializationError(
+                f"the serde of queue {self._context.topic!r} would drop these fields of the result: "
+                + ", ".join(dropped),
+                hint=_RESULT_HINT,
+            )
+        return data
 
     def _serialize(self, given: Any, what: str, serde: Any) -> bytes | None:
         """Serialise a task's value or its result.
@@ -150,6 +179,24 @@ class TaskEncoder:
                 f"cannot deserialise the result of a task in queue {self._context.topic!r}: {error!r}",
                 hint="open the queue with the serde that wrote the result",
             ) from error
+
+
+def _dropped_fields(result: dict[Any, Any], data: bytes | None, serde: Any) -> list[str]:
+    """Return the fields of a result that are lost because the serde reads it as a model that lacks them."""
+    outcome = call_guarded(serde.deserialize, data)
+    if not has_fields(outcome):  # This includes a failure, which queue.result reports.
+        return []
+    kept = json.deserialize(json_values.encode(outcome))
+    if not json_values.is_model(outcome):
+        return [str(name) for name in result if name not in kept and not hasattr(outcome, str(name))]
+    try:  # Only pydantic knows which aliases its fields have.
+        type(outcome).model_validate(result, by_name=True, extra="forbid")
+    except ValidationError as error:
+        extra = [each["loc"] for each in error.errors() if each["type"] == "extra_forbidden"]
+        # A model with extra="allow" has kept such fields.
+        lost = [path for path in extra if type(call_guarded(partial(reduce, getitem, path), kept)) is Raised]
+        return [".".join(map(str, path)) for path in lost]
+    return []
 
 
 def task_id_of(written: RecordMetadata) -> str:

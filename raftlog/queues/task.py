@@ -219,8 +219,8 @@ class Task(Record[RecordT], frozen=False, eq=False, weakref=True, gc=True):  # t
 
         Args:
             result: the value that ``queue.result`` returns for this task. It is written by the queue's
-                ``result_serde`` or ``serde``, or else as a producer writes it. It commits atomically with the
-                task's completion.
+                ``result_serde`` or ``serde``, or else as a producer writes it, with a number, a boolean, a
+                tuple or a tensor as JSON. It commits atomically with the task's completion.
         """
         self._owner.finish(self, self.result if result is None else result)
 

@@ -12,9 +12,9 @@ from typing import Any, Final
 
 import msgspec
 
-from raftlog import serde
 from raftlog.errors import InvalidField, InvalidRecord, SerializationError
 from raftlog.record.fields import as_in_json
+from raftlog.util import json_values
 
 KEY_TYPES: Final[frozenset[type]] = frozenset({str, int, bool})
 _BYTES: Final = (bytes, bytearray, memoryview)
@@ -27,17 +27,33 @@ def encode_value(given: Any, what: str = "a record's value") -> bytes:
         InvalidRecord: the value has another type.
         SerializationError: the value contains something that JSON or UTF-8 cannot represent.
     """
-    if isinstance(given, _BYTES):
-        return bytes(given)
-    if not (isinstance(given, (str, dict, list)) or has_fields(given)):
-        raise InvalidRecord(
-            f"{what} must be bytes, a string, a dict, a list, a dataclass, a msgspec struct or a pydantic "
-            f"model, got {type(given).__name__}",
-            hint="convert it, or pass a serializer such as raftlog.serde.json",
-        )
+    if not isinstance(given, (dict, str, list)):
+        if isinstance(given, _BYTES):
+            return bytes(given)
+        if not has_fields(given):
+            raise InvalidRecord(
+                f"{what} must be bytes, a string, a dict, a list, a dataclass, a msgspec struct or a "
+                f"pydantic model, got {type(given).__name__}",
+                hint="convert it, or pass a serializer such as raftlog.serde.json",
+            )
     try:
-        return given.encode() if isinstance(given, str) else serde.encode_with_models(given)
+        return given.encode() if isinstance(given, str) else json_values.encode(given)
     except Exception as error:  # a model's serializers are user code, and may raise anything
+        raise SerializationError(f"cannot serialise {what}: {error!r}") from error
+
+
+def encode_result(given: Any, what: str = "the result") -> bytes:
+    """Encode a task's result as :func:`encode_value` does, and also a number, a boolean, a tuple or a tensor.
+
+    Raises:
+        InvalidRecord, SerializationError: see :func:`encode_value`.
+    """
+    is_json = isinstance(given, int | float | tuple) or json_values.is_tensor(given)
+    if not is_json or isinstance(given, str | bytes):  # NumPy's strings are scalars too.
+        return encode_value(given, what)
+    try:
+        return json_values.encode(given)
+    except Exception as error:  # a tuple may contain a model
         raise SerializationError(f"cannot serialise {what}: {error!r}") from error
 
 
@@ -94,7 +110,9 @@ def has_fields(given: object) -> bool:
     kind = type(given)
     # A Record or an Output has fields too, but writing it as JSON would wrap the value that the user means.
     return not kind.__module__.startswith("raftlog.") and (
-        isinstance(given, msgspec.Struct) or hasattr(kind, "__dataclass_fields__") or serde.is_model(given)
+        isinstance(given, msgspec.Struct)
+        or hasattr(kind, "__dataclass_fields__")
+        or json_values.is_model(given)
     )
 
 
@@ -108,5 +126,5 @@ def check_is_list(given: Any, name: str, item: str) -> None:
     if (isinstance(given, (str, Mapping, *_BYTES)) or is_data_frame(given)) and any(True for _ in given):
         raise InvalidRecord(
             f"{name} must be a list with one item per {item}, got a single {type(given).__name__}",
-            hint="pass frame.to_dict('records')" if is_data_frame(given) else "",
+            hint=f"pass {json_values.FRAME_TO_ROWS}" if is_data_frame(given) else "",
         )

@@ -11,6 +11,7 @@ from raftlog.errors import InvalidRecord
 from raftlog.record.arrow import pa
 from raftlog.record.arrow_rows import is_bytes_or_text
 from raftlog.schemas.fields import Field, is_list
+from raftlog.util.json_values import BYTES_ADVICE
 
 TEXT: Final = pa.large_string()
 _ESCAPES: Final = (("\\", "\\\\"), ('"', '\\"'), ("\n", "\\n"), ("\r", "\\r"), ("\t", "\\t"))
@@ -123,7 +124,8 @@ def _as_text(array: pa.Array, field: Field) -> pa.LargeStringArray:
         return array.cast(TEXT)
     except pa.ArrowInvalid as error:
         raise InvalidRecord(
-            f"cannot encode the rows as JSON: {field.name or 'a list'} has bytes that are not valid UTF-8"
+            f"cannot encode the rows as JSON: {field.name or 'a list'} has bytes that are not valid UTF-8",
+            hint=BYTES_ADVICE,
         ) from error
 
 

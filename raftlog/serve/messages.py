@@ -17,6 +17,7 @@ from raftlog.api.extension import TaskId
 from raftlog.errors import DeserializationError, RaftlogError, SerializationError
 from raftlog.record.task_records import ID_HEADER
 from raftlog.record.types import Record
+from raftlog.util.json_values import is_tensor, to_plain
 
 TASK_HEADER: Final = "task"
 _DEAD_HEADER_PREFIX: Final = "dead."
@@ -40,11 +41,13 @@ class Call(NamedTuple):
 
 def _to_json_compatible(value: Any) -> Any:
     """Convert a value that JSON does not support to one that it does."""
-    for name in ("tolist", "model_dump"):  # for arrays and tensors, and for pydantic models
+    if is_tensor(value):
+        return to_plain(value)
+    for name in ("tolist", "model_dump"):  # for a Series of pandas, and for pydantic models
         convert = getattr(value, name, None)
         if convert is not None:
             return convert()
-    return msgspec.to_builtins(value)
+    return msgspec.to_builtins(value, enc_hook=to_plain)
 
 
 def encode(value: Any, what: str) -> bytes:

@@ -280,12 +280,12 @@ def test_a_result_that_cannot_be_written_does_not_repeat_the_work(world):
     async def use(queue):
         task_id = await queue.put(b"x")
         with (await queue.take())[0] as task:
-            task.result = True
+            task.result = object()
         assert await queue.take(timeout=5) == []
         return await queue.inspect(task_id)
 
     status = on_queue(world, use)
-    assert (status.state, "pydantic model, got bool" in status.note) == ("failed", True)
+    assert (status.state, "pydantic model, got object" in status.note) == ("failed", True)
 
 
 @pytest.mark.slow

@@ -28,7 +28,7 @@ from raftlog.errors import (
     SerializationError,
 )
 from raftlog.record.rows import as_bytes
-from raftlog.serde import Serde, encode_with_models, json
+from raftlog.serde import Serde, json
 from raftlog.util.names import did_you_mean
 from raftlog.util.units import Span, number_in
 
@@ -174,9 +174,10 @@ class RunCore:
             return StoredResult(b"", NONE, arguments)
         if self._serde is json and isinstance(result, bytes):
             return StoredResult(result, BYTES, arguments)
-        serialize = encode_with_models if self._serde is json else self._serde.serialize
         try:
-            return StoredResult(as_bytes(serialize(result), "a serialised result"), b"", arguments)
+            return StoredResult(
+                as_bytes(self._serde.serialize(result), "a serialised result"), b"", arguments
+            )
         except Exception as error:  # user code may raise anything
             raise SerializationError(
                 f"cannot serialise the result of step {step!r}, of type {type(result).__name__}: {error}",

@@ -31,10 +31,11 @@ from raftlog.processing.item import stored_record
 from raftlog.processing.private_copies import FreshValues, fixed_bytes
 from raftlog.processing.state.layout import WATERMARK_HEADER
 from raftlog.record.batch import BATCH_BYTES_LIMIT
-from raftlog.record.encoding import encode_key, encode_value, has_fields, is_data_frame
+from raftlog.record.encoding import encode_key, encode_result, encode_value, has_fields, is_data_frame
 from raftlog.record.mirror_notes import MIRROR_HEADER
 from raftlog.record.task_records import DUE_HEADER, ID_HEADER, ONLY_FOR_HEADER
 from raftlog.record.types import Record
+from raftlog.util import json_values
 
 log = logging.getLogger("raftlog.client")
 
@@ -186,7 +187,7 @@ class Converter:
             # generator, its body runs during that conversion, and has not set ``task.result`` before.
             if task.result is not None:
                 with suppress(InvalidRecord, SerializationError):  # raised again when the result is written
-                    task.result = encode_value(task.result)
+                    task.result = encode_result(task.result)
 
     def outputs_of(self, made: Any, record: Record) -> list[Output]:
         """Convert the function's return value for one record to outputs, without checking them.
@@ -245,7 +246,7 @@ class Converter:
                 return [Output(raw, made.key)]
             # A value that was read as JSON stays JSON, even if it is a string or a number.
             if self._reads_json and not isinstance(made.value, _BYTES):
-                return self._serialized(made, record, serde.encode_with_models)
+                return self._serialized(made, record, json_values.encode)
             return self._encoded(Output(made.value, made.key), record)
         if takes_objects and _is_one_value(made) and not (self._is_regroup and isinstance(made, str)):
             return [Output(encoded(made, encode_value), record.key)]
@@ -330,7 +331,7 @@ class Converter:
             f"but with batch_size it must return a list with one result for each of {len(records)} records"
         )
         if is_data_frame(made):  # iterating over it would yield its column names
-            raise InvalidReturnValue(f"a DataFrame, {expected}, such as frame.to_dict('records')")
+            raise InvalidReturnValue(f"a DataFrame, {expected}, such as {json_values.FRAME_TO_ROWS}")
         if not isinstance(made, Iterable) or isinstance(made, (str, Mapping, *_BYTES)):
             _reject_coroutine(made)
             raise InvalidReturnValue(f"a value of type {type(made).__name__}, {expected}")

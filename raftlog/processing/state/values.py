@@ -25,12 +25,13 @@ from raftlog.compat.former_paths import pickled_under_original_path, register_or
 from raftlog.errors import NeedsUpgrade
 from raftlog.processing.state.layout import NEW_FORMAT
 from raftlog.record.feature_levels import NEW_FORMAT_LEVEL
+from raftlog.util import json_values
 
 TYPED: Final = b"~"
 _SCALARS: Final = frozenset({type(None), bool, int, float, str})
 _ONLY_STRINGS: Final = frozenset({str})
 _MAPPINGS: Final[dict[type, str]] = {Counter: "Counter", OrderedDict: "OrderedDict"}
-_encode_json: Final = serdes.strict_json
+_encode_json: Final = json_values.encode_finite
 _encode_plain_json: Final = msgspec.json.Encoder().encode
 _decode_json: Final = msgspec.json.Decoder().decode
 

@@ -1,0 +1,236 @@
+"""Decides how a Python value becomes JSON, for producers, outputs, results and the cells of columns.
+
+msgspec encodes the built-in types, dataclasses and structs. This module adds pydantic models, tensors, and
+the scalars and times of NumPy and pandas. It recognizes them by their attributes, and imports none of these
+libraries. A value that JSON cannot represent raises an error that names its field.
+"""
+
+from __future__ import annotations
+
+import logging
+import re
+from collections.abc import Callable, Iterable
+from datetime import datetime
+from functools import cache
+from math import isfinite
+from typing import Any, Final
+from weakref import WeakKeyDictionary
+
+import msgspec
+
+log = logging.getLogger("raftlog.client")
+
+FRAME_TO_ROWS: Final = "frame.astype(object).where(frame.notna(), None).to_dict('records')"
+"""Converts a DataFrame to dicts, with None instead of NaN for missing values."""
+BYTES_ADVICE: Final = (
+    "for binary data such as an image, write base64.b64encode(data).decode(), and read it with a field of "
+    "type pydantic.Base64Bytes"
+)
+_NON_FINITE: Final = re.compile(rb"\xcb[\x7f\xff][\xf0-\xff]")
+"""Matches NaN and infinity in MessagePack, which keeps them. It also matches other bytes by chance."""
+_CHECKED_VALUES: Final = 100
+"""How many values of each model are read back. Checking all of them would make writing several times slower.
+"""
+_MASKED_SECRET: Final = b'"**********"'
+_checks_left: Final[WeakKeyDictionary[type, int]] = WeakKeyDictionary()
+"""How many more values of each model to check, or -1 once the model has had its warning."""
+
+
+def is_model(value: object) -> bool:
+    """Return whether the value is an instance of a pydantic model, without importing pydantic."""
+    return hasattr(type(value), "model_dump_json")
+
+
+def is_tensor(value: object) -> bool:
+    """Return whether the value is an array or a scalar of NumPy, PyTorch or a similar library.
+
+    A Series of pandas is not, because a list of its values would lose their labels.
+    """
+    has_values = hasattr(value, "tolist") or hasattr(value, "numpy")
+    return has_values and hasattr(value, "dtype") and not hasattr(value, "iloc")
+
+
+def to_plain(value: Any) -> Any:
+    """Convert a value that msgspec does not know to one that it may know, or raise TypeError."""
+    kind = type(value)
+    if is_tensor(value):
+        plain = _from_tensor(value if hasattr(value, "tolist") else value.numpy())
+        if type(plain) is not kind:  # A long double has no equivalent in Python.
+            return plain
+    elif is_model(value):
+        return msgspec.json.decode(encode_model(kind, value))
+    elif kind.__module__.startswith("pandas"):
+        if kind.__name__ in ("NAType", "NaTType"):
+            return None
+        if kind.__name__ in ("Period", "Interval"):
+            return str(value)
+        if kind.__name__ == "Timedelta":
+            return value.to_timedelta64()
+        if kind.__name__ == "Timestamp" and value.nanosecond:
+            return value.isoformat().replace("+00:00", "Z")
+    if isinstance(value, datetime):
+        return datetime.combine(value.date(), value.timetz())
+    raise TypeError(f"JSON cannot represent a value of type {kind.__name__}")
+
+
+def _from_tensor(value: Any) -> Any:
+    # tolist() returns integers for times that Python's types cannot hold, which includes all in nanoseconds.
+    is_time = getattr(value.dtype, "kind", None) in ("m", "M")
+    if not (is_time or getattr(value.dtype, "names", None)):
+        return value.tolist()
+    if value.ndim or not is_time:
+        return list(value)
+    if type(plain := value.item()) is not int:
+        return plain
+    if value.dtype.kind == "m" and not value.dtype.str.endswith("s]"):
+        raise TypeError(f"JSON cannot represent a value of type {value.dtype}: convert it to seconds")
+    rounded = value.astype(f"{value.dtype.kind}8[us]")
+    if rounded == value and type(plain := rounded.item()) is not int:
+        return plain
+    if value.dtype.kind == "M":
+        return str(value)
+    nanoseconds = value.astype("m8[ns]").item()
+    seconds, rest = divmod(abs(nanoseconds), 10**9)
+    return f"{'-' if nanoseconds < 0 else ''}PT{seconds}.{rest:09}S"
+
+
+def encode(value: Any) -> bytes:
+    """Encode a value as JSON.
+
+    Raises:
+        TypeError: a part of the value has a type that JSON cannot represent.
+        ValueError: the value contains NaN, infinity or invalid text.
+    """
+    kind = type(value)
+    if kind is not dict and is_model(value):
+        return encode_model(kind, value)
+    # Look only where bytes usually end up by mistake, because a full search would take longer than encoding.
+    for each in value.values() if kind is dict else value[:1] if kind is list else (value,):
+        if type(each) is bytes:
+            _warn_of_base64()
+    try:
+        return encode_finite(value)
+    except (TypeError, ValueError) as error:
+        raise _naming_field(error, value, encode_finite) from error
+
+
+def encode_finite(value: Any, convert: Callable[[Any], Any] = to_plain) -> bytes:
+    """Encode a value as JSON, and reject NaN and infinity. ``convert`` is called for unknown types."""
+    data = msgspec.json.encode(value, enc_hook=convert)
+    if data.find(b"null") >= 0:  # msgspec writes NaN as null. `in` would be slower than find().
+        _check_finite(value, convert)
+    return data
+
+
+def _check_finite(value: Any, convert: Callable[[Any], Any]) -> None:
+    """Raise ValueError if the value contains NaN or infinity. Search in Python only if it probably does."""
+    try:
+        if not _NON_FINITE.search(msgspec.msgpack.encode(value, enc_hook=convert)):
+            return
+    except OverflowError:  # MessagePack has no integers beyond 64 bits.
+        pass
+    left = [msgspec.to_builtins(value, enc_hook=convert)]
+    while left:
+        if type(each := left.pop()) is float and not isfinite(each):
+            raise ValueError(
+                f"JSON cannot represent {each}: use None or a string instead. For the missing values of a "
+                f"DataFrame, convert it with {FRAME_TO_ROWS}"
+            )
+        if isinstance(each, dict | list | tuple):
+            left += [*each, *each.values()] if isinstance(each, dict) else each
+
+
+def _naming_field(error: Exception, value: Any, check: Callable[[Any], object]) -> Exception:
+    """Return an error that names the innermost part of ``value`` for which ``check`` raises."""
+    path, parts = "", iter(_parts_of(value))
+    while (part := next(parts, None)) is not None:
+        try:
+            check(part[1])
+        except (TypeError, ValueError) as inner:
+            path += f"[{part[0]}]" if type(part[0]) is int else f".{part[0]}"
+            error, parts = inner, iter(_parts_of(part[1]))
+    message, path = str(error), path.removeprefix(".")
+    if path and message.startswith("field '"):  # The part is a model, which has named its own field.
+        message = message.replace("field '", f"field '{path}.", 1)
+    elif path:
+        message = f"field '{path}': {message}"
+    return TypeError(message) if isinstance(error, TypeError) else ValueError(message)
+
+
+def _parts_of(value: Any) -> Iterable[tuple[Any, Any]]:
+    if isinstance(value, dict):
+        return value.items()
+    if isinstance(value, list | tuple):
+        return enumerate(value)
+    names = getattr(value, "__struct_fields__", None) or getattr(value, "__dataclass_fields__", ())
+    return [(name, getattr(value, name, None)) for name in names]
+
+
+@cache  # once in each process
+def _warn_of_base64() -> None:
+    log.warning(
+        "JSON cannot represent bytes, so they are written as a Base64 string, which readers do not decode by "
+        "themselves. Decode bytes that hold text, such as a record's key. To get binary data such as an "
+        "image back, declare its field as pydantic.Base64Bytes, or send the bytes as the whole value, "
+        "without a serializer"
+    )
+
+
+def encode_model(model: Any, value: Any) -> bytes:
+    """Encode an instance of a pydantic model, and warn if ``model`` would not read it back as it is."""
+    try:
+        data = value.model_dump_json().encode()
+    except ValueError as error:
+        if "utf-8" not in str(error):
+            raise
+        raise _naming_field(error, value.model_dump(), _check_text) from error
+    # With ser_json_inf_nan="constants", pydantic writes NaN and Infinity without quotes, which is not JSON.
+    has_constants = (data.find(b"NaN") >= 0 or data.find(b"Infinity") >= 0) and not _is_json(data)
+    if has_constants or data.find(b"null") >= 0:
+        try:
+            _check_dumped(dumped := value.model_dump())
+        except ValueError as error:
+            raise _naming_field(error, dumped, _check_dumped) from error
+    left = _checks_left.get(model, _CHECKED_VALUES)
+    if left > 0 or (left == 0 and _MASKED_SECRET in data):
+        problem = _round_trip_problem(model, value, data)
+        _checks_left[model] = -1 if problem else max(left - 1, 0)
+        if problem:
+            log.warning(
+                "a value of the pydantic model %s cannot be read back as it was written: %s. Make "
+                "model_dump_json() write what the model accepts, for example with a field_serializer",
+                *(model.__name__, problem),
+            )
+    return data
+
+
+def _check_dumped(dumped: Any) -> None:
+    _check_finite(dumped, lambda _: "")  # Types that only pydantic knows, such as URLs, hold no numbers.
+
+
+def _check_text(dumped: Any) -> None:
+    if isinstance(dumped, bytes) and dumped.decode(errors="replace").encode() != dumped:
+        raise ValueError(f"pydantic writes bytes as text, but these are not valid UTF-8: {BYTES_ADVICE}")
+    for _, each in _parts_of(dumped):
+        _check_text(each)
+
+
+def _is_json(data: bytes) -> bool:
+    try:
+        msgspec.json.decode(data, type=msgspec.Raw)
+    except msgspec.DecodeError:
+        return False
+    return True
+
+
+def _round_trip_problem(model: Any, value: Any, data: bytes) -> str:
+    """Describe how reading ``data`` fails to restore ``value``, or return "" if it restores it."""
+    try:
+        read = model.model_validate_json(data, by_name=True)
+    except Exception as error:  # noqa: BLE001  validators are user code, and may raise anything
+        return f"reading fails with {error}"
+    try:
+        changed = [name for name in model.model_fields if getattr(read, name) != getattr(value, name)]
+    except Exception:  # noqa: BLE001  some values, such as numpy arrays, cannot be compared
+        return ""
+    return f"these fields change: {', '.join(changed)}" if changed else ""
