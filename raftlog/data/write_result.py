@@ -42,8 +42,8 @@ class WriteResult:
     pipeline again.
     """
     skipped: Mapping[TopicPartition, range] = field(default_factory=dict)
-    """The offsets of earlier records that the table will never get. Either the table is new and the group has
-    written those records to other tables, or retention has deleted them and the group was reset.
+    """The offsets of earlier records that the table will never get. Either the table is new and starts
+    after those records, or retention has deleted them and the group was reset.
     """
     already_written: Mapping[TopicPartition, range] = field(default_factory=dict)
     """The offsets that were not written again, because the table already has their records. This happens

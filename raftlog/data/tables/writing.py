@@ -20,7 +20,7 @@ from __future__ import annotations
 import contextlib
 import logging
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
@@ -331,9 +331,7 @@ class _Write:
         behind = {name: at for name, at in self._required_starts.items() if at < starts.get(name, at)}
         if not behind:
             return {}
-        topics = sorted({name.topic for name in behind})
-        left = find_spans(self._log, topics, "earliest", "earliest", None, "read_uncommitted")
-        firsts = offsets_of_spans(left).starts
+        firsts = self._first_offsets(behind)
         passed = {}
         for name, at in behind.items():
             first, followed = firsts[name], self._group_progress.get(name)
@@ -432,20 +430,32 @@ class _Write:
             )
 
     def _report_late_start(self) -> None:
-        """Report the records that a new table lacks, because the group has written them to other tables."""
-        if self._required_starts:
+        """Report the records that a new table lacks: those that the topic still has before the table's start,
+        and those that the group has written to other tables.
+        """
+        starts = self._dataset_offsets.starts
+        if self._required_starts or not any(starts.values()):
             return
-        for name, each in self._group_progress.items():
-            origin = min((extent.origin for extent in each.tables.values()), default=each.offset)
-            if origin < each.offset == self._dataset_offsets.starts.get(name):
-                self.skipped[name] = range(origin, each.offset)
+        firsts = self._first_offsets(starts)
+        for name, start in starts.items():
+            tables = self._group_progress.get(name, GroupProgress(start)).tables
+            origin = min([firsts.get(name, start), *(each.origin for each in tables.values())])
+            if origin < start:
+                self.skipped[name] = range(origin, start)
         if self.skipped:
             logger.warning(
-                "%s starts at the offsets of group %r, without the records that went to other tables "
-                "earlier. To include them, recreate the table and give it its own group",
+                "%s starts after the beginning of its topic, without the %d earlier records. To include "
+                "them, recreate the table, and read from the earliest offsets with another group than %r",
                 self._target,
+                sum(map(len, self.skipped.values())),
                 self._group,
             )
+
+    def _first_offsets(self, partitions: Iterable[TopicPartition]) -> Mapping[TopicPartition, int]:
+        """Return the earliest offsets that the topics of these partitions still have."""
+        topics = sorted({name.topic for name in partitions})
+        spans = find_spans(self._log, topics, "earliest", "earliest", None, "read_uncommitted")
+        return offsets_of_spans(spans).starts
 
     def _report_missed_tombstones(self, found: Sequence[MissedTombstones]) -> None:
         ranges: dict[TopicPartition, range] = {}

@@ -139,7 +139,7 @@ def test_recreated_table_starts_at_its_original_offset(
     assert pipeline.numbers("tomorrow") == [*range(10, 15)], (
         "a table with a new name should start at the group's offsets"
     )
-    assert "without the records that went to other tables" in caplog.text
+    assert "starts after the beginning of its topic" in caplog.text
 
 
 def test_an_idle_stream_finds_a_rollback(pipeline: Pipeline, monkeypatch: pytest.MonkeyPatch) -> None:

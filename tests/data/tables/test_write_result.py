@@ -89,6 +89,18 @@ def test_records_that_a_new_table_lacks_are_reported(feed: Feed, read: Any, tmp_
 
 
 @kinds("delta")
+def test_records_that_the_group_consumed_before_its_first_table_are_reported(
+    feed: Feed, read: Any, log: Any, caplog: pytest.LogCaptureFixture
+) -> None:
+    feed.send('{"id": 1}', '{"id": 2}', '{"id": 3}')
+    log.commit_offsets(feed.name, {(feed.name, 0): 2})
+    assert write(feed, read()) == WriteResult(skipped={(feed.name, 0): range(2)})
+    assert "without the 2 earlier records" in caplog.text
+    feed.send('{"id": 4}')
+    assert write(feed, read()) == WriteResult()
+
+
+@kinds("delta")
 def test_reset_that_loads_nothing_again_is_reported(
     feed: Feed, read: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
