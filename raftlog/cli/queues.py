@@ -37,7 +37,10 @@ GroupOption = Annotated[str, typer.Option("--group", "-g", metavar="GROUP", help
 FromOption = Annotated[
     str | None,
     typer.Option(
-        "--from", metavar="TOPIC", help="The dead-letter topic. Default: the queue's name followed by .dead."
+        "--from",
+        metavar="TOPIC",
+        help="The dead-letter topic. Default: the queue's name followed by .dead or, if that does not exist, "
+        "the one in the queue's settings.",
     ),
 ]
 YesOption = Annotated[bool, flag_option("--yes", "-y", help="Do not ask for confirmation.")]

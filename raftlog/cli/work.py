@@ -99,10 +99,13 @@ def work(
         ),
     ] = None,
     rate_limit: Annotated[
-        float | None, _setting("N", "Maximum number of tasks started per second, across all workers.")
+        str | None,
+        _setting(
+            "N", "Maximum number of tasks started per second, across all workers, or a rate such as 10/m."
+        ),
     ] = None,
     key_rate_limit: Annotated[
-        float | None, _setting("N", "Like --rate-limit, but for each key separately.")
+        str | None, _setting("N", "Like --rate-limit, but for each key separately.")
     ] = None,
     results: Annotated[
         str | None, _setting("keep|none", "With none, results are not stored in a topic.")
@@ -126,7 +129,7 @@ def work(
     from raftlog.config import QueueConfig
     from raftlog.queues.running import check_work
 
-    given = {name: ctx.params[name] for name in QueueConfig.model_fields}
+    given = {name: ctx.params.get(name) for name in QueueConfig.model_fields}
     settings = {name: value for name, value in given.items() if value is not None}
     with contextlib.ExitStack() as stack:
         with _ended_by_sigterm():

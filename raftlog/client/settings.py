@@ -241,7 +241,7 @@ class ProcessSettings(TypedDict, total=False):
     semantics: Literal["at-most-once", "at-least-once", "exactly-once"]
     retries: int | EllipsisType
     retry_delay: Span | None
-    rate_limit: float | None
+    rate_limit: float | str | None
     time_limit: Span | None
     on_error: Literal["dead-letters", "raise"]
     order: Literal["partition", "none", "key"]
@@ -292,9 +292,9 @@ class QueueSettings(TypedDict, Generic[ValueT], total=False):
       time, in the order in which they were enqueued. With "priority", tasks with a higher priority go first.
       A new leader reads all waiting tasks for their priorities before it delivers any. If nothing else
       determines the value, it is 'none'.
-    - rate_limit = ...: The maximum number of tasks that start per second, across all workers. Unused capacity
-      is not saved up, but each broker may start the tasks of the next 50 ms at once. The leader of partition
-      0 enforces the limit, so the queue pauses while that partition has none.
+    - rate_limit = ...: The maximum number of tasks that start per second, across all workers, or a rate such
+      as "10/m". Unused capacity is not saved up, but each broker may start the tasks of the next 50 ms at
+      once. The leader of partition 0 enforces the limit, so the queue pauses while that partition has none.
     - key_rate_limit = ...: The maximum number of tasks that start per second for each key. A throttled key
       does not delay other keys. The tasks of a key also start in order. After a change of leader, one task of
       each key may start at once.
@@ -302,6 +302,10 @@ class QueueSettings(TypedDict, Generic[ValueT], total=False):
       topic is created. If nothing else determines the value, it is 'keep'.
     - result_serde = None: Converts results to and from bytes, if they have another type than the tasks.
       Defaults to ``serde``.
+    - private_ids = False: Whether the tasks that this process puts get ids that cannot be guessed. Each id
+      then ends in a random token, without which no lookup finds the task. All programs that use the queue
+      need release 1.7 or newer. Workers write the results of such tasks in transactions, so they arrive a
+      little later. Except for ``result``, a lookup needs the permission to read the queue's topic.
     """
 
     group: str | EllipsisType
@@ -311,7 +315,8 @@ class QueueSettings(TypedDict, Generic[ValueT], total=False):
     time_limit: Span | EllipsisType | None
     dead_letters: str | EllipsisType | None
     order: Literal["none", "key", "priority"] | EllipsisType
-    rate_limit: float | EllipsisType | None
-    key_rate_limit: float | EllipsisType | None
+    rate_limit: float | str | EllipsisType | None
+    key_rate_limit: float | str | EllipsisType | None
     results: Literal["keep", "none"] | EllipsisType
     result_serde: Any
+    private_ids: bool

@@ -29,7 +29,7 @@ from raftlog.queues.task import TaskId
 from raftlog.record.batch import TRANSACTIONAL, iter_batches
 from raftlog.record.codec import decode_batch
 from raftlog.record.runs import Runs
-from raftlog.record.task_records import ID_HEADER, is_for_another_group
+from raftlog.record.task_records import ID_HEADER, is_for_another_group, token_of
 from raftlog.record.types import Record
 from raftlog.util.names import validate_topic_name
 
@@ -106,7 +106,8 @@ def id_of(record: Record, place: tuple[int, int] | None = None) -> str:
     own = dict(record.headers).get(ID_HEADER)
     if own:
         return own.decode(errors="replace")
-    return str(TaskId(*(place or (record.partition, record.offset)), record.timestamp_ms))
+    partition, offset = place or (record.partition, record.offset)
+    return str(TaskId(partition, offset, record.timestamp_ms, token_of(record.headers)))
 
 
 async def describe_at_leader(

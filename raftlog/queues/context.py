@@ -176,7 +176,6 @@ class QueueContext:
         )
 
     async def _open(self) -> TopicView:
-        began_ms = self.now_ms()
         view = await self.cluster.topic(self.topic, timeout=CALL_TIMEOUT_S)
         if view.internal:
             raise InvalidTopic(f"topic {self.topic!r} is internal and cannot be used as a task queue")
@@ -197,7 +196,7 @@ class QueueContext:
         except UnknownTopic:  # the metadata cache held a topic that has since been deleted
             return await self._open()
         if is_new:
-            self.ids = TaskIds(self.cluster, view, began_ms)
+            self.ids = TaskIds(self.cluster, view)
             self.results = ResultTopic(self.cluster, view)
             self.dead_letters = _QueueDeadLetterTopics(self.cluster, self.topic, self._adopted_topics)
         self._view, self._opened_partitions = view, count
@@ -331,6 +330,22 @@ class QueueContext:
         self.is_closed = True
         if self._open_task is not None:
             self._open_task.cancel()
+
+
+class InspectionContext(QueueContext):
+    """A queue that is opened only to inspect its tasks.
+
+    Opening it neither creates the queue on the brokers nor protects any task from retention.
+    """
+
+    def __init__(self, cluster: ClusterClient, topic: str, group: str) -> None:
+        super().__init__(cluster, topic, QueueConfig(group=group), asyncio.get_running_loop().call_soon)
+
+    async def open_in(
+        self, partitions: Iterable[PartitionView], group: str | None = None, **fields: Any
+    ) -> list[AlterQueueResponse]:
+        """Do nothing, because creating the queue is left to the workers."""
+        return []
 
 
 _contexts: weakref.WeakSet[QueueContext] = weakref.WeakSet()

@@ -68,6 +68,11 @@ class QueueCore:
         self._producers.append(producer)
         self.context.warn_of_unused_settings()
 
+    def issue(self, ids: list[str]) -> list[str]:
+        """Return the ids of tasks that were just put, and remember that they are valid. Thread-safe."""
+        self.context.ids.remember(ids)
+        return ids
+
     async def put_once(self, task_id: str, record: tuple[str, bytes | None, Any, Iterable[Header]]) -> str:
         """Write a record built by the encoder, unless a task with this id already exists."""
         await put_once(self._cluster, await self.context.open(), task_id, *record[1:])

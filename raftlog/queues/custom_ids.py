@@ -23,11 +23,11 @@ from raftlog.net.rpc_queues import FindTaskRequest, FindTaskResponse
 from raftlog.queues.task import TaskId
 from raftlog.record.codec import BatchBuilder
 from raftlog.record.partitioner import DefaultPartitioner
-from raftlog.record.task_records import CALLER_ID_EPOCH, ID_HEADER, Headers
+from raftlog.record.task_records import CALLER_ID_EPOCH, ID_HEADER, TOKEN_PATTERN, Headers
 
 ID_CHARS_MAX: Final = 200
 _RESERVED_POLL_S: Final = 0.02
-_GENERATED_ID_PATTERN: Final = re.compile(r"[0-9]{1,9}-[0-9]{1,18}-[0-9]{13}")
+_GENERATED_ID_PATTERN: Final = re.compile(r"[0-9]{1,9}-[0-9]{1,18}-[0-9]{13}" f"(-{TOKEN_PATTERN})?")
 
 
 def is_valid_custom_id(given: Any) -> bool:
@@ -45,7 +45,7 @@ async def find_by_custom_id(cluster: ClusterClient, topic: TopicView, task_id: s
     _, responses = await _ask_all(cluster, topic, task_id, None)
     for partition, answer in enumerate(responses):
         if answer.offset >= 0:
-            return TaskId(partition, answer.offset, answer.time_ms)
+            return TaskId(partition, answer.offset, answer.time_ms, None)
     return None
 
 

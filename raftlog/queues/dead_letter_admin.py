@@ -12,6 +12,7 @@ Dead letters below that group's committed offsets therefore count as finished.
 from __future__ import annotations
 
 import asyncio
+import logging
 import re
 from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Mapping, Sequence
 from contextlib import aclosing, asynccontextmanager, suppress
@@ -23,9 +24,10 @@ import msgspec
 from raftlog.client.admin.groups import GroupAdmin
 from raftlog.client.admin.methods import CALL_TIMEOUT_S
 from raftlog.client.cluster.cluster_client import ClusterClient
+from raftlog.client.cluster.metadata_cache import TopicView
 from raftlog.client.cluster.retry import BACKOFF
 from raftlog.client.consumer.offsets import OffsetFinder, check_count
-from raftlog.client.producer.aio_producer import Producer
+from raftlog.client.producer.aio_producer import Producer, Transaction
 from raftlog.client.producer.delivery import Delivery
 from raftlog.client.producer.transaction_manager import FinishedTasks, TaskOwner
 from raftlog.client.work.dead_letters import (
@@ -43,8 +45,11 @@ from raftlog.config import ProducerConfig
 from raftlog.errors import (
     CommitInDoubt,
     ConfigError,
+    IncompatibleVersion,
     InvalidRecord,
     InvalidTopic,
+    NeedsUpgrade,
+    PermissionDenied,
     RaftlogError,
     RecordTooLarge,
     UnknownTask,
@@ -53,12 +58,14 @@ from raftlog.errors import (
 from raftlog.net.rpc import OFFSET_LATEST
 from raftlog.net.rpc_queues import (
     NO_WORKER,
+    DescribeQueuesRequest,
     transactional_id_of,
 )
-from raftlog.queues.browsing import Page, QueuePartition, current_topic, id_of, record_at
+from raftlog.queues.browsing import Page, QueuePartition, current_topic, describe_at_leader, id_of, record_at
 from raftlog.queues.dead_letter_routes import DeadLetterRoutes, Route
 from raftlog.queues.encoding import task_id_of
 from raftlog.queues.outcomes import TRANSACTION_TIMEOUT_MS, wait_for_outcome
+from raftlog.queues.successors import Links, SuccessorLinks
 from raftlog.queues.task import TaskId
 from raftlog.record.pipeline_layout import pipeline_of_stage
 from raftlog.record.runs import Runs
@@ -66,6 +73,8 @@ from raftlog.record.schedule import partition_for_retry
 from raftlog.record.task_records import dead_letter_admin_group
 from raftlog.record.types import Headers, Record
 from raftlog.util.names import validate_topic_name
+
+log = logging.getLogger("raftlog.client")
 
 Letters: TypeAlias = Literal["all"] | Iterable[str]
 
@@ -125,7 +134,7 @@ class DeadLetterAdmin:
     Args:
         cluster: the client on whose event loop this runs.
         topic: the queue's topic.
-        source: the dead-letter topic, or None for the queue's default one.
+        source: the dead-letter topic, or None to find it.
         group: the only group whose dead letters are listed, retried or removed, or None for all groups.
     """
 
@@ -140,11 +149,13 @@ class DeadLetterAdmin:
             )
         self._cluster = cluster
         self._topic = validate_topic_name(topic)
-        self.source: Final = dead_letter_topic_for(topic) if source is None else source
+        self.source = dead_letter_topic_for(topic) if source is None else source
         self._has_explicit_source = source is not None
+        self._has_chosen_source = False
         self._group = dead_letter_admin_group(topic)
         self._only_group = group
         self._routes = DeadLetterRoutes(cluster, topic)
+        self._links = SuccessorLinks(cluster, topic)
         self._legacy_committed_offsets: dict[int, int] = {}
 
     # -- listing ---------------------------------------------------------------------------------------------
@@ -197,15 +208,20 @@ class DeadLetterAdmin:
         why = dead_letter_headers(letter)
         if self._only_group not in (None, why.get("group"), pipeline_of_stage(why.get("group", ""))):
             return f"the dead letter belongs to group {why.get('group')!r}, not to {self._only_group!r}"
-        if await self._routes.belongs_elsewhere(letter):
-            return f"the dead letter belongs to topic {why['topic']!r}, not to {self._topic!r}"
+        # Several queues may share a custom topic. Only a caller who names it may move tasks between them.
+        is_shared = not self._has_explicit_source and self.source != dead_letter_topic_for(self._topic)
+        topic = why.get("topic", self._topic)
+        if (is_shared and topic != self._topic) or await self._routes.belongs_elsewhere(letter):
+            return f"the dead letter belongs to topic {topic!r}, not to {self._topic!r}"
         return None
 
     async def _partitions(self) -> list[QueuePartition]:
         """Return the partitions of the dead-letter topic. The list may be empty, because that topic is only
         created with the first dead letter.
         """
-        await current_topic(self._cluster, self._topic)
+        topic = await current_topic(self._cluster, self._topic)
+        if not (self._has_explicit_source or self._has_chosen_source):
+            await self._choose_source(topic)
         if not (self._has_explicit_source or await exists(self._cluster, self.source)):
             return []
         views = (await current_topic(self._cluster, self.source)).partitions
@@ -213,6 +229,29 @@ class DeadLetterAdmin:
         offsets = await GroupAdmin(self._cluster).committed(self._group, places, CALL_TIMEOUT_S)
         self._legacy_committed_offsets = {index: offset for (_, index), offset in offsets.items()}
         return [QueuePartition(self._cluster, each, self._group) for each in views]
+
+    async def _choose_source(self, topic: TopicView) -> None:
+        """Use the dead-letter topic that the topic's queues have stored, if it is the only one that exists.
+
+        The id of a dead letter does not name its topic, so a listing and a later removal must choose alike.
+        The choice therefore depends neither on the caller's group nor on which dead letters are left.
+        """
+        self._has_chosen_source, found = True, []
+        with suppress(PermissionDenied, IncompatibleVersion, NeedsUpgrade):  # the default topic is used
+            request = DescribeQueuesRequest([topic.topic_id])
+            queues = (await describe_at_leader(self._cluster, topic.partitions[0], request)).queues
+            named = {row.settings.dead_letters or self.source for row in queues if row.settings}
+            found = [each for each in sorted(named - {self.source}) if await exists(self._cluster, each)]
+        if len(found) == 1 and not await exists(self._cluster, self.source):
+            self.source = found[0]
+        elif found:
+            log.warning(
+                "using the dead letters in %s, but queues of %s also write to %s: name that topic with "
+                "--from or source=",
+                self.source,
+                self._topic,
+                " and ".join(found),
+            )
 
     async def _pages(
         self, partitions: Sequence[QueuePartition], after: str | None
@@ -289,6 +328,7 @@ class DeadLetterAdmin:
         try:
             yield producer
         finally:
+            await self._links.close()
             with suppress(RaftlogError):  # either no transaction is open, or it will time out
                 await producer.close(_CLOSE_TIMEOUT_S)
 
@@ -309,11 +349,16 @@ class DeadLetterAdmin:
             except UnknownTask as error:
                 refused.append(LetterOutcome(_id(letter.partition, letter.offset), refusal=error.message))
         letters = [each for each in letters if not retry or each.offset in routes]
+        tasks = {offset for offset, route in routes.items() if route.processor is None}
         while letters:
+            links: Links = {}
             try:
-                outcomes = await self._commit(producer, partition, letters, routes if retry else None)
+                links = await self._links.prepare([each for each in letters if each.offset in tasks])
+                outcomes = await self._commit(producer, partition, letters, routes if retry else None, links)
             except RaftlogError as error:
-                if not (error.retriable or error.abortable) or clock() > deadline:
+                if links and isinstance(error, PermissionDenied):
+                    self._links.deny(error)
+                elif not (error.retriable or error.abortable) or clock() > deadline:
                     raise
                 failures += 1
                 await asyncio.sleep(BACKOFF.delay(failures, self._cluster.runtime.random))
@@ -332,6 +377,7 @@ class DeadLetterAdmin:
         partition: QueuePartition,
         letters: Sequence[Record],
         routes: Mapping[int, Route] | None,
+        links: Links,
     ) -> list[LetterOutcome]:
         """Retry or remove these dead letters in one transaction, and return their outcomes.
 
@@ -340,11 +386,12 @@ class DeadLetterAdmin:
 
         Args:
             routes: the route of each dead letter to retry, by offset, or None to remove them.
+            links: builds the results that lead from the failed tasks to the new ones.
         """
         view = partition.view
         owner = TaskOwner(view.topic, view.topic_id, self._group, NO_WORKER)
         tasks = {view.index: FinishedTasks(Runs.of(each.offset for each in letters).packed(), -1)}
-        deliveries: list[Delivery] = []
+        deliveries: dict[int, tuple[Delivery, Headers]] = {}
         refused: list[LetterOutcome] = []
         txn = producer.transaction()
         try:
@@ -356,30 +403,24 @@ class DeadLetterAdmin:
                     letter_id = _id(letter.partition, letter.offset)
                     try:
                         task = await self._task_of(letter, (routes or {})[letter.offset])
-                        deliveries.append(
-                            await txn.send(
-                                str(task.topic),
-                                task.value,
-                                task.key,
-                                task.headers,
-                                task.partition,
-                                task.timestamp_ms,
-                            )
-                        )
+                        deliveries[letter.offset] = await _send(txn, task), task.headers
                     except (InvalidRecord, RecordTooLarge, UnknownTask) as error:
                         refused.append(LetterOutcome(letter_id, refusal=error.message))
                 if refused:
                     await txn.abort()
                     return refused
+                ids = {at: task_id_of(await sent, headers) for at, (sent, headers) in deliveries.items()}
+                for offset, link in links.items():
+                    await _send(txn, link(ids[offset]))
         except CommitInDoubt:
             await wait_for_outcome(txn, self._group)
         if routes is None:
             return [LetterOutcome(_id(each.partition, each.offset)) for each in letters]
         return [
             LetterOutcome(
-                _id(each.partition, each.offset), task_id_of(await sent), group=routes[each.offset].processor
+                _id(each.partition, each.offset), ids[each.offset], group=routes[each.offset].processor
             )
-            for each, sent in zip(letters, deliveries, strict=True)
+            for each in letters
         ]
 
     async def _task_of(self, letter: Record, route: Route) -> Output:
@@ -423,6 +464,10 @@ class DeadLetterAdmin:
             "cannot retry the task: it was too large to be copied into its dead letter, and its original "
             "record no longer exists"
         )
+
+
+async def _send(txn: Transaction, out: Output) -> Delivery:
+    return await txn.send(str(out.topic), out.value, out.key, out.headers, out.partition, out.timestamp_ms)
 
 
 def _id(partition: int, offset: int) -> str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import secrets
 from collections.abc import Iterable
 from datetime import datetime
 from functools import partial, reduce
@@ -25,14 +26,22 @@ from raftlog.queues.task import TaskId
 from raftlog.record.batch import BATCH_BYTES_LIMIT
 from raftlog.record.encoding import check_is_list, encode_key, encode_result, encode_value, has_fields
 from raftlog.record.rows import as_bytes
-from raftlog.record.task_records import DUE_HEADER, ID_HEADER, ONLY_FOR_HEADER, PRIORITY_HEADER, PRIORITY_MAX
+from raftlog.record.task_records import (
+    DUE_HEADER,
+    ID_HEADER,
+    ONLY_FOR_HEADER,
+    PRIORITY_HEADER,
+    PRIORITY_MAX,
+    TOKEN_HEADER,
+    token_of,
+)
 from raftlog.record.types import BatchRange, GivenHeaders, RecordMetadata
 from raftlog.serde import json
 from raftlog.util import json_values
 from raftlog.util.units import Span, seconds_of
 
 Header: TypeAlias = tuple[str, bytes | None]
-_ARGUMENT_HEADERS: Final = frozenset({DUE_HEADER, PRIORITY_HEADER, ID_HEADER, ONLY_FOR_HEADER})
+_ARGUMENT_HEADERS: Final = frozenset({DUE_HEADER, PRIORITY_HEADER, ID_HEADER, TOKEN_HEADER, ONLY_FOR_HEADER})
 """The headers that carry the arguments of ``put``, or limit a retry to its group. If they are among the given
 headers, the caller has forwarded those of another task.
 """
@@ -78,6 +87,9 @@ class TaskEncoder:
         if priority:
             _check_priority(priority)
             pairs.append((PRIORITY_HEADER, b"%d" % priority))
+        if self._context.config.private_ids:
+            # The runtime's generator is not used here, because its outputs reveal the ones that follow.
+            pairs.append((TOKEN_HEADER, f"t{secrets.token_hex(16)}".encode()))
         return (
             self._context.topic,
             self._serialize(value, "a task", self._serde),
@@ -199,9 +211,9 @@ def _dropped_fields(result: dict[Any, Any], data: bytes | None, serde: Any) -> l
     return []
 
 
-def task_id_of(written: RecordMetadata) -> str:
-    """Return the id of a task that was just written."""
-    return str(TaskId(written.partition, written.offset, written.timestamp_ms))
+def task_id_of(written: RecordMetadata, headers: Iterable[Header]) -> str:
+    """Return the id of a task that was just written with these headers."""
+    return str(TaskId(written.partition, written.offset, written.timestamp_ms, token_of(headers)))
 
 
 def task_ids_of(written: Iterable[BatchRange], time_ms: int) -> list[str]:

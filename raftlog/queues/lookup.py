@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Final
@@ -58,7 +58,7 @@ from raftlog.queues.results import (
 from raftlog.queues.state_queries import TaskReport, TaskStateQueries
 from raftlog.queues.task import NoSuchId, TaskDescription, TaskId, TaskStatus
 from raftlog.record.runs import Runs
-from raftlog.record.task_records import CANCELLED
+from raftlog.record.task_records import CANCELLED, FAILED
 from raftlog.util.commands import errors_for_cluster
 from raftlog.util.futures import resolve
 
@@ -202,12 +202,15 @@ class TaskLookup:
     # -- single tasks ----------------------------------------------------------------------------------------
 
     @inherits_deadline
-    async def find(self, task_id: str) -> TaskId:
+    async def find(self, task_id: str, *, is_for_result: bool = False) -> TaskId:
         """Resolve a task id, generated or caller-supplied, to the task's partition and offset.
+
+        With private ids, the user must be allowed to read the task's record, which holds its token. That is
+        not necessary if the caller reveals only the task's result, because the result has the token too.
 
         Raises:
             ConfigError: the string is not a valid task id.
-            UnknownTask: the id is unknown, or belongs to a deleted topic.
+            UnknownTask: the id is unknown, or belongs to another topic.
         """
         view = await self._open()
         if is_valid_custom_id(task_id):
@@ -221,7 +224,8 @@ class TaskLookup:
             await self._cluster.metadata([view.name], timeout=CALL_TIMEOUT_S)
         if task.partition >= len(view.partitions):
             raise NoSuchId(f"task {task_id!r} does not exist in topic {view.name!r}, or its id has expired")
-        await self.context.ids.check(task)
+        is_private = self.context.config.private_ids or bool(task.token)
+        await self.context.ids.check(task, needs_permission=is_private and not is_for_result)
         return task
 
     async def _report(self, task: TaskId) -> TaskReport:
@@ -277,7 +281,9 @@ class TaskLookup:
                 # Disable the requests' own timeouts, so that only the caller's ``timeout`` ends the wait
                 # during an outage.
                 with no_deadline():
-                    outcome = await self._wait_for_outcome(await self.find(task_id), deadline)
+                    task = await self.find(task_id, is_for_result=True)
+                    while (outcome := await self._wait_for_outcome(task, deadline)).successor is not None:
+                        task = await self.find(outcome.successor, is_for_result=True)
                     with errors_for_cluster(self._cluster.name):
                         return outcome.get()
         except TimeoutError as error:
@@ -308,20 +314,38 @@ class TaskLookup:
 
     async def inspect(self, task_id: str) -> TaskStatus:
         """Return a task's state, progress or outcome. See :meth:`raftlog.Queue.inspect`."""
-        task = await self.find(task_id)
-        report = await self._report(task)
-        status, group = await self._status_of(task, report), report.queue.group_id
-        return status if group == self.context.config.group else replace(status, assumed_group=group)
+        return (await self.follow(task_id))[1]
 
-    async def _status_of(self, task: TaskId, report: TaskReport) -> TaskStatus:
-        row = report.task
+    async def follow(self, task_id: str) -> tuple[str, TaskStatus]:
+        """Return the id and status of a task or, if its dead letter was retried, of its last successor."""
+        task = await self.find(task_id)
+        row, queue = report = await self._report(task)
         if row.state != FINISHED:
             progress, note = row.progress or (None, "")
-            return TaskStatus(row.state, row.failed, row.due_in_ms / 1000, progress, note)
-        result = await self._outcome_of(task, report)
-        if result.state in (EXPIRED, UNKNOWN):
-            return TaskStatus(FINISHED)
-        return TaskStatus(result.state.decode(errors="replace"), note=result.reason)
+            status = TaskStatus(row.state, row.failed, row.due_in_ms / 1000, progress, note)
+        elif (result := await self._outcome_of(task, report)).successor is not None:
+            return await self.follow(result.successor)
+        elif result.state in (EXPIRED, UNKNOWN):
+            status = TaskStatus(FINISHED)
+        else:
+            status = TaskStatus(result.state.decode(errors="replace"), note=result.reason)
+        is_assumed = queue.group_id != self.context.config.group
+        return task_id, replace(status, assumed_group=queue.group_id) if is_assumed else status
+
+    async def prepare_link(self, task_id: str) -> Callable[[str], Output] | None:
+        """Return a function that builds the link from a failed task to its successor (see ``successors``).
+        Return None if the task does not count as failed, or if the queue keeps no results.
+        """
+        task = await self.find(task_id)
+        row, queue = report = await self._report(task)
+        results = self.context.results
+        if row.state != FINISHED or not (self._keeps_results(queue) and await results.exists()):
+            return None
+        if (await self._outcome_of(task, report)).state not in (FAILED, EXPIRED):
+            return None
+        return lambda new_id: results.output(
+            task, _scope_of(queue), FAILED, new_id.encode(), f"it was retried as task {new_id}"
+        )
 
     async def describe(self, task_id: str) -> TaskDescription:
         """Return a task's state and its number of failed attempts."""
@@ -341,7 +365,10 @@ class TaskLookup:
                 hint=f"name the group, as in log.queue({context.topic!r}, group={queue.group_id!r})",
             )
         if row.state == FINISHED:
-            return False
+            current = task_id
+            with suppress(PermissionDenied):  # cancelling needs no permission to read results
+                current, _ = await self.follow(task_id)
+            return current != task_id and await self.cancel(current)
         outputs = []
         if self._keeps_results(queue):
             await context.results.create()

@@ -40,7 +40,7 @@ from raftlog.queues.results import QueueScope
 from raftlog.queues.task import Task, TaskId
 from raftlog.queues.worker import Worker
 from raftlog.record.runs import Runs
-from raftlog.record.task_records import DONE, FAILED
+from raftlog.record.task_records import DONE, FAILED, token_of
 
 log = logging.getLogger("raftlog.client")
 
@@ -90,8 +90,7 @@ class OutcomeWriter:
     def result_record(self, task: Task, state: bytes, value: bytes | None, reason: str = "") -> Output:
         """Build the record that stores a task's outcome. The result topic must have been created."""
         scope = QueueScope.of(self.owner.group, self._worker.leases.lives.get(task.partition, NO_LIFE))
-        location = TaskId(task.partition, task.offset, task.timestamp_ms)
-        return self._context.results.output(location, scope, state, value, reason)
+        return self._context.results.output(TaskId.of(task), scope, state, value, reason)
 
     def finish_with_result(self, value: bytes, task: Task) -> None:
         """Finish a task and store its serialised result."""
@@ -103,7 +102,9 @@ class OutcomeWriter:
             self._spawn(self._create_and_send_result, task, value)
 
     def _send_result(self, task: Task, value: bytes) -> None:
-        if self._worker.takes_results and len(value) <= SMALL_RESULT_BYTES and not task.is_lost:
+        # The leader would store the result without the task's token, so such a result needs a transaction.
+        is_plain = len(value) <= SMALL_RESULT_BYTES and not token_of(task.headers)
+        if self._worker.takes_results and is_plain and not task.is_lost:
             self.acknowledgements.done_with_result(task, value)
         else:
             self.result_rejected(task, value)

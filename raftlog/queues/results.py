@@ -43,9 +43,11 @@ from raftlog.record.task_records import (
     REASON_HEADER,
     RESULTS_SUFFIX,
     STATE_HEADER,
+    TOKEN_HEADER,
     TOPIC_HEADER,
     result_key,
     result_label,
+    token_of,
 )
 from raftlog.record.types import Record, TopicPartition
 from raftlog.util.futures import resolve
@@ -69,6 +71,8 @@ _STATE_POLL_WAIT_FRACTION: Final = 0.1
 """Slows down polling during a long wait for a result. The interval between polls of the task's state is this
 fraction of the time waited so far.
 """
+_RETRIED: Final = b"retried "
+"""Precedes a task's key among the waiters of a reader, if the caller waits only for the task's successor."""
 _POLL_S: Final = 0.1
 _POLL_S_MAX: Final = 0.5
 """The longest poll timeout of the consumer that reads task results. The timeout grows to this value while no
@@ -96,6 +100,12 @@ class Result(NamedTuple):
     state: bytes
     value: bytes | None
     reason: str
+    token: str = ""
+
+    @property
+    def successor(self) -> str | None:
+        """The id of the task that retries this task's dead letter, if there is one. See ``successors``."""
+        return self.value.decode(errors="replace") if self.state == FAILED and self.value else None
 
     def get(self) -> bytes | None:
         """Return the result value.
@@ -129,6 +139,7 @@ class ResultTopic:
 
     def __init__(self, cluster: ClusterClient, topic: TopicView) -> None:
         self.name: Final = name_with_suffix(topic.name, RESULTS_SUFFIX)
+        self.source: Final = topic.name
         self._cluster = cluster
         self._topic = topic
         self._view: TopicView | None = None
@@ -183,6 +194,8 @@ class ResultTopic:
             headers.append((QUEUE_HEADER, scope.label))
         if reason:
             headers.append((REASON_HEADER, reason.encode(errors="backslashreplace")))
+        if task.token:
+            headers.append((TOKEN_HEADER, task.token.encode()))
         # A None value would be a tombstone and delete the result.
         return Output(value or b"", key_of(task), self.name, tuple(headers), self.partition_of(task))
 
@@ -204,7 +217,7 @@ class ResultTopic:
             if label is not None and scope.life != NO_LIFE:
                 return Result(UNKNOWN, None, "its worker received it before the queue was reset or deleted")
         reason = (headers.get(REASON_HEADER) or b"").decode(errors="replace")
-        return Result(headers.get(STATE_HEADER) or DONE, record.value, reason)
+        return Result(headers.get(STATE_HEADER) or DONE, record.value, reason, token_of(record.headers))
 
     def _hidden_by_compaction(self) -> Result | None:
         if self._view is None or "compact" not in self._view.config.get("cleanup_policy", ""):
@@ -348,6 +361,20 @@ class _Reader:
             self._read_results_from(task.time_ms - margin_ms, again=again)
             await self._read_to_end(found)
 
+    async def latest_failure(self, task: TaskId, failure: Result) -> Result:
+        """Return the result that names a failed task's successor, or ``failure`` if there is none so far."""
+        key = key_of(task)
+        if (cached := self._cache.get(key, failure)).successor:
+            return cached
+        found: asyncio.Future[Result] = asyncio.get_running_loop().create_future()
+        self._waiters_by_key.setdefault(_RETRIED + key, []).append(found)
+        self._read_results_from(task.time_ms - _CLOCK_SKEW_MARGINS_MS[0])
+        try:
+            await self._read_to_end(found)
+            return found.result() if found.done() else failure
+        finally:
+            found.cancel()
+
     async def may_have_expired(self, ended_after_ms: int) -> bool:
         """Return whether retention may have deleted the result of a task that ended after this time."""
         config = (await self._cluster.topic(self._topic.name, timeout=CALL_TIMEOUT_S)).config
@@ -403,8 +430,9 @@ class _Reader:
         if len(self._offsets) > _CACHED_OFFSETS_MAX:
             self._offsets.popitem(last=False)
             self._has_evicted_offsets = True
-        for each in self._waiters_by_key.pop(record.key, ()):
-            resolve(each, result)
+        for key in (record.key, _RETRIED + record.key) if result.successor else (record.key,):
+            for each in self._waiters_by_key.pop(key, ()):
+                resolve(each, result)
 
     async def close(self) -> None:
         if self._run_task is not None:
@@ -456,7 +484,18 @@ class Results:
         reader = self._readers.get((partition, scope))
         if reader is None:
             reader = self._readers[partition, scope] = _Reader(self._cluster, self._topic, partition, scope)
-        found = reader.find(task)
+        result = await self._wait(reader, task, scope, ended, deadline)
+        if result is None:
+            return None
+        if result.token and task.token not in (None, result.token):
+            raise unknown_task(task, self._topic.source)
+        # Every other outcome is final, but a failure may have been retried since it was read.
+        return await reader.latest_failure(task, result) if result.state == FAILED else result
+
+    async def _wait(
+        self, reader: _Reader, task: TaskId, scope: QueueScope, ended: TaskRow | None, deadline: float
+    ) -> Result | None:
+        partition, found = self._topic.partition_of(task), reader.find(task)
         if found.done():
             self._queries_state_first = False
             return found.result()

@@ -33,4 +33,6 @@ async def run_schedule(cluster: ClusterClient, topic: str, name: str) -> str:
     key, now_ms = name.encode(), cluster.runtime.wall_ms()
     headers = [*schedule.headers, (NAME_HEADER, key), (TIME_HEADER, b"%d" % now_ms)]
     async with Producer(cluster, PUT_SETTINGS) as producer:
-        return task_id_of(await (await producer.send(topic, schedule.value, key, headers, PARTITION)))
+        return task_id_of(
+            await (await producer.send(topic, schedule.value, key, headers, PARTITION)), headers
+        )

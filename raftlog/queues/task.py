@@ -18,12 +18,12 @@ from raftlog.client.work.runner import is_interruption
 from raftlog.compat.former_paths import pickled_under_original_path, register_original_path
 from raftlog.errors import Closed, ConfigError, InvalidRecord, RecordTooLarge, SerializationError, UnknownTask
 from raftlog.net.rpc_queues import NOTE_CHARS_MAX
-from raftlog.record.task_records import ID_HEADER, priority_of
+from raftlog.record.task_records import ID_HEADER, TOKEN_PATTERN, priority_of, token_of
 from raftlog.record.types import Record
 from raftlog.record.value_types import RecordT
 from raftlog.util.units import Span
 
-_ID: Final = re.compile(r"([0-9]{1,9})-([0-9]{1,18})-(-?[0-9]{1,19})")
+_ID: Final = re.compile(r"([0-9]{1,9})-([0-9]{1,18})-(-?[0-9]{1,19})" f"(?:-({TOKEN_PATTERN}))?")
 _ROUNDING_ERROR: Final = 1e-6
 _EXIT_EXCEPTIONS: Final = (KeyboardInterrupt, SystemExit, GeneratorExit, CancelledError)
 """Exceptions that end a program or an asyncio task. ``with task`` does not swallow them."""
@@ -61,9 +61,19 @@ class TaskId(NamedTuple):
     partition: int
     offset: int
     time_ms: int
+    token: str | None = ""
+    """The random part of a private id, or an empty string. The value is None if the task was found by its
+    custom id, which needs no token.
+    """
 
     def __str__(self) -> str:
-        return f"{self.partition}-{self.offset}-{self.time_ms}"
+        position = f"{self.partition}-{self.offset}-{self.time_ms}"
+        return f"{position}-{self.token}" if self.token else position
+
+    @classmethod
+    def of(cls, record: Record[Any]) -> Self:
+        """Return the generated id of a task's record."""
+        return cls(record.partition, record.offset, record.timestamp_ms, token_of(record.headers))
 
     @classmethod
     def parse(cls, given: str) -> Self:
@@ -78,7 +88,7 @@ class TaskId(NamedTuple):
                 f"cannot find the task: {given!r:.300} is not a task id returned by queue.put, or it is "
                 "a custom id that has expired"
             )
-        return cls(*map(int, found.groups()))
+        return cls(int(found[1]), int(found[2]), int(found[3]), found[4] or "")
 
 
 @pickled_under_original_path
@@ -186,7 +196,7 @@ class Task(Record[RecordT], frozen=False, eq=False, weakref=True, gc=True):  # t
         for name, value in self.headers:
             if name == ID_HEADER and value:
                 return value.decode(errors="replace")
-        return str(TaskId(self.partition, self.offset, self.timestamp_ms))
+        return str(TaskId.of(self))
 
     @property
     def priority(self) -> int:

@@ -2,25 +2,23 @@
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator
 from contextlib import aclosing, asynccontextmanager, suppress
-from typing import Any, Final, Literal, TypeAlias
+from typing import Final, Literal, TypeAlias
 
 import msgspec
 
 from raftlog.client.admin.queues import QueueAdmin
 from raftlog.client.cluster.cluster_client import ClusterClient
-from raftlog.client.cluster.metadata_cache import PartitionView
 from raftlog.client.consumer.offsets import check_count
 from raftlog.client.producer.aio_producer import Producer
 from raftlog.client.work.dead_letters import revived
 from raftlog.compat.former_paths import pickled_under_original_path, register_original_path
 from raftlog.config import QueueConfig
 from raftlog.errors import ConfigError, PermissionDenied, UnknownTask
-from raftlog.net.rpc_queues import DELAYED, FINISHED, RUNNING, WAITING, AlterQueueResponse, TaskRow
+from raftlog.net.rpc_queues import DELAYED, FINISHED, RUNNING, WAITING, TaskRow
 from raftlog.queues.browsing import QueuePartition, current_topic, id_of, record_at
-from raftlog.queues.context import QueueContext
+from raftlog.queues.context import InspectionContext
 from raftlog.queues.core import PUT_SETTINGS
 from raftlog.queues.dead_letter_admin import DeadLetterAdmin, LetterOutcome
 from raftlog.queues.encoding import task_id_of
@@ -44,6 +42,7 @@ class TaskDetails(msgspec.Struct, frozen=True):
     """A task's record and its current state or outcome. Times are in milliseconds since the epoch."""
 
     id: str
+    """The task's id. If the dead letter of the requested task was retried, this describes the new task."""
     state: str
     """The state of the task, as reported by :meth:`raftlog.Queue.inspect`."""
     failed: int | None = None
@@ -69,19 +68,6 @@ class TaskDetails(msgspec.Struct, frozen=True):
     headers: Headers = ()
 
 
-class _InspectionContext(QueueContext):
-    """A queue that is opened only to inspect its tasks.
-
-    Opening it neither creates the queue on the brokers nor protects any task from retention.
-    """
-
-    async def open_in(
-        self, partitions: Iterable[PartitionView], group: str | None = None, **fields: Any
-    ) -> list[AlterQueueResponse]:
-        """Do nothing, because creating the queue is left to the workers."""
-        return []
-
-
 class TaskAdmin:
     """Manages the individual tasks of one queue.
 
@@ -89,7 +75,7 @@ class TaskAdmin:
         cluster: the client on whose event loop this runs.
         topic: the queue's topic.
         group: the group of the queue's workers.
-        source: the dead-letter topic, or None for the queue's default one.
+        source: the dead-letter topic, or None to find it.
     """
 
     def __init__(self, cluster: ClusterClient, topic: str, group: str, source: str | None = None) -> None:
@@ -105,9 +91,7 @@ class TaskAdmin:
         partitions = [QueuePartition(cluster, each, group) for each in view.partitions]
         if not await partitions[0].rows([0]):
             await QueueAdmin(cluster).describe_queue(self._topic, group)  # raises if the queue does not exist
-        queue = TaskLookup(
-            _InspectionContext(cluster, self._topic, self._config, asyncio.get_running_loop().call_soon)
-        )
+        queue = TaskLookup(InspectionContext(cluster, self._topic, group))
         try:
             yield queue, partitions
         finally:
@@ -172,7 +156,9 @@ class TaskAdmin:
             return self._describe_unfinished_task(record, row)
         details = TaskDetails(task_id, FINISHED)
         if await queue.context.results.exists():
-            status = await queue.inspect(task_id)
+            current, status = await queue.follow(task_id)
+            if current != task_id:
+                return await self._describe(queue, partitions, current)
             result = await queue.result(task_id) if status.state == _DONE else None
             details = TaskDetails(task_id, status.state, result=result, reason=status.note or None)
         if details.result is None:  # a queue that keeps no results still has dead letters
@@ -186,7 +172,14 @@ class TaskAdmin:
 
     async def retry(self, task_id: str) -> str:
         """Add a finished task again, and return the new id. See :meth:`raftlog.Log.retry_task`."""
-        task = await self.one(task_id)
+        async with self._open_inspection_queue() as (queue, partitions):
+            task = await self._describe(queue, partitions, task_id)
+            # Retrying the successor instead would run the work twice if the caller repeats the call.
+            if (await queue.find(task.id))[:2] != (await queue.find(task_id))[:2]:
+                raise UnknownTask(
+                    f"cannot retry task {task_id!r}, because it was already retried as task {task.id!r}",
+                    hint="to run it once more, retry that task",
+                )
         if task.state in _UNFINISHED:
             raise ConfigError(
                 f"cannot retry task {task_id!r}, because it has not ended: it is {task.state}",
@@ -202,17 +195,9 @@ class TaskAdmin:
         again = revived(Record(self._topic, 0, 0, task.timestamp_ms, task.key, task.value, task.headers))
         scope = await RetryScope(self._cluster, self._topic).headers_for(self._config.group)
         async with Producer(self._cluster, PUT_SETTINGS) as producer:
-            return task_id_of(
-                await (
-                    await producer.send(
-                        self._topic,
-                        again.value,
-                        again.key,
-                        (*again.headers, *scope),
-                        partition_for_retry(again.key, again.headers),
-                    )
-                )
-            )
+            headers, partition = (*again.headers, *scope), partition_for_retry(again.key, again.headers)
+            sent = await producer.send(self._topic, again.value, again.key, headers, partition)
+            return task_id_of(await sent, headers)
 
     async def remove(self, task_id: str) -> bool:
         """Cancel an unfinished task, or remove a failed task's dead letter. See
@@ -221,8 +206,8 @@ class TaskAdmin:
         async with self._open_inspection_queue() as (queue, partitions):
             task = await self._describe(queue, partitions, task_id)
             if task.state in _UNFINISHED:
-                await partitions[(await queue.find(task_id)).partition].open()
-                return await queue.cancel(task_id)
+                await partitions[(await queue.find(task.id)).partition].open()
+                return await queue.cancel(task.id)
         return (await self._finish_dead_letter(task, retry=False)).refusal is None
 
     async def _finish_dead_letter(self, task: TaskDetails, *, retry: bool) -> LetterOutcome:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable
 from typing import Final, TypeAlias
 
@@ -14,6 +15,12 @@ PRIORITY_MAX: Final = 100
 """Priorities range from -PRIORITY_MAX to PRIORITY_MAX."""
 ID_HEADER: Final = "task.id"
 """The header that holds a task's caller-supplied id."""
+TOKEN_HEADER: Final = "task.token"
+"""The header of a task and of its result that holds the random part of a private id."""
+TOKEN_PATTERN: Final = "t[0-9a-f]{32}"
+"""The form of a token. The letter keeps a custom id such as ``f"{task_id}-{uuid.hex}"`` from looking like a
+private id.
+"""
 ONLY_FOR_HEADER: Final = "task.only_for"
 """The header of a retried task that names the only group whose queue delivers it (see :func:`only_for`)."""
 CALLER_ID_EPOCH: Final = 0x7A5C
@@ -62,6 +69,14 @@ def priority_of(headers: Headers) -> int:
         if name == PRIORITY_HEADER and value and value.removeprefix(b"-").isdigit() and len(value) < 19:
             return min(max(int(value), -PRIORITY_MAX), PRIORITY_MAX)
     return 0
+
+
+def token_of(headers: Headers) -> str:
+    """Return the token of a task or result, or an empty string. A header of another form is ignored."""
+    for name, value in headers:
+        if name == TOKEN_HEADER and re.fullmatch(TOKEN_PATTERN, token := (value or b"").decode("latin-1")):
+            return token
+    return ""
 
 
 def only_for(topic: str, group: str) -> bytes:

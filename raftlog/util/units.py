@@ -121,6 +121,19 @@ def seconds_of(given: Span, name: str) -> float:
     return seconds
 
 
+def per_second(given: Any) -> Any:
+    """Convert a rate in Celery's notation, such as "10/m", to a number per second. Return other values as
+    they are. Raise ValueError if a string with a slash is not such a rate.
+    """
+    if not isinstance(given, str) or "/" not in given:
+        return given
+    count, _, unit = given.partition("/")
+    number, ms = _plain_number(count), _TIME_WORDS.get(unit.strip())
+    if number is None or ms is None:
+        raise ValueError('expected a number per second, or a rate such as "10/s", "10/m" or "10/h"')
+    return number * 1000 / ms
+
+
 def parse_span(text: str) -> int | None:
     """Parse a duration with a unit, such as "90s" or "1h30m", into milliseconds. Return None if the string is
     not such a duration.

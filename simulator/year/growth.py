@@ -38,6 +38,7 @@ MAY_GROW: Final = (
     MayGrow("DefaultPartitioner._hashes", "A cache, which is emptied at 65,536 keys.", limit=65_536),
     MayGrow("_Reader._cache", "A process keeps the newest 32 MiB of the task results that it has read."),
     MayGrow("_Reader._offsets", "A process remembers where 100,000 task results are.", limit=100_000),
+    MayGrow("TaskIds._valid*", "A queue handle remembers up to 40,000 valid ids in each set.", limit=40_000),
     MayGrow("MixedPartitioners._sampled_ms", "A time for each producer, emptied at 10,000.", limit=10_000),
     MayGrow("_Evidence.murmur2_only", "Up to 26 keys for each topic with several partitions.", limit=26 * 5),
     MayGrow(

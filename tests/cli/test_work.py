@@ -88,9 +88,8 @@ def read_until(stream, text: str) -> str:
 
 def test_each_setting_has_a_flag_and_the_defaults_are_those_of_the_method() -> None:
     flags, arguments = inspect.signature(work.work).parameters, inspect.signature(Queue.work).parameters
-    assert {name: flags[name].default for name in QueueConfig.model_fields} == dict.fromkeys(
-        QueueConfig.model_fields
-    )
+    names = QueueConfig.model_fields.keys() - {"private_ids"}  # which applies only to putting tasks
+    assert {name: flags[name].default for name in names} == dict.fromkeys(names)
     for name in ("threads", "stop_timeout"):
         assert flags[name].default == arguments[name].default
 

@@ -37,6 +37,8 @@ MODELS: dict[str, type[Settings]] = {
 }
 WIDER = {
     "assign": "Iterable[tuple[str, int]] | None",
+    "rate_limit": "float | str | None",
+    "key_rate_limit": "float | str | None",
     "key_serializer": "Any",
     "value_serializer": "Any",
     "value_deserializer": "Deserializes[ValueT] | Callable[[bytes], ValueT] | None",

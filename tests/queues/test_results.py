@@ -7,13 +7,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
 from raftlog.client.consumer.aio_consumer import Consumer
 from raftlog.queues import results
 from raftlog.queues.state_queries import TaskStateQueries
-from raftlog.queues.task import TaskId
 from tests.queues.queue_world import TOPIC, QueueWorld
 
 COUNT = 200
@@ -25,12 +25,14 @@ def world() -> Iterator[QueueWorld]:
         yield world
 
 
-def done(world: QueueWorld, result_of: Any) -> list[str]:
+def done(world: QueueWorld, result_of: Any, ahead_ms: int = 0) -> list[str]:
     """Put COUNT tasks, finish each with the result ``result_of(number)``, and return their ids."""
 
     async def use() -> list[str]:
         async with world.log("ann") as log, log.queue(TOPIC) as queue:
-            ids = await queue.put_many([b"%d" % each for each in range(COUNT)])
+            context = queue._core.context
+            with patch.object(context, "now_ms", return_value=context.now_ms() + ahead_ms):
+                ids = await queue.put_many([b"%d" % each for each in range(COUNT)])
             left = COUNT
             while left:
                 for task in await queue.take(COUNT):
@@ -98,14 +100,11 @@ def test_results_larger_than_the_cache_need_few_seeks(
 @pytest.mark.parametrize("minutes", [1, 60])
 def test_a_clock_that_was_ahead_hides_no_result(world: QueueWorld, minutes: int) -> None:
     """The task ids come from a client whose clock was ahead, so their times are later than the results'."""
-    late = [
-        TaskId(each.partition, each.offset, each.time_ms + minutes * 60_000)
-        for each in map(TaskId.parse, done(world, lambda number: b"%d" % number))
-    ]
+    late = done(world, lambda number: b"%d" % number, minutes * 60_000)
 
     async def ask() -> list[Any]:
         async with world.log("main") as log, log.queue(TOPIC) as queue:
-            return [await queue.result(str(each)) for each in late]
+            return [await queue.result(each) for each in late]
 
     assert world.run(ask()) == [b"%d" % each for each in range(COUNT)]
 

@@ -97,7 +97,7 @@ def test_a_failed_task_is_retried_once_or_removed(results):
             task.done()
             assert await log.dead_letters(TOPIC) == []
             if results == "keep":
-                with pytest.raises(UnknownTask, match="was retried or removed"):
+                with pytest.raises(UnknownTask, match="already retried"):
                     await log.retry_task(TOPIC, "one")
             else:
                 assert f"{TOPIC}.results" not in await log.topics()

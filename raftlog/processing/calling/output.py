@@ -33,7 +33,7 @@ from raftlog.processing.state.layout import WATERMARK_HEADER
 from raftlog.record.batch import BATCH_BYTES_LIMIT
 from raftlog.record.encoding import encode_key, encode_result, encode_value, has_fields, is_data_frame
 from raftlog.record.mirror_notes import MIRROR_HEADER
-from raftlog.record.task_records import DUE_HEADER, ID_HEADER, ONLY_FOR_HEADER
+from raftlog.record.task_records import DUE_HEADER, ID_HEADER, ONLY_FOR_HEADER, TOKEN_HEADER
 from raftlog.record.types import Record
 from raftlog.util import json_values
 
@@ -43,7 +43,7 @@ CallResult: TypeAlias = bytes | list[Output] | Raised
 """The bytes or outputs that the function returned for one record, or the reason why the record failed."""
 
 _NOT_INHERITED: Final = frozenset(
-    {DUE_HEADER, ID_HEADER, ONLY_FOR_HEADER, MIRROR_HEADER, TIMER_HEADER, WATERMARK_HEADER}
+    {DUE_HEADER, ID_HEADER, TOKEN_HEADER, ONLY_FOR_HEADER, MIRROR_HEADER, TIMER_HEADER, WATERMARK_HEADER}
 )
 """These headers are instructions about the input record itself, and would be obeyed again on an output."""
 _BYTES: Final = (bytes, bytearray, memoryview)

@@ -1,4 +1,4 @@
-"""A task queue with delayed tasks, custom ids, results, retried dead letters and a daily schedule."""
+"""A task queue with delayed tasks, custom and private ids, results, retried dead letters and a schedule."""
 
 from __future__ import annotations
 
@@ -73,6 +73,10 @@ class Queues(Workload):
     def _queue(self) -> aio.Queue[bytes]:
         return self.log.queue(_TOPIC)
 
+    @cached_property
+    def _private_queue(self) -> aio.Queue[bytes]:
+        return self.log.queue(_TOPIC, private_ids=True)
+
     async def feed(self) -> None:
         rng = self.site.random
         now, later, last = self.new_values(3)
@@ -86,7 +90,8 @@ class Queues(Workload):
         delay_ms = delay_days and delay_days * DAY_MS + DAY_MS // 2
         self._calls.expect(value, self.site.now_ms + delay_ms)
         self._copies.expect(value, self.site.now_ms + delay_ms)
-        self._unread[value] = await self._queue.put(value, delay=delay_ms / 1000, id=task_id)
+        queue = self._private_queue if value.startswith((b"bad", b"later")) else self._queue
+        self._unread[value] = await queue.put(value, delay=delay_ms / 1000, id=task_id)
 
     def unfinished(self) -> Iterator[str]:
         if _WORKER not in self.site.away and len(self._scheduled) != self.site.day:
@@ -100,6 +105,8 @@ class Queues(Workload):
                 self.site.run(self.writer, self._check_result(value, task_id))
         if bad:
             self._retry(bad)
+        for value in bad:  # the original id must lead to the result of the retry
+            self.site.run(self.writer, self._check_result(value, ended[value]))
 
     def _retry(self, values: list[bytes]) -> None:
         """Retry the dead letters of these tasks, which then succeed."""
