@@ -9,11 +9,11 @@ from __future__ import annotations
 import concurrent.futures
 import itertools
 import logging
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Coroutine, Iterator
 from contextlib import suppress
 from functools import partial
 from time import monotonic
-from typing import Final, Protocol
+from typing import Any, Final, Protocol
 
 from raftlog.client.cluster.io_thread import IoThread
 from raftlog.client.cluster.waiting import Deadline, Waiters, block_until
@@ -52,6 +52,16 @@ class WorkableQueue(Stoppable, Protocol):
     def flush(self, timeout: float | None = None) -> None: ...
 
 
+class Coroutines(Protocol):
+    """Runs the coroutines of ``async`` functions. See :class:`~raftlog.client.work.runner.LoopThread`."""
+
+    def submit(self, make: Callable[[], Coroutine[Any, Any, None]]) -> concurrent.futures.Future[None]: ...
+
+    def close(self) -> None: ...
+
+    def join(self, timeout: float) -> None: ...
+
+
 class WorkThreads:
     """Calls a function for each task of a queue on a pool of threads, until the queue is stopped or closed.
 
@@ -62,6 +72,7 @@ class WorkThreads:
         failed: settles a task whose function raised; see :class:`~raftlog.queues.running.RunningTasks`.
         retries_on_error: if true, log errors from the queue and retry with backoff. Otherwise such an error
             stops the queue.
+        coroutines: runs the coroutines that ``fn`` returns. By default, they get an event loop of their own.
     """
 
     def __init__(
@@ -72,13 +83,14 @@ class WorkThreads:
         failed: FailureHandler | None = None,
         *,
         retries_on_error: bool = False,
+        coroutines: Coroutines | None = None,
     ) -> None:
         self._queue = queue
         self._fn = fn
         self._count = count
         self._retries_on_error = retries_on_error
         self._running = RunningTasks(queue._core, queue._io.call_soon, queue._changed, failed)
-        self._coroutines = LoopThread("raftlog-async")
+        self._coroutines = coroutines or LoopThread("raftlog-async")
         self._thread_numbers = itertools.count()
         self._error: Exception | None = None
         """The error that stopped the queue, if any. :meth:`run` raises it."""

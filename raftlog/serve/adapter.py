@@ -58,7 +58,9 @@ class TaskQueue(TaskProcessorAdapter):
         )
 
     Each task is a record whose header ``task`` holds the handler's name, and whose value is ``{"args": […],
-    "kwargs": {…}}``. Its result is committed in the step that finishes it.
+    "kwargs": {…}}``. Its result is committed in the step that finishes it. With ``version`` 2, the value also
+    has ``"version": 2``, and bytes in it and in the result are ``{"__type__": "base64", "__value__": "…"}``.
+    The other types that JSON lacks are "bytearray", "datetime", "date", "time", "decimal" and "uuid".
 
     A failed task is retried after a second, and the delay doubles up to 60 seconds. If no replica has its
     handler, the delay begins at 10 seconds. A task that two replicas have died with runs alone in the next
@@ -86,6 +88,7 @@ class TaskQueue(TaskProcessorAdapter):
                 validate_topic_name(name)
         self._config = config
         self._settings = TaskQueueConfig.model_validate(config.adapter_config)
+        self._is_version_2 = self._settings.version == 2
         self._retries = RETRIES_MAX if retries is None else retries
         self._concurrency = _CONCURRENCY
         self._handlers: dict[str, Handler] = {}
@@ -134,6 +137,7 @@ class TaskQueue(TaskProcessorAdapter):
             time_limit=self._settings.time_limit,
             retries=max(self._retries, LOST_WORKERS_MAX),
             dead_letters=self._config.failed_task_queue_name,
+            private_ids=self._is_version_2,
             **order,
         )
 
@@ -155,6 +159,8 @@ class TaskQueue(TaskProcessorAdapter):
                     self._concurrency,
                     self._retries,
                     self._config.unprocessable_task_queue_name,
+                    # Serve calls this method on the event loop on which it runs the deployment's own code.
+                    asyncio._get_running_loop() if self._is_version_2 else None,
                 )
                 self._consumer.start()
 
@@ -192,7 +198,7 @@ class TaskQueue(TaskProcessorAdapter):
             SerializationError: an argument cannot be serialised as JSON.
             DeliveryTimeout: no broker acknowledged the task. It may or may not have been added.
         """
-        value = encode_call(task_name, args, kwargs)
+        value = encode_call(task_name, args, kwargs, keeps_types=self._is_version_2)
         key = options.pop("key", None)
         delay = _delay(options.pop("countdown", None), options.pop("eta", None))
         priority, task_id = options.pop("priority", None) or 0, options.pop("task_id", None)
@@ -245,7 +251,8 @@ class TaskQueue(TaskProcessorAdapter):
             value = self._queue.result(task_id, timeout=RESULT_TIMEOUT_S)  # raises if the result has expired
         except ConfigError:  # the queue keeps no results
             return TaskResult(id=task_id, status="FINISHED", result=None)
-        return TaskResult(id=task_id, status="SUCCESS", result=None if value is None else decode(value))
+        result = None if value is None else decode(value, keeps_types=self._is_version_2)
+        return TaskResult(id=task_id, status="SUCCESS", result=result)
 
     def cancel_task_sync(self, task_id: str) -> None:
         """Cancel a task, so that no replica starts it. If it is already running, an ``async`` handler is

@@ -1,22 +1,25 @@
 """Calls a Serve replica's handlers for the tasks of a queue.
 
 This is ``queue.work`` running in the background, with Celery's backoff between attempts. A regular handler
-runs on the thread that received its task, and ``async`` handlers share a separate event loop. Neither can
-block the client's heartbeats or the replica's requests.
+runs on the thread that received its task, and ``async`` handlers run on the replica's event loop, or
+in version 1 on a separate one. Neither can block the client's heartbeats.
 """
 
 from __future__ import annotations
 
+import asyncio
 import inspect
 import logging
-from collections.abc import Awaitable, Callable
+import threading
+from collections.abc import Awaitable, Callable, Coroutine
+from concurrent.futures import Future
 from contextlib import suppress
 from typing import Any, Final
 
 from raftlog import Queue, Task
 from raftlog.api.extension import DELAY_MAX_S, WorkThreads
 from raftlog.errors import RaftlogError, SerializationError
-from raftlog.serve.messages import UnknownHandler, UnreadableTask, decode_call, encode
+from raftlog.serve.messages import Call, UnknownHandler, UnreadableTask, decode_call, encode
 from raftlog.util.visible import warn_with_traceback
 
 log = logging.getLogger("raftlog.serve")
@@ -33,6 +36,37 @@ process.
 Handler = Callable[..., Any]
 
 
+class _ReplicaLoop:
+    """Runs handlers on the replica's event loop. Closing it cancels them, and leaves the loop running."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self._loop = loop
+        self._lock = threading.Lock()
+        self._running: set[Future[None]] = set()
+        self._is_closed = False
+
+    def submit(self, make: Callable[[], Coroutine[Any, Any, None]]) -> Future[None]:
+        with self._lock:
+            future = (
+                Future[None]() if self._is_closed else asyncio.run_coroutine_threadsafe(make(), self._loop)
+            )
+            self._running.add(future)
+        future.add_done_callback(self._running.discard)
+        if self._is_closed:
+            future.cancel()
+        return future
+
+    def close(self) -> None:
+        # Cancelling a future frees the thread that waits for it at once, even while the loop is blocked.
+        with self._lock:
+            self._is_closed = True
+        for future in self._running.copy():
+            future.cancel()
+
+    def join(self, timeout: float) -> None:
+        """Do not wait for the cancelled handlers, because the caller may be blocking their loop."""
+
+
 class Consumer:
     """Processes the tasks of a queue in one Serve replica.
 
@@ -43,6 +77,7 @@ class Consumer:
         retries: how many times a task is retried if its handler raises.
         unprocessable: the topic for tasks that are malformed or have no handler, or None to use the regular
             dead-letter topic.
+        loop: the event loop for ``async`` handlers, or None to start a separate one.
     """
 
     def __init__(
@@ -52,13 +87,21 @@ class Consumer:
         concurrency: int,
         retries: int,
         unprocessable: str | None,
+        loop: asyncio.AbstractEventLoop | None = None,
     ) -> None:
         self._queue = queue
         self._handlers = handlers
         self._retries = retries
         self._unprocessable = unprocessable
+        self._loop = loop
+        self._coroutines = None if loop is None else _ReplicaLoop(loop)
         self._threads = WorkThreads(
-            queue, self._call, concurrency, self._on_task_failed, retries_on_error=True
+            queue,
+            self._call,
+            concurrency,
+            self._on_task_failed,
+            retries_on_error=True,
+            coroutines=self._coroutines,
         )
 
     def start(self) -> None:
@@ -69,6 +112,10 @@ class Consumer:
         """Stop taking tasks, and give the running ones ``timeout`` seconds to finish. Release the rest
         without counting an attempt.
         """
+        if self._coroutines is not None and self._loop is asyncio._get_running_loop():
+            # This call blocks the handlers' own loop, so they could not finish however long it waited.
+            self._queue.stop()
+            self._coroutines.close()
         try:
             self._threads.stop(timeout, REDELIVERY_DELAY_S)
         except RaftlogError as error:
@@ -86,10 +133,16 @@ class Consumer:
         except (UnreadableTask, UnknownHandler) as error:
             self._reject(task, error)
             return None
+        # The queue allows extra attempts for replicas that die. Attempts that timed out must not use them.
+        if task.failed - task._lost_workers > self._retries and self._queue._core.context.config.time_limit:
+            why = f"no retries are left (max_retries={self._retries}): the task failed or exceeded time_limit"
+            task.failed -= 1  # the current attempt never starts, so it is not counted
+            task.fail(why)
+            return None
         returned = handler(*call.args, **call.kwargs)
         if inspect.iscoroutine(returned):
-            return _await_and_encode(task, call.name, returned)
-        return _result(task, call.name, returned)
+            return _await_and_encode(task, call, returned)
+        return _result(task, call, returned)
 
     def _reject(self, task: Task, error: RaftlogError) -> None:
         log.warning("%r: %s", task, error)
@@ -106,18 +159,19 @@ class Consumer:
             task.retry(min(2.0**task.failed, BACKOFF_S_MAX))
 
 
-def _result(task: Task, name: str, returned: Any) -> bytes | None:
+def _result(task: Task, call: Call, returned: Any) -> bytes | None:
     """Encode a task handler's return value as JSON.
 
     A return value of None is not stored at all. Callers that ask for the result still get None. A value
     that cannot be encoded fails the task permanently, because a retry would only repeat the handler's work.
     """
+    what = f"the return value of task {call.name!r}"
     try:
-        return None if returned is None else encode(returned, f"the return value of task {name!r}")
+        return None if returned is None else encode(returned, what, keeps_types=call.keeps_types)
     except SerializationError as error:
         task.fail(error)
         return None
 
 
-async def _await_and_encode(task: Task, name: str, work: Awaitable[Any]) -> bytes | None:
-    return _result(task, name, await work)
+async def _await_and_encode(task: Task, call: Call, work: Awaitable[Any]) -> bytes | None:
+    return _result(task, call, await work)

@@ -1,26 +1,55 @@
 """The record format of Ray Serve tasks and their results.
 
 A task is a record with the task's name in the ``task`` header, and the JSON value
-``{"args": […], "kwargs": {…}}``. A result is JSON too. As in Celery, NaN is allowed, types that JSON lacks
-(dates, dataclasses, bytes) become strings or plain values, and arrays become lists.
+``{"args": […], "kwargs": {…}}``. A result is JSON too. NaN is allowed, arrays become lists, and dataclasses
+and pydantic models become dicts.
+
+If the task's value also has ``"version": 2``, the task and its result keep the types in ``_KEPT_TYPES``. Such
+a value is written as a *marker*, ``{"__type__": "uuid", "__value__": "…"}``. Otherwise it becomes a string.
 """
 
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping, Sequence
+import logging
+import threading
+from base64 import b64decode, b64encode
+from collections.abc import Callable, Mapping, Sequence
+from datetime import date, datetime, time
+from decimal import Decimal
 from typing import Any, Final, NamedTuple
+from uuid import UUID
 
 import msgspec
 
 from raftlog.api.extension import TaskId
 from raftlog.errors import DeserializationError, RaftlogError, SerializationError
-from raftlog.record.task_records import ID_HEADER
+from raftlog.record.task_records import ID_HEADER, token_of
 from raftlog.record.types import Record
 from raftlog.util.json_values import is_tensor, to_plain
 
+log = logging.getLogger("raftlog.serve")
+
 TASK_HEADER: Final = "task"
 _DEAD_HEADER_PREFIX: Final = "dead."
+_KEPT_TYPES: Final[dict[str, tuple[type, Callable[[Any], str], Callable[[str], Any]]]] = {
+    "base64": (bytes, lambda value: b64encode(value).decode(), b64decode),
+    "bytearray": (
+        bytearray,
+        lambda value: b64encode(value).decode(),
+        lambda text: bytearray(b64decode(text)),
+    ),
+    "datetime": (datetime, datetime.isoformat, datetime.fromisoformat),  # a datetime is also a date
+    "date": (date, date.isoformat, date.fromisoformat),
+    "time": (time, time.isoformat, time.fromisoformat),
+    "decimal": (Decimal, str, Decimal),
+    "uuid": (UUID, str, UUID),
+}
+"""For the name in each marker: the type, and the functions that convert a value to and from a string."""
+_KEPT_CLASSES: Final = tuple(kind for kind, _, _ in _KEPT_TYPES.values())
+_DECODE_ERRORS: Final = ValueError, TypeError, LookupError, ArithmeticError, AttributeError, RecursionError
+_warned = threading.Event()
+"""Set once this process has warned that version 1 changes the type of a value."""
 
 
 class UnknownHandler(RaftlogError):
@@ -37,46 +66,79 @@ class Call(NamedTuple):
     name: str
     args: Sequence[Any]
     kwargs: Mapping[str, Any]
+    keeps_types: bool = False
 
 
-def _to_json_compatible(value: Any) -> Any:
-    """Convert a value that JSON does not support to one that it does."""
+def _to_json_compatible(value: Any, **options: Any) -> Any:
+    """Convert a value that JSON does not support to one that it does. ``options`` are those of msgspec."""
     if is_tensor(value):
         return to_plain(value)
     for name in ("tolist", "model_dump"):  # for a Series of pandas, and for pydantic models
         convert = getattr(value, name, None)
         if convert is not None:
             return convert()
-    return msgspec.to_builtins(value, enc_hook=to_plain)
+    return msgspec.to_builtins(value, enc_hook=to_plain, **options)
 
 
-def encode(value: Any, what: str) -> bytes:
-    """Serialise a value as JSON. ``what`` describes the value in the error message.
+def encode(value: Any, what: str, *, keeps_types: bool) -> bytes:
+    """Serialise a value as JSON. ``what`` describes the value in messages.
 
     Raises:
         SerializationError: the value cannot be serialised.
     """
+    markers = 0
+
+    def with_marker(part: Any) -> Any:
+        nonlocal markers
+        for name, (kind, write, _) in _KEPT_TYPES.items():
+            if isinstance(part, kind):
+                markers += 1
+                return {"__type__": name, "__value__": write(part)}
+        return _to_json_compatible(part, builtin_types=_KEPT_CLASSES, str_keys=True)
+
+    def with_warning(part: Any) -> Any:
+        if isinstance(part, _KEPT_CLASSES) and not _warned.is_set():
+            _warned.set()
+            log.warning(
+                '%s has a value of type %s, which arrives as a string. To keep such types, set "version": 2 '
+                "in adapter_config",
+                what,
+                type(part).__name__,
+            )
+        return _to_json_compatible(part)
+
     try:
-        return json.dumps(value, default=_to_json_compatible, separators=(",", ":")).encode()
+        text = json.dumps(value, default=with_marker if keeps_types else with_warning, separators=(",", ":"))
     except (TypeError, ValueError, RecursionError) as error:
         raise SerializationError(f"{what} cannot be written as JSON: {error}") from error
+    # A dict of the user's that looks like a marker would arrive as a value of another type. Within a string,
+    # the quotation marks would be escaped, so this counts only keys.
+    if keeps_types and text.count(',"__value__":') + text.count('{"__value__":') > markers:
+        raise SerializationError(f"{what} cannot be written as JSON: the key '__value__' is reserved")
+    return text.encode()
 
 
-def decode(value: bytes) -> Any:
+def _from_marker(found: dict[str, Any]) -> Any:
+    if found.keys() != {"__type__", "__value__"}:
+        return found
+    return _KEPT_TYPES[found["__type__"]][2](found["__value__"])
+
+
+def decode(value: bytes, *, keeps_types: bool) -> Any:
     """Deserialise a task's result.
 
     Raises:
         DeserializationError: the result is not valid JSON, perhaps because a worker outside Serve wrote it.
     """
     try:
-        return json.loads(value)
-    except (ValueError, RecursionError) as error:
+        return json.loads(value, object_hook=_from_marker if keeps_types else None)
+    except _DECODE_ERRORS as error:
         raise DeserializationError(
             f"cannot read the task's result, because it is not valid JSON: {error}"
         ) from error
 
 
-def encode_call(name: str, args: Any, kwargs: Any) -> bytes:
+def encode_call(name: str, args: Any, kwargs: Any, *, keeps_types: bool) -> bytes:
     """Validate a task's name and arguments, and return its record value.
 
     Raises:
@@ -89,7 +151,8 @@ def encode_call(name: str, args: Any, kwargs: Any) -> bytes:
         raise TypeError(f"args of task {name!r} must be a list or tuple, got {type(args).__name__}")
     if kwargs is not None and not isinstance(kwargs, Mapping):
         raise TypeError(f"kwargs of task {name!r} must be a dict, got {type(kwargs).__name__}")
-    return encode({"args": args or (), "kwargs": kwargs or {}}, f"an argument of task {name!r}")
+    call = {"args": args or (), "kwargs": kwargs or {}, **({"version": 2} if keeps_types else {})}
+    return encode(call, f"an argument of task {name!r}", keeps_types=keeps_types)
 
 
 def decode_call(task: Record) -> Call:
@@ -109,10 +172,13 @@ def decode_call(task: Record) -> Call:
         )
     try:
         value = json.loads(task.value or b"")
-        call = Call(name, value["args"], value["kwargs"])
+        keeps_types = value.get("version") == 2
+        if keeps_types:
+            value = json.loads(task.value or b"", object_hook=_from_marker)
+        call = Call(name, value["args"], value["kwargs"], keeps_types)
         is_call = isinstance(call.args, list) and isinstance(call.kwargs, dict)
         place = [int(headers.get(f"{_DEAD_HEADER_PREFIX}{each}") or 0) for each in ("partition", "offset")]
-    except (ValueError, TypeError, LookupError, RecursionError) as error:
+    except _DECODE_ERRORS as error:
         raise UnreadableTask(
             f"cannot read the arguments of task {name!r} from its record: {error!r}"
         ) from error
@@ -124,6 +190,7 @@ def decode_call(task: Record) -> Call:
     if why is None:
         return call
     own_id = (headers.get(ID_HEADER) or b"").decode(errors="replace")
-    task_id = own_id or str(TaskId(place[0], place[1], task.timestamp_ms))
+    task_id = own_id or str(TaskId(place[0], place[1], task.timestamp_ms, token_of(task.headers)))
     text = why.decode(errors="replace")
-    return Call(name, [task_id, text.partition(": ")[2] or text, str(call.args), str(call.kwargs), text], {})
+    args = [task_id, text.partition(": ")[2] or text, str(call.args), str(call.kwargs), text]
+    return call._replace(args=args, kwargs={})

@@ -7,7 +7,7 @@ from typing import Annotated, Any, Literal
 from pydantic import Field
 
 from raftlog import Log
-from raftlog.config import DAY_MS, Settings
+from raftlog.config import DAY_MS, Rate, Settings
 from raftlog.errors import ConfigError
 
 
@@ -37,9 +37,9 @@ class TaskQueueConfig(Settings):
     which they were enqueued. With "priority", tasks with a higher priority start first. Without this setting,
     the queue keeps the order that is stored with it.
     """
-    rate_limit: Annotated[float, Field(ge=1e-6, le=1e6)] | None = None
-    """The maximum number of tasks that start per second, across all replicas."""
-    key_rate_limit: Annotated[float, Field(ge=1e-6, le=1e6)] | None = None
+    rate_limit: Rate | None = None
+    """The maximum number of tasks that start per second, across all replicas, or a rate such as "10/m"."""
+    key_rate_limit: Rate | None = None
     """The maximum number of tasks with the same key that start per second."""
     results: Literal["keep", "none"] = "keep"
     """Whether task results are stored. With "none" they are not, and every task that has ended has the status
@@ -52,11 +52,18 @@ class TaskQueueConfig(Settings):
     stop_timeout: Annotated[float, Field(ge=0)] = 10.0
     """Seconds that running tasks get to finish when Serve stops their replica, before other replicas restart
     them. For tasks to get the full time, the deployment's ``graceful_shutdown_timeout_s`` must be at least 4
-    s longer than this setting.
+    s longer than this setting. With ``version`` 2, ``async`` handlers are cancelled at once instead, because
+    Serve blocks their event loop while it stops the replica.
     """
     track_started: bool = False
     """Whether a running task has the status STARTED. Otherwise its status is PENDING, which is also Celery's
     default.
+    """
+    version: Literal[1, 2] = 1
+    """Use 2, in callers and consumers alike, once all of them have release 1.7 or newer. With 2, task ids
+    cannot be guessed (see ``private_ids`` of a queue), and ``async`` handlers run on the replica's event
+    loop. Bytes, datetimes, dates, times, decimals and UUIDs keep their types in arguments and results. With
+    1, those values become strings, and ``async`` handlers share a separate event loop.
     """
 
     def connect(self) -> Log:

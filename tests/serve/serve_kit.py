@@ -1,0 +1,65 @@
+"""Fixtures and helpers that run the Ray Serve adapter without Ray."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+from waiting import until
+
+with warnings.catch_warnings():
+    warnings.simplefilter("ignore")
+    from ray.serve.schema import TaskProcessorConfig
+    from ray.serve.task_consumer import instantiate_adapter_from_config, task_consumer, task_handler
+
+from raftlog.serve import TaskQueue, consumer
+
+__all__ = ["instantiate_adapter_from_config", "task_handler"]
+
+Configures = Callable[..., TaskProcessorConfig]
+
+
+@pytest.fixture
+def configure(login: dict[str, Any], request: pytest.FixtureRequest) -> Configures:
+    """Provide a function that builds the configuration for a queue named after the test."""
+    name = request.node.name.partition("[")[0]
+
+    def config(settings: dict[str, Any] | None = None, **given: Any) -> TaskProcessorConfig:
+        own = {"login": login, "partitions": 2, **(settings or {})}
+        given = {"queue_name": name, "adapter": "raftlog.serve.TaskQueue", **given}
+        return TaskProcessorConfig(adapter_config=own, **given)
+
+    return config
+
+
+@pytest.fixture(autouse=True)
+def no_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Remove all backoff, so that retries start immediately."""
+    monkeypatch.setattr(consumer, "BACKOFF_S_MAX", 0.0)
+    monkeypatch.setattr(consumer, "UNKNOWN_HANDLER_BACKOFF_S", 0.0)
+    monkeypatch.setattr(consumer, "REDELIVERY_DELAY_S", 0.0)
+
+
+class Replica:
+    """Creates, initialises and deletes a deployment, as Serve does for a replica."""
+
+    def __init__(self, config: TaskProcessorConfig, deployment: type[Any], concurrency: int = 5) -> None:
+        self.callable = task_consumer(task_processor_config=config)(deployment)()
+        self.callable.initialize_callable(concurrency)
+
+    def __enter__(self) -> Any:
+        return self.callable
+
+    def __exit__(self, *_: object) -> None:
+        self.callable.__del__()
+
+
+def ended(queue: TaskQueue, task_id: str) -> Any:
+    """Wait until a task has ended, and return its status."""
+    until(
+        "the task ends",
+        lambda: queue.get_task_status_sync(task_id).status in ("SUCCESS", "FAILURE", "REVOKED"),
+    )
+    return queue.get_task_status_sync(task_id)
