@@ -38,7 +38,9 @@ def with_marked_nans(array: pa.Array) -> pa.Array:
     """Return the array with its NaNs marked, at any depth, so that :func:`restored` keeps them."""
     if not _has_floats(array.type):
         return array
-    return _map_leaves(array, pa.null(), lambda leaf, _: _mark_nans(leaf)).cast(array.type)
+    marked = _map_leaves(array, pa.null(), lambda leaf, _: _mark_nans(leaf))
+    # Avoid a needless cast, because pyarrow corrupts a list of structs in which one field has the null type.
+    return marked if marked.type == array.type else marked.cast(array.type)
 
 
 def _mark_nans(array: pa.Array) -> pa.Array:

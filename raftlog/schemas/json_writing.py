@@ -88,8 +88,9 @@ def _format_without_escaping(array: pa.Array) -> pa.LargeStringArray:
 
 def _struct(array: pa.StructArray, field: Field) -> pa.LargeStringArray:
     pieces: list[Any] = []
-    for number, child in enumerate(field.children):
-        name, column = json.dumps(child.key, ensure_ascii=False), array.field(number)
+    # Unlike field(), flatten() gives null where the whole struct is null. An empty string is not valid JSON.
+    for child, column in zip(field.children, array.flatten(), strict=True):
+        name = json.dumps(child.key, ensure_ascii=False)
         pair = [f",{name}:", texts_of(column, child)]
         if child.omits_null and column.null_count:
             pair = [pc.if_else(column.is_valid(), _concatenate_rows(*pair), pa.scalar("", TEXT))]

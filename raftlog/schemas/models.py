@@ -289,9 +289,10 @@ class _Reader:
         item = self.field(node["values_schema"], where) if "values_schema" in node else _any()
         if key.type != pa.string() or item.is_json:
             return _any()
-        name, value = key.plain or _identity, item.plain or _identity
+        name, values = key.plain or _identity, _list_converter(item.plain or _identity)
         return replace(
-            map_of(key, item), plain=lambda given: [(name(each), value(one)) for each, one in given.items()]
+            map_of(key, item),
+            plain=lambda given: [*zip(map(name, given), values(given.values()), strict=True)],
         )
 
     # -- models ----------------------------------------------------------------------------------------------

@@ -162,7 +162,7 @@ def _parts_of(value: Any) -> Iterable[tuple[Any, Any]]:
         return value.items()
     if isinstance(value, list | tuple):
         return enumerate(value)
-    names = getattr(value, "__struct_fields__", None) or getattr(value, "__dataclass_fields__", ())
+    names = getattr(value, "__struct_fields__", getattr(value, "__dataclass_fields__", ()))
     return [(name, getattr(value, name, None)) for name in names]
 
 
@@ -179,7 +179,7 @@ def _warn_of_base64() -> None:
 def encode_model(model: Any, value: Any) -> bytes:
     """Encode an instance of a pydantic model, and warn if ``model`` would not read it back as it is."""
     try:
-        data = value.model_dump_json().encode()
+        data: bytes = value.model_dump_json().encode()
     except ValueError as error:
         if "utf-8" not in str(error):
             raise
