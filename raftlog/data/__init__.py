@@ -20,7 +20,9 @@ its rows were read. ``ray_internals.py`` guards the uses of Ray Data's private A
 overrides the settings with which Ray would drop or reorder rows. ``block_watch.py`` detects retries that
 would lose or repeat rows.
 
-``column_batches.py`` gives a function of ``log.process`` the same columns as a Dataset has.
+``column_batches.py`` gives a function of ``log.process`` the same columns as a Dataset has. ``pairing.py``
+finds the record of each row that the function returns, ``cells.py`` encodes the rows, and ``unchanged.py``
+recovers the values that the function has only passed on.
 
 Records can also be read directly from the archive (``archive_spans.py``, ``archived.py``). There, a *volume*
 is an immutable file with older records of one partition, a *tail* is an archived log file with newer

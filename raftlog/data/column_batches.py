@@ -1,59 +1,125 @@
 """Converts between the records of ``log.process`` and the batches of columns that ``map_batches`` uses.
 
-Records are decoded by the code of ``read_topic``, and rows are encoded by the code of ``write_topic``. Ray
-Data converts between Arrow and the other formats, which needs no running Ray. A function therefore sees the
-same columns in both places.
+Records are decoded by the code of ``read_topic``. Ray Data converts from Arrow to the other formats, which
+needs no running Ray. A function therefore sees the same columns in both places.
 """
 
 from __future__ import annotations
 
-import threading
-from collections.abc import Collection, Iterator, Mapping, Sequence
+import logging
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
+from functools import cached_property
+from importlib.metadata import version
+from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-import pyarrow.compute as pc
+import msgspec
 from ray.data.block import BlockAccessor
 
+from raftlog.data import unchanged
+from raftlog.data.cells import CellEncoder, cells_of
 from raftlog.data.naming import (
     ERROR,
     PLAIN_COLUMNS,
+    RAW_KEY,
     TOMBSTONE,
     TOMBSTONE_COLUMN,
     VALUE,
+    Naming,
     check_record_columns,
-    warn_of_displaced,
 )
-from raftlog.data.restoring import check_digits, restored
-from raftlog.data.typed import TypedValues, plain_column, values_of
-from raftlog.errors import ConfigError
+from raftlog.data.pairing import Part, Unclear, owners_of
+from raftlog.data.typed import TypedValues
+from raftlog.errors import ConfigError, InvalidRecord
 from raftlog.record.arrow import pa
 from raftlog.record.columns import SCHEMA, columns_of, table_of
-from raftlog.record.encoding import is_data_frame
+from raftlog.schemas.fields import Field
 from raftlog.schemas.framing import without_ids
 from raftlog.schemas.inferring import schema_for
+from raftlog.schemas.json_schema import JsonSchema
 from raftlog.schemas.schema_arguments import schema_of
 from raftlog.schemas.shapes import Objects
+from raftlog.schemas.strays import LiveInference, Place
 
 if TYPE_CHECKING:
     from raftlog.record.types import Record
 
+logger = logging.getLogger("raftlog.data")
+
 _FORMATS: Final = ("numpy", "pandas", "pyarrow")
-_INFERENCE_LOCK: Final = threading.Lock()
-"""With ``threads``, several calls could otherwise extend an inferred schema at the same time."""
+_WITHOUT_SCHEMA: Final = Naming({name: name for name in SCHEMA.names}, {}, is_plain=True)
 
 
-class DecodedBatch(NamedTuple):
+class Plan(NamedTuple):
+    """Says how to decode a batch whose columns are inferred."""
+
+    typed: TypedValues
+    size: int
+    """How many records the call gets. The others need other columns, and so another call."""
+    strays: Mapping[int, str]
+    """Maps the position of each record with an unusual type to a description of it."""
+
+
+@dataclass
+class DecodedBatch:
     """The records of one call, as columns."""
 
     rows: pa.Table
     """One row for each record that the function gets."""
-    own_columns: Collection[str]
-    """The columns that describe the records themselves, such as ``key``."""
+    records: Sequence[Record]
+    """The record of each row."""
     left_out: Mapping[int, str | None]
     """Maps the position of each other record to the reason why it does not match the schema, or to None for a
     tombstone that is passed on.
     """
+    batch_format: str
+    naming: Naming
+    fields: Mapping[str, Field]
+    """Describes the field in each column, if the values are JSON."""
+
+    def argument(self) -> Any:
+        """Return the rows in the format that the function takes. The function may change them."""
+        return _in_format(self.rows, self.batch_format) if self.batch_format != "numpy" else {**self.arrays}
+
+    @cached_property
+    def arrays(self) -> dict[str, Any]:
+        """The very arrays that the function gets, or an empty dict if it takes another format."""
+        return _in_format(self.rows, "numpy") if self.batch_format == "numpy" else {}
+
+    @cached_property
+    def _sources(self) -> list[dict[str, msgspec.Raw]]:
+        values = _values_of(self.records)
+        return [unchanged.fields_of(values.get(_place_of(record))) for record in self.records]
+
+    def encode(self, encoder: CellEncoder, column: Any, owners: Sequence[int]) -> list[msgspec.Raw]:
+        """Encode a returned column. An unchanged cell of a field gets the value that its record has."""
+        name, field = encoder.name, self.fields.get(encoder.name)
+        given = self.rows[name].type if name in self.rows.column_names else pa.null()
+        if name not in self.naming.fields or unchanged.is_exact(self.rows[name], field):
+            return encoder.encode(column, given)
+        if field is not None and unchanged.needs_source(field):
+            originals = [each.get(field.key, each.get(field.name, unchanged.NULL)) for each in self._sources]
+        elif not (originals := unchanged.declared_texts(self.rows[name], field)):
+            return encoder.encode(column, given)
+        originals, texts = [originals[at] for at in owners], None
+        with suppress(InvalidRecord):  # The error is raised below, unless every cell is unchanged.
+            texts = encoder.encode(column, given)
+        if texts == originals:
+            return originals
+        # Convert the input again, because the function may have changed its dicts in place.
+        inputs = cells_of(_in_format(self.rows.select([name]), self.batch_format)[name])
+        are_same = [
+            unchanged.is_same_cell(cell, inputs[at])
+            for cell, at in zip(cells_of(column), owners, strict=True)
+        ]
+        if texts is None:
+            return originals if all(are_same) else encoder.encode(column, given)
+        return [
+            original if is_same and not unchanged.is_same_json(text, original) else text
+            for text, original, is_same in zip(texts, originals, are_same, strict=True)
+        ]
 
 
 class ColumnBatches:
@@ -68,6 +134,8 @@ class ColumnBatches:
     ) -> None:
         if batch_format not in _FORMATS:
             raise ConfigError(f"batch_format must be 'numpy', 'pandas' or 'pyarrow', got {batch_format!r}")
+        if batch_format == "pandas":
+            _check_pandas()
         self._format = batch_format
         self._typed = None
         self.has_matched = False
@@ -84,109 +152,166 @@ class ColumnBatches:
             marks_nans=batch_format == "numpy",
         )
 
-    def decode(self, records: Sequence[Record], *, has_sink: bool) -> DecodedBatch:
+    # A worker creates the next three attributes itself, so that one of release 1.6 can unpickle this object.
+
+    @cached_property
+    def inference(self) -> LiveInference | None:
+        """If the columns are inferred, this is set, and each batch needs a :meth:`plan`."""
+        return LiveInference() if self._typed is not None and self._typed.seen else None
+
+    @cached_property
+    def _warned(self) -> set[str]:
+        return set()
+
+    @cached_property
+    def _results(self) -> set[str]:
+        """The names of record columns, such as ``topic``, that the function uses for its own results."""
+        return set()
+
+    def plan(
+        self, records: Sequence[Record], around: tuple[Sequence[Record], Sequence[Record]] | None = None
+    ) -> Plan | None:
+        """Infer the columns for a batch, or return None if that needs the records before and after it.
+
+        Calls of this method must not overlap.
+        """
+        assert self.inference is not None
+        assert self._typed is not None
+        values = _values_of(records)
+        found = (
+            self.inference.judge(values, *map(_values_of, around)) if around else self.inference.admit(values)
+        )
+        if found is None:
+            return None
+        if found.seen is not self._typed.seen["value"]:
+            self._typed = self._typed.with_seen({"value": found.seen})
+        self.has_matched |= bool(found.strays)  # A stray is one because the records around it match.
+        places = list(map(_place_of, records))
+        size = len(places) if found.end is None else places.index(found.end)
+        strays = {at: found.strays[place] for at, place in enumerate(places[:size]) if place in found.strays}
+        return Plan(self._typed, size, strays)
+
+    def decode(self, records: Sequence[Record], plan: Plan | None, *, has_sink: bool) -> DecodedBatch:
         """Convert records to the rows that ``read_topic`` would return."""
-        table, typed = table_of([columns_of(records)]), self._typed
+        table = table_of([columns_of(records)])
+        typed, strays = (self._typed, {}) if plan is None else (plan.typed, plan.strays)
         if typed is None:
-            return DecodedBatch(table, SCHEMA.names, {})
-        if typed.seen:
-            with _INFERENCE_LOCK:
-                typed.seen["value"].learn(without_ids(table["value"].chunk(0).drop_null()).to_pylist())
-                typed = typed.with_seen(typed.seen)
-        for field in () if self.has_matched else typed.naming.displaced:
-            warn_of_displaced(field)
+            return DecodedBatch(table, records, {}, self._format, _WITHOUT_SCHEMA, {})
+        for name in {*typed.naming.displaced} - self._warned:
+            self._warned.add(name)
+            logger.warning(
+                "field %r of the values is in column 'value_%s', because column %r describes the record. To "
+                "give the field its own name, pass record_columns=[], or a list of the record's columns that "
+                "the function needs, which then begin with an underscore",
+                *(name, name, name),
+            )
         tombstones: list[int] = []
         # Without one of these columns, the function could not recognize a tombstone, and would turn it into
         # a live record. Its nulls would also make NumPy convert the integers of the other rows to floats.
         if has_sink and {TOMBSTONE, "value"}.isdisjoint(typed.marked):
             tombstones = [at for at, record in enumerate(records) if record.value is None]
-        rows, misfits = typed.convert_matching(table, tombstones)
+        rows, misfits = typed.convert_matching(table, [*tombstones, *strays])
         self.has_matched |= len(rows) > 0
-        return DecodedBatch(rows, typed.naming.record, dict.fromkeys(tombstones) | misfits)
+        left_out = {**dict.fromkeys(tombstones), **misfits, **strays}
+        passed = [record for at, record in enumerate(records) if at not in left_out]
+        fields = typed.schema.fields if isinstance(typed.schema, JsonSchema) else ()
+        described = dict(zip(typed.naming.fields, fields, strict=False))
+        return DecodedBatch(rows, passed, left_out, self._format, typed.naming, described)
 
-    def argument_of(self, batch: DecodedBatch) -> Any:
-        """Return the rows in the format that the function takes."""
-        return BlockAccessor.for_block(batch.rows).to_batch_format(self._format)
+    def encode(self, returned: Iterable[Any], batch: DecodedBatch) -> list[list[bytes | None]] | Unclear:
+        """Encode the batches that the function has returned, and return the values for each of its records.
 
-    def encode(self, returned: Any, batch: DecodedBatch) -> list[bytes | None] | None:
-        """Encode what the function has returned as one value for each row, which is None for a tombstone.
-
-        Return None if the function seems to have reordered the rows.
+        A value is None for a tombstone.
 
         Raises:
             ConfigError: The function is wrong. The message describes what it has returned.
             InvalidRecord: JSON cannot represent one of the rows.
         """
-        rows = _as_table(returned)
-        if len(rows) != len(batch.rows):
-            raise ConfigError(
-                f"{len(rows)} rows, but must return one row for each of {len(batch.rows)} records, in the "
-                "same order: to filter or to split records, use a function without batch_format"
-            )
-        if _is_reordered(returned, rows, batch.rows):
-            return None
-        own = [name for name in rows.column_names if name in batch.own_columns and name != TOMBSTONE_COLUMN]
-        for name in own:
-            _check_unchanged(name, rows, batch.rows)
-        if {*rows.column_names} <= {*own, ERROR, VALUE}:
+        parts = [part for part in map(Part.of, returned) if part.size]
+        if isinstance(owners := owners_of(parts, batch.records, batch.rows), str):
+            return owners
+        left = iter(owners)
+        paired = [(part, list(islice(left, part.size))) for part in parts]
+        for part, some in paired:
+            self._results.update(self._results_among_own_columns(part, some, batch))
+        unwritten = {*batch.naming.record, ERROR, VALUE, RAW_KEY, TOMBSTONE_COLUMN} - self._results
+        names = list({name: None for part in parts for name in part.columns if name not in unwritten})
+        has_content = self._typed is None or batch.naming.fields
+        if has_content and not names and any(TOMBSTONE_COLUMN not in part.columns for part in parts):
             raise ConfigError("only the record's own columns, which are not written: add a column of results")
-        if self._format == "numpy" and self._typed is not None:
-            rows = restored(rows.drop_columns(own), batch.rows.schema)
-            check_digits(rows, batch.rows.schema, {})
-        values = values_of(rows, None, [*own, TOMBSTONE_COLUMN])
-        if TOMBSTONE_COLUMN in rows.column_names:
-            values = pc.if_else(rows[TOMBSTONE_COLUMN].cast(pa.bool_()).fill_null(False), None, values)
-        return list(values.to_pylist())
+        keys = batch.naming.field_names(names)
+        restores = self._format == "numpy" and self._typed is not None
+        values: list[list[bytes | None]] = [[] for _ in batch.records]
+        for part, some in paired:
+            columns = [
+                batch.encode(CellEncoder(name, part.labels is not None, restores), part.columns[name], some)
+                if name in part.columns
+                else [unchanged.NULL] * part.size
+                for name in names
+            ]
+            for owner, is_tombstone, *cells in zip(some, _tombstones(part), *columns, strict=True):
+                values[owner].append(
+                    None if is_tombstone else msgspec.json.encode(dict(zip(keys, cells, strict=True)))
+                )
+        return values
+
+    def _results_among_own_columns(
+        self, part: Part, owners: list[int], batch: DecodedBatch
+    ) -> Collection[str]:
+        """Return the columns that have the name of one of the record's own columns, but hold a result.
+
+        Raises:
+            ConfigError: Such a name is reserved.
+        """
+        own = [name for name in part.columns if name in batch.naming.record and name != TOMBSTONE_COLUMN]
+        new = [name for name in own if part.columns[name] is not batch.arrays.get(name)]
+        # A predicted topic may equal the source's name by chance, but it is then the only new array.
+        is_replaced = batch.arrays and part.labels is None and new in (["topic"], ["partition"], ["offset"])
+        found = new if is_replaced else []
+        for name in own:
+            given = batch.rows[name].take(owners).combine_chunks()
+            if (column := part.cast(name, given.type)) is not None and column.equals(given):
+                continue
+            if name.startswith("_") or (self._typed is None and name in ("key", "value")):
+                raise ConfigError(
+                    f"other values in the column {name!r}, which describes the input record and is not "
+                    "written: give the result another name"
+                )
+            found.append(name)
+        return found
 
 
-def _as_table(returned: Any) -> pa.Table:
-    """Convert a batch, or the batches that a generator yields, to one table."""
-    tables = []
-    for part in returned if isinstance(returned, Iterator) else [returned]:
-        if not (isinstance(part, Mapping | pa.Table | pa.RecordBatch) or _is_pandas(part)):
-            raise ConfigError(
-                f"a value of type {type(part).__name__}, but with batch_format it must return columns: a "
-                "dict of arrays or lists, a pandas.DataFrame or a pyarrow.Table"
-            )
-        for name, column in part.items() if isinstance(part, Mapping) else ():
-            if isinstance(column, str | bytes | Mapping):
-                raise ConfigError(f"a {type(column).__name__} as the column {name!r}, which must be a list")
-        table = pa.table(BlockAccessor.for_block(BlockAccessor.batch_to_block(part)).to_arrow())
-        tables.append(pa.table({name: plain_column(table, name) for name in table.column_names}))
-    return pa.concat_tables(tables, promote_options="permissive") if tables else pa.table({})
+def _tombstones(part: Part) -> list[bool | None]:
+    if TOMBSTONE_COLUMN not in part.columns:
+        return [False] * part.size
+    if (marks := part.cast(TOMBSTONE_COLUMN, pa.bool_())) is None:
+        raise ConfigError(f"a column {TOMBSTONE_COLUMN!r} that is not boolean")
+    return cells_of(marks)
 
 
-def _is_pandas(returned: object) -> bool:
-    return is_data_frame(returned) and hasattr(returned, "index")  # a DataFrame of Polars has no index
+def _place_of(record: Record) -> Place:
+    return record.topic, record.partition, record.offset
 
 
-def _is_reordered(returned: Any, rows: pa.Table, given: pa.Table) -> bool:
-    """Return whether a DataFrame's index, or a column that the function has kept, is in another order."""
-    if _is_pandas(returned):
-        positions = list(range(len(rows)))
-        if {*returned.index} == {*positions} and list(returned.index) != positions:
-            return True
-    for name in {*rows.column_names} & {*given.column_names}:
-        # A column that has a new type, or that cannot be sorted, says nothing about the order.
-        with suppress(pa.ArrowException):
-            before, after = given[name], rows[name].cast(given[name].type)
-            if not after.equals(before) and after.sort().equals(before.sort()):
-                return True
-    return False
+def _values_of(records: Sequence[Record]) -> dict[Place, bytes]:
+    """Return the values of the records that have one, without the schema id that may precede the JSON."""
+    values = {_place_of(record): record.value for record in records if record.value is not None}
+    if any(value[:1] == b"\0" for value in values.values()):
+        return dict(zip(values, without_ids(pa.array(values.values(), pa.binary())).to_pylist(), strict=True))
+    return values
 
 
-def _check_unchanged(name: str, returned: pa.Table, given: pa.Table) -> None:
-    """Raise ConfigError if the function has changed one of the record's own columns.
+def _in_format(rows: pa.Table, batch_format: str) -> Any:
+    return BlockAccessor.for_block(rows).to_batch_format(batch_format)
 
-    These columns are not written. A result under such a name, such as a predicted ``topic``, would therefore
-    be lost.
-    """
+
+def _check_pandas() -> None:
+    """Raise ConfigError if Ray cannot create a DataFrame, so that the user's function is not blamed."""
     try:
-        is_unchanged = returned[name].cast(given[name].type).equals(given[name])
-    except pa.ArrowException:
-        is_unchanged = False
-    if not is_unchanged:
+        _in_format(pa.table({"text": ["a"]}), "pandas")
+    except AttributeError as error:
         raise ConfigError(
-            f"other values in the column {name!r}, which describes the input record and is not written: "
-            "give the result another name"
-        )
+            f"batch_format='pandas' is unavailable, because Ray {version('ray')} does not work with pandas "
+            f"{version('pandas')}: {error}",
+            hint="install Ray 2.55.1 or newer, or 'pandas<3', or use another batch_format",
+        ) from error

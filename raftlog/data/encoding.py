@@ -6,7 +6,7 @@ explicit partition. The sender adds both.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from random import Random
 from time import time_ns
@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final, Literal, NamedTuple
 import pyarrow.compute as pc
 
 from raftlog.api.extension import RECORD_OVERHEAD, too_large
-from raftlog.data.naming import TOMBSTONE_COLUMN, column_for
+from raftlog.data.naming import RESERVED, TOMBSTONE_COLUMN, VALUE, Naming, column_for
 from raftlog.data.typed import keys_of, values_of
 from raftlog.errors import ConfigError, InvalidRecord, UnknownPartition
 from raftlog.record.arrow import Integers, np, pa
@@ -148,6 +148,8 @@ def _values(table: pa.Table, layout: Layout) -> pa.LargeBinaryArray:
     others += [column for column, name in record.items() if column != name]
     if origin is not None:
         table = origin.restore(table, {} if layout.schema is None else None)
+        if origin.naming is not None and layout.schema is None:
+            table, others = _with_field_names(table, origin.naming, others), [TOMBSTONE_COLUMN]
     if marks is None:
         return values_of(table, layout.schema, others)
     if marks.all():  # These rows need none of the schema's columns.
@@ -157,6 +159,14 @@ def _values(table: pa.Table, layout: Layout) -> pa.LargeBinaryArray:
         table.filter(~marks) if marks.any() else table, layout.schema, others, infers_tombstones=not was_read
     )
     return spread(values, ~marks) if marks.any() else values
+
+
+def _with_field_names(table: pa.Table, naming: Naming, others: Sequence[str | None]) -> pa.Table:
+    """Drop the columns that are not part of the value, and give renamed fields their names back."""
+    table = table.drop_columns([name for name in table.column_names if name in others and name != VALUE])
+    pairs = zip(table.column_names, naming.field_names(table.column_names), strict=True)
+    # A field with a reserved name, such as ``_error``, keeps its prefix, or it would be left out.
+    return table.rename_columns([column if name in RESERVED else name for column, name in pairs])
 
 
 def _tombstone_marks(table: pa.Table, layout: Layout, was_read: bool) -> np.ndarray | None:

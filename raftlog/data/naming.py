@@ -95,6 +95,13 @@ class Naming:
         """
         return [field for column, field in self.fields.items() if column != field and field in _PLAIN]
 
+    def field_names(self, columns: Sequence[str]) -> list[str]:
+        """Return the name under which each column is written as JSON. A field that was renamed gets its name
+        back, unless another of the columns has it.
+        """
+        names = [self.fields.get(each, each) for each in columns]
+        return [name if names.count(name) == 1 else each for each, name in zip(columns, names, strict=True)]
+
     def in_table(
         self, columns: Sequence[str], table: Collection[str], kept: Collection[str] = ()
     ) -> list[str]:

@@ -61,7 +61,7 @@ class JsonSchema(ValueSchema):
         spellings = {json.dumps(key, ensure_ascii=each) for key in other_keys for each in (False, True)}
         self._other_keys_pattern = "|".join(rf"{re.escape(each)}\s*:" for each in spellings)
         self.kind = root.type
-        fields = root.children
+        self.fields = fields = root.children
         self.required = frozenset(each.name for each in fields if not (each.nullable or each.may_default))
         self.defaults = {each.name: each.default for each in fields if each.default is not None}
 

@@ -31,7 +31,7 @@ DEPTH_MAX: Final = 32
 INT32_MAX: Final = 2**31 - 1
 INT64_MAX: Final = 2**63 - 1
 BEYOND_INT64: Final = 2**64
-_NON_FINITE_TEXTS: Final = ("NaN", "Infinity", "-Infinity")
+NON_FINITE_TEXTS: Final = ("NaN", "Infinity", "-Infinity")
 _SURROGATE: Final = re.compile(r"[\ud800-\udfff]")
 _FORBIDDEN_NAME_CHARACTERS: Final = re.compile(r'["\\\x00-\x1f]')
 """Matches the characters that msgspec does not allow in field names."""
@@ -74,7 +74,7 @@ class Shape:
         if value is None:
             return
         if not isinstance(value, dict | list):
-            self.kinds.add(NonFinite if value in _NON_FINITE_TEXTS else type(value))
+            self.kinds.add(NonFinite if value in NON_FINITE_TEXTS else type(value))
             if isinstance(value, int) and abs(value) > self.largest:
                 self.largest = max(self.largest, _size_class(value))
         elif depth >= DEPTH_MAX or (isinstance(value, dict) and _has_invalid_name(value)):
@@ -219,7 +219,7 @@ def _covering_type(shape: Shape) -> Any:
     """
     kinds: list[Any] = [each for each in (bool, float, str) if each in shape.kinds]
     if NonFinite in shape.kinds and str not in shape.kinds:
-        kinds.append(Literal[_NON_FINITE_TEXTS])
+        kinds.append(Literal[NON_FINITE_TEXTS])
     # Bound the integers explicitly, because float alone would accept integers of any size.
     if shape.kinds & {int, float}:
         largest = min(shape.largest, INT64_MAX)  # msgspec does not support larger bounds.

@@ -92,3 +92,15 @@ def test_a_real_model_gives_the_same_vectors(log, monkeypatch):
     assert vectors.shape == (24, 2, 384)
     assert np.abs(vectors[:, 0] - vectors[:, 1]).max() < 1e-4
     assert np.abs(vectors[0, 0] - vectors[1, 0]).max() > 1e-2
+
+
+def test_a_renamed_field_gets_its_name_back_in_both(log):
+    def double(batch):
+        return {"key": batch["key"], "value_timestamp": batch["value_timestamp"], "twice": batch["n"] * 2}
+
+    class Double:
+        __call__ = staticmethod(double)
+
+    values = [{"timestamp": 2024, "n": 1}]
+    live, history = run_both(log, "renamed", values, Double, "json", batch_size=1, batch_format="numpy")
+    assert live == history == {b"0": {"timestamp": 2024, "twice": 2}}

@@ -7,4 +7,6 @@ each result to the failure policy, and carries out its decision.
 
 ``output`` applies the serializers and converts what the function returns, and ``output_check`` finds outputs
 that the log would reject. ``regroup_functions`` calls the ``key`` and ``where`` of a ``regroup``.
+``yielding`` collects what generators yield, and ``sampling`` reads the records from which columns are
+inferred.
 """

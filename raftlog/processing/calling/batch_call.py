@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from operator import is_
 from typing import Any, Final
 
@@ -12,6 +12,7 @@ from raftlog.compat.former_paths import pickled_under_original_path, register_or
 from raftlog.errors import ConfigError, DeserializationError
 from raftlog.processing.calling.output import CallResult, Converter
 from raftlog.processing.calling.output_check import FailedResult, InvalidReturnValue
+from raftlog.processing.calling.yielding import snapshot
 from raftlog.processing.failures.evidence import blame
 from raftlog.processing.item import stored_record
 from raftlog.record.types import Record
@@ -27,10 +28,21 @@ class Reordered(Exception):
         """The original position of each record in the reordered list."""
 
 
-def batch_call(function: Callable[[Any], Any], converter: Converter, work: Work) -> BatchCall:
-    """Prepare one call of the function, in the format that it takes."""
-    kind = BatchCall if work.columns is None else ColumnCall
-    return kind(function, converter, work)
+class Unpaired(Exception):
+    """The function filters or splits records, and has not kept the columns that identify them."""
+
+    ADVICE: Final = (
+        "rows that cannot be paired with their records. To filter or split whole batches, pass a schema and "
+        'record_columns=["partition", "offset"], and keep the columns _partition and _offset in each row. '
+        'With several source topics, add "topic"'
+    )
+
+
+def batch_call(function: Callable[[Any], Any], converter: Converter, work: Work, plan: Any) -> BatchCall:
+    """Prepare one call of the function, in the format that it takes. ``plan`` is for inferred columns."""
+    if work.columns is None:
+        return BatchCall(function, converter, work)
+    return ColumnCall(function, converter, work, plan)
 
 
 class BatchCall:
@@ -71,27 +83,35 @@ class BatchCall:
 class ColumnCall(BatchCall):
     """Calls a function that takes and returns columns, as for Ray Data's ``map_batches``."""
 
+    def __init__(self, function: Callable[[Any], Any], converter: Converter, work: Work, plan: Any) -> None:
+        super().__init__(function, converter, work)
+        self._plan = plan
+
     def call(self, records: list[Record]) -> Any:
         """Call the function with the records that match the schema, unless there are none."""
-        columns = self._work.columns
-        self._batch = columns.decode(list(map(stored_record, records)), has_sink=self._work.sink is not None)
-        if len(self._batch.left_out) == len(records):
-            return None
-        return self._function(columns.argument_of(self._batch))
+        stored, has_sink = list(map(stored_record, records)), self._work.sink is not None
+        self._batch = self._work.columns.decode(stored, self._plan, has_sink=has_sink)
+        return self._function(self._batch.argument()) if self._batch.records else None
 
     def convert(self, made: Any, records: list[Record]) -> list[CallResult]:
-        """Return each record's row as an output, or the reason why the record does not match the schema."""
+        """Return each record's rows as outputs, or the reason why the record does not match the schema."""
         left_out = self._batch.left_out
         passed = [record for at, record in enumerate(records) if at not in left_out]
-        outputs: list[Output | None] = [None] * len(passed)
+        outputs: list[list[Output]] = [[] for _ in passed]
         if passed and (made is not None or self._work.sink is not None):
+            parts = list(map(snapshot, made)) if isinstance(made, Iterator) else [made]
             try:
-                values = self._work.columns.encode(made, self._batch)
+                values = self._work.columns.encode(parts, self._batch)
             except ConfigError as error:
                 raise InvalidReturnValue(error.message) from error
-            if values is None:  # After this has happened twice, the records are passed one at a time.
+            if values == "reordered":  # After this has happened twice, the records are passed one at a time.
                 raise Reordered(list(range(len(records))))
-            outputs = [Output(value, record.key) for value, record in zip(values, passed, strict=True)]
+            if values == "unpaired":
+                raise Unpaired
+            outputs = [
+                [Output(value, record.key) for value in some]
+                for some, record in zip(values, passed, strict=True)
+            ]
         results = self._converter.results_of(outputs, passed)
         for at, reason in sorted(left_out.items()):
             results.insert(at, self._result_without_call(records[at], reason))

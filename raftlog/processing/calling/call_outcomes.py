@@ -11,7 +11,7 @@ from raftlog.client.work.dead_letters import format_error
 from raftlog.client.work.retry_later import RetryLater
 from raftlog.client.work.runner import Raised, release_frames
 from raftlog.client.work.work import ProcessStats, Work
-from raftlog.processing.calling.batch_call import Reordered
+from raftlog.processing.calling.batch_call import Reordered, Unpaired
 from raftlog.processing.calling.call_queue import CallQueue
 from raftlog.processing.calling.output import CallResult
 from raftlog.processing.calling.output_check import (
@@ -124,6 +124,8 @@ class CallOutcomes:
         """Deal with a call that has failed for a whole batch, usually by halving the batch."""
         if isinstance(error := raised.error, Reordered):
             self._call_again_reordered([items[at] for at in error.positions])
+        elif isinstance(error, Unpaired):
+            self._call_singly(items)
         elif len(items) == 1 or isinstance(error, InvalidReturnValue):
             await self.conclude(items[:1], [raised], ticket)
         elif isinstance(error, RetryLater):
@@ -144,6 +146,19 @@ class CallOutcomes:
     @property
     def _may_repeat(self) -> bool:
         return self._config.semantics != "at-most-once" or self._config.retries > 0
+
+    def _call_singly(self, items: list[Item[Any]]) -> None:
+        """Pass one record at a time from now on, so that all rows of a call belong to its record."""
+        if not self._may_repeat:
+            raise self._report.invalid_return_error(items[0].record, InvalidReturnValue(Unpaired.ADVICE))
+        if self._queue.size > 1:
+            self._queue.size = 1
+            log.warning(
+                "group %s now calls its function with one record at a time, because it has returned %s",
+                *(self._group, Unpaired.ADVICE),
+            )
+        self._stats.retries += len(items)
+        self._queue.put_back([item for item in items if not item.is_discarded])
 
     def _call_again_reordered(self, items: list[Item[Any]]) -> None:
         """Repeat a batch whose list the function has reordered, because the results could be in either order.

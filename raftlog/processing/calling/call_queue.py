@@ -21,7 +21,7 @@ class CallQueue:
         """Whether the function gets one record after another. A whole sequence of records is then handed to
         its thread at once, because switching threads for each record would dominate a cheap function.
         """
-        self.size: Final = min(
+        self.size = min(
             config.batch_records if self.is_sequential else config.batch_size or 1, config.batch_records
         )
         """The largest number of records in one batch or sequence."""

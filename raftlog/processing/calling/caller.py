@@ -27,6 +27,7 @@ from raftlog.client.work.work import Work
 from raftlog.compat.former_paths import pickled_under_original_path, register_original_path
 from raftlog.errors import ConfigError
 from raftlog.processing.calling.call_watch import CallWatch
+from raftlog.processing.calling.yielding import collect_yielded
 from raftlog.util.shielding import shield
 
 log = logging.getLogger("raftlog.client")
@@ -54,8 +55,12 @@ def is_callable_class(fn: object) -> bool:
 
 def is_async(fn: Any) -> bool:
     """Return whether this function, callable object or callable class is defined with ``async def``."""
+    return _is_defined_as(fn, inspect.iscoroutinefunction) or _is_defined_as(fn, inspect.isasyncgenfunction)
+
+
+def _is_defined_as(fn: Any, check: Callable[[Any], bool]) -> bool:
     owner = fn if is_callable_class(fn) else type(fn)
-    return inspect.iscoroutinefunction(fn) or inspect.iscoroutinefunction(owner.__call__)
+    return check(fn) or check(owner.__call__)
 
 
 class Caller:
@@ -73,6 +78,7 @@ class Caller:
         self._group = work.group
         self._class = fn if is_callable_class(fn) else None
         self._is_async = is_async(fn)
+        self._is_async_generator = _is_defined_as(fn, inspect.isasyncgenfunction)
         name = f"raftlog-{work.group}"
         self._threads = ThreadPool(name)
         self._own_loop = LoopThread(name)
@@ -132,6 +138,8 @@ class Caller:
         self, watch: CallWatch, function: Callable[[Any], Any], arguments: Iterable[Any], convert: Convert
     ) -> asyncio.Future[None]:
         """Start calling a function for each argument. See :meth:`CallWatch.call_each`."""
+        if self._is_async_generator:
+            function = partial(collect_yielded, function)
         if self._is_async or self.is_on_worker_loop:
             return self._start_coroutine(partial(watch.await_each, function, arguments, convert))
         return self._threads.submit(partial(watch.call_each, function, arguments, convert))

@@ -28,6 +28,7 @@ from raftlog.processing.calling.output_check import (
 )
 from raftlog.processing.calling.rate_limit import RateLimit
 from raftlog.processing.calling.running_calls import RunningCalls, wait_for_calls
+from raftlog.processing.calling.sampling import Sampler
 from raftlog.processing.failures.failure_policy import (
     FailurePolicy,
     Next,
@@ -77,6 +78,8 @@ class Calls:
         """The check that the source's consumer makes whenever it has joined the group."""
         self.replacement: tuple[Callable[[Record], Any], Convert] | None = None
         """What to call for each record in place of the user's function, and how to convert its result."""
+        self.sampler: Sampler | None = None
+        """Chooses the columns for each batch, if they are inferred."""
         self._stats = stats
         self._queue = CallQueue(config)
         self.outcomes: Final = CallOutcomes(
@@ -280,8 +283,17 @@ class Calls:
 
     async def _call_as_batch(self, items: list[Item[Any]], ticket: Ticket, watch: CallWatch) -> None:
         """Make one call for these items. If it raises, halve them, to isolate the failing records."""
+        plan = None
+        if self.sampler is not None:
+            plan = await self.sampler.plan([item.record for item in items], lambda: self.is_winding_down)
+            size = 0 if plan is None else plan.size
+            self._queue.put_back([item for item in items[size:] if not item.is_discarded])
+            if plan is None:  # the worker is stopping
+                self.policy.forget(items)
+                return
+            items = items[:size]
         self._stats.retries += sum(item.attempts > 0 for item in items)
-        batch = batch_call(self.caller.function, self.converter, self._work)
+        batch = batch_call(self.caller.function, self.converter, self._work, plan)
         records = [item.record for item in items]
         await wait_for_calls(watch, self.caller.call_each(watch, batch.call, [records], batch.convert))
         if not watch.results:  # the function has cancelled all tasks of its event loop, including this one

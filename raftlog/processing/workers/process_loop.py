@@ -48,6 +48,7 @@ from raftlog.errors import (
 from raftlog.processing.calling.caller import Caller
 from raftlog.processing.calling.calls import Calls
 from raftlog.processing.calling.output_check import FailedResult, OutputCheck
+from raftlog.processing.calling.sampling import Sampler
 from raftlog.processing.failures.evidence import Findings
 from raftlog.processing.failures.failure_report import (
     LOGGED_DEAD_LETTERS_MAX,
@@ -116,6 +117,8 @@ class ProcessLoop:
         self._calls = Calls(
             work, caller, self._check, self.stats, cluster.runtime.random, has_windows=has_windows
         )
+        if work.columns is not None and work.columns.inference is not None:
+            self._calls.sampler = Sampler(cluster, caller, work.columns)
         self._report = self._calls.report
         self._source = make_source(cluster, work, self._calls)
         if isinstance(self._source, StateSource):

@@ -2,58 +2,23 @@
 
 from __future__ import annotations
 
-import json
-from datetime import datetime
+import base64
 
 import numpy as np
 import pandas as pd
 import pyarrow as pa
 import pyarrow.compute as pc
 import pytest
-from pydantic import BaseModel
+from pydantic import Base64Bytes, BaseModel
+from ray.data.block import BlockAccessor
 
 from raftlog import regroup
 from raftlog.errors import ConfigError, InvalidRecord, ProcessingFailed
 from raftlog.serde import json as json_serde
-from tests.client.transaction_kit import OTHER, TOPIC
-from tests.processing.workers.process_loop_kit import GROUP, ProcessWorld
+from tests.client.transaction_kit import TOPIC
+from tests.processing.calling.column_kit import DEAD, FORMATS, ColumnWorld
 
 pytestmark = pytest.mark.filterwarnings("ignore:::ray")
-
-DEAD = f"{TOPIC}.dead"
-FORMATS = ["numpy", "pandas", "pyarrow"]
-
-
-class Text(BaseModel):
-    text: str
-    likes: int | None = None
-    at: datetime | None = None
-
-
-class ColumnWorld(ProcessWorld):
-    def send(self, values):
-        """Write the values to one partition, each with its position as the key and with a header."""
-
-        async def send():
-            async with self.log() as log, log.producer() as producer:
-                for at, value in enumerate(values):
-                    raw = json.dumps(value).encode() if isinstance(value, dict) else value
-                    headers = {"trace": b"%d" % at} if at % 2 else ()
-                    await producer.send(TOPIC, raw, key=b"%d" % at, partition=0, headers=headers)
-
-        self.run(send())
-
-    def call(self, function, source=TOPIC, sink=OTHER, **given):
-        settings = {"batch_size": 8, "batch_format": "numpy", "schema": Text} | given
-
-        async def work():
-            async with self.log() as log:
-                return await log.process(source, sink, GROUP, function, until="end", **settings).wait()
-
-        return self.run(work())
-
-    def results(self):
-        return {int(each.key): each.value and json.loads(each.value) for each in self.records(OTHER)}
 
 
 @pytest.fixture
@@ -133,12 +98,10 @@ def test_a_row_that_json_cannot_hold_is_a_dead_letter_alone(world):
 @pytest.mark.parametrize(
     ("function", "message"),
     [
-        (lambda batch: {"n": [1]}, "1 rows, but must return one row for each of 4 records"),
-        (lambda batch: {"n": [1] * 5}, "5 rows"),
         (lambda batch: list(batch["text"]), "type list, but with batch_format it must return columns"),
         (lambda batch: None, "type NoneType"),
-        (lambda batch: {"topic": ["sport"] * 4, "n": [1] * 4}, "other values in the column 'topic'"),
-        (lambda batch: {"n": [1] * 4, "model": "tiny"}, "a str as the column 'model'"),
+        (lambda batch: {"n": 1}, "type int as the column 'n'"),
+        (lambda batch: {"n": [1] * 4, "model": "tiny"}, "type str as the column 'model'"),
         (lambda batch: {"key": batch["key"]}, "only the record's own columns"),
     ],
 )
@@ -210,6 +173,9 @@ def test_a_batch_function_without_a_sink_may_return_none(world, columns):
         ({"value_serializer": json_serde}, "cannot be passed"),
         ({"num_gpus": 1}, r'actor_options=\{"num_gpus"'),
         ({"concurrency": 2}, "pass workers="),
+        ({"fn_args": [2]}, "functools.partial"),
+        ({"fn_kwargs": {"a": 2}}, "functools.partial"),
+        ({"zero_copy_batch": False}, "change a copy"),
     ],
 )
 def test_conflicting_arguments_are_rejected(world, settings, message):
@@ -252,3 +218,74 @@ def test_nulls_in_lists_survive_numpy(world):
     world.send([{"ids": [1, None]}, {"ids": [2, 3]}])
     world.call(lambda batch: batch, schema=pa.schema({"ids": pa.list_(pa.int64())}))
     assert world.results() == {0: {"ids": [1, None]}, 1: {"ids": [2, 3]}}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("batch_format", FORMATS)
+def test_a_renamed_field_gets_its_name_back(world, batch_format, caplog):
+    event = {"timestamp": 2024, "key": "a", "value": 1.5, "_error": "none"}
+    world.send([event] * 3)
+    world.call(lambda batch: batch, schema="json", batch_format=batch_format, batch_size=1)
+    assert world.results() == dict.fromkeys(range(3), event)
+    warnings = [each for each in caplog.messages if "'value_timestamp'" in each]
+    assert len(warnings) == 1
+    assert "record_columns=[]" in warnings[0]
+    assert " columns=" not in warnings[0]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("label", ["sport", TOPIC])
+@pytest.mark.parametrize("keeps_batch", [False, True])
+def test_a_result_named_topic_is_written(world, label, keeps_batch):
+    world.send(texts(3))
+    world.call(lambda batch: (batch if keeps_batch else {}) | {"topic": [label] * len(batch["text"])})
+    assert [row["topic"] for row in world.results().values()] == [label] * 3
+
+
+@pytest.mark.slow
+def test_a_result_does_not_replace_a_renamed_field(world):
+    world.send([{"topic": "given"}])
+    world.call(lambda rows: rows.assign(topic="found"), schema="json", batch_format="pandas")
+    assert world.results() == {0: {"topic": "found", "value_topic": "given"}}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("batch_format", ["numpy", "pandas"])
+def test_a_dict_that_the_function_changes_in_place_is_written_with_the_change(world, batch_format):
+    def stamp(batch):
+        batch["meta"] = cells = list(batch["meta"])
+        cells[0]["page"] = 9
+        return batch
+
+    world.send([{"meta": {"page": 1}}, {"meta": {"lang": "en"}}])
+    world.call(stamp, schema="json", batch_format=batch_format)
+    first, second = world.results().values()
+    assert (first["meta"]["page"], second) == (9, {"meta": {"lang": "en"}})
+
+
+@pytest.mark.slow
+def test_the_errors_advice_for_an_image_in_a_column_works(world):
+    class Photo(BaseModel):
+        image: Base64Bytes
+
+    png = b"\x89PNG\r\n"
+    world.send([{"image": base64.b64encode(png).decode()}] * 2)
+
+    def copy(batch):
+        assert list(batch["image"]) == [png] * len(batch["image"])
+        copies = [png if key == b"0" else base64.b64encode(png).decode() for key in batch["key"]]
+        return batch | {"copy": copies}
+
+    world.call(copy, schema=Photo)
+    assert world.results() == {1: dict.fromkeys(["image", "copy"], base64.b64encode(png).decode())}
+    (dead,) = world.records(DEAD)
+    assert b"b64encode" in b"".join(value for _, value in dead.headers)
+
+
+def test_a_ray_that_cannot_use_pandas_gets_the_blame(world, monkeypatch):
+    def fail(_self):
+        raise AttributeError("module 'pandas.errors' has no attribute 'SettingWithCopyWarning'")
+
+    monkeypatch.setattr(type(BlockAccessor.for_block(pa.table({}))), "to_pandas", fail)
+    with pytest.raises(ConfigError, match=r"Ray .* does not work with pandas .*install Ray 2\.55\.1"):
+        world.call(lengths, batch_format="pandas")

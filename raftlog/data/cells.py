@@ -1,0 +1,193 @@
+"""Encodes the cells of a column that a function has returned as JSON, independently of each other.
+
+Arrow gives a whole column one type, so it would add the keys of every dict to all the others. A column of
+Python objects is therefore taken apart, down to its numbers, strings and times. Arrow encodes those in bulk,
+as it does for ``write_topic``, and :mod:`~raftlog.util.json_values` converts every other type.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Hashable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from datetime import date, datetime, time, timedelta
+from itertools import islice
+from math import isnan
+from typing import Any, Final
+
+import msgspec
+
+from raftlog.data.restoring import check_digits, restored, type_at
+from raftlog.data.typed import plain_column
+from raftlog.errors import ConfigError, InvalidRecord
+from raftlog.record.arrow import np, pa
+from raftlog.schemas.fields import Field, field_of
+from raftlog.schemas.json_writing import texts_of
+from raftlog.util import json_values
+
+_ARROW_SCALARS: Final = frozenset({float, str, bytes, bytearray, date, datetime, time, timedelta})
+_UNITS: Final = ("s", "ms", "us", "ns")
+_NO_TYPE: Final = pa.null()
+
+
+def cells_of(column: Any) -> list[Any]:
+    """Return the cells of a column of any format."""
+    return column.to_pylist() if isinstance(column, pa.Array | pa.ChunkedArray) else list(column)
+
+
+def raw_texts(array: pa.Array, field: Field) -> list[msgspec.Raw]:
+    """Return each item of an Arrow array as JSON."""
+    return list(map(msgspec.Raw, texts_of(array, field).cast(pa.large_binary()).to_pylist()))
+
+
+@dataclass(frozen=True)
+class CellEncoder:
+    """Encodes one column.
+
+    Args:
+        name: The column's name, for errors.
+        is_from_frame: Whether the column belongs to a DataFrame, in which NaN stands for null.
+        restores: Whether the function's input has passed through NumPy (see :mod:`~raftlog.data.restoring`).
+    """
+
+    name: str
+    is_from_frame: bool
+    restores: bool
+
+    def encode(self, column: Any, given: pa.DataType) -> list[msgspec.Raw]:
+        """Return each cell as JSON. ``given`` is the type of the input column of this name, or null.
+
+        Raises:
+            InvalidRecord: JSON cannot represent a cell.
+        """
+        try:
+            if isinstance(column, pa.Array | pa.ChunkedArray):
+                return self._arrow(plain_column(pa.table({self.name: column}), self.name), given)
+            if json_values.is_tensor(column):
+                column = _as_numpy(column)
+            if getattr(column, "ndim", 0) == 1 and column.dtype != object:
+                if isinstance(column, np.ndarray) and column.dtype.kind == "M":
+                    column = column.astype(np.promote_types(column.dtype, "M8[s]"))  # Arrow has no hours.
+                with suppress(pa.ArrowNotImplementedError, ConfigError):  # such as pandas' periods
+                    return self._arrow(pa.array(column, from_pandas=self.is_from_frame), given)
+            cells = list(column)
+            if self.is_from_frame:
+                cells = [None if isinstance(cell, float) and isnan(cell) else cell for cell in cells]
+            elif all(isinstance(cell, datetime) for cell in cells) and (times := _short_times(cells)):
+                return self._arrow(times, given)
+            return self._cells(cells, given)
+        except (TypeError, ValueError, OverflowError, RecursionError, pa.ArrowException) as error:
+            if isinstance(error, InvalidRecord | ConfigError):
+                raise
+            raise InvalidRecord(f"cannot encode the column {self.name!r} as JSON: {error}") from error
+
+    def _arrow(self, array: pa.Array, given: pa.DataType) -> list[msgspec.Raw]:
+        if self.restores:
+            read = pa.schema({self.name: given})
+            rows = restored(pa.table({self.name: array}), read)
+            check_digits(rows, read, {})
+            array = rows.column(0).combine_chunks()
+        try:
+            return raw_texts(array, field_of(pa.field(self.name, array.type)))
+        except InvalidRecord as error:
+            raise InvalidRecord(f"column {self.name!r}: {error.message}", hint=error.hint) from error
+
+    def _cells(self, cells: list[Any], given: pa.DataType) -> list[msgspec.Raw]:
+        groups: dict[Hashable, list[int]] = defaultdict(list)
+        for at, cell in enumerate(cells):
+            groups[_kind_of(cell)].append(at)
+        texts: dict[int, msgspec.Raw] = {}
+        for positions in groups.values():
+            texts.update(zip(positions, self._alike([cells[at] for at in positions], given), strict=True))
+        return [texts[at] for at in range(len(cells))]
+
+    def _alike(self, cells: list[Any], given: pa.DataType) -> list[msgspec.Raw]:
+        """Encode cells for which :func:`_kind_of` is equal."""
+        first, kind = cells[0], type(cells[0])
+        if first is None or kind in (bool, int):
+            return [_raw(cell) for cell in cells]
+        if isinstance(first, Mapping):
+            return self._objects(cells, given)
+        if kind in _ARROW_SCALARS or _is_arrow_array_or_number(first) or _is_float_list(first):
+            return self._arrow(pa.array(cells), given)
+        if isinstance(first, list | tuple):
+            items = iter(self._cells([each for cell in cells for each in cell], type_at(given, (None,))))
+            return [_raw(list(islice(items, len(cell)))) for cell in cells]
+        return self._cells([_simpler(cell) for cell in cells], given)
+
+    def _objects(self, cells: list[Mapping[Any, Any]], given: pa.DataType) -> list[msgspec.Raw]:
+        known = {each.name: each.type for each in given} if pa.types.is_struct(given) else {}
+        texts = {
+            name: iter(self._cells([cell[name] for cell in cells if name in cell], kind))
+            for name, kind in known.items()
+        }
+        others = iter(
+            self._cells([cell[name] for cell in cells for name in cell if name not in known], _NO_TYPE)
+        )
+        objects = [{name: next(texts.get(name, others)) for name in cell} for cell in cells]
+        # If all dicts have the same keys, write them in one order, as Arrow does for a struct.
+        if all(each.keys() == objects[0].keys() for each in objects):
+            objects = [{name: each[name] for name in objects[0]} for each in objects]
+        return list(map(_raw, objects))
+
+
+def _raw(value: Any) -> msgspec.Raw:
+    return msgspec.Raw(msgspec.json.encode(value, enc_hook=json_values.to_plain))
+
+
+def _short_times(cells: list[datetime]) -> pa.Array | None:
+    """Return times in the coarsest unit that holds them, or None if Arrow would change one of them."""
+    if len(set(map(_kind_of, cells))) > 1 or any(getattr(cell, "nanosecond", 0) for cell in cells):
+        return None
+    times = pa.array(cells)
+    for unit in ("ms", "s"):
+        with suppress(pa.ArrowInvalid):
+            times = times.cast(pa.timestamp(unit, times.type.tz))
+    return times
+
+
+def _kind_of(cell: Any) -> Hashable:
+    """Return a key that is equal only for cells that one Arrow array holds without changing any of them."""
+    if isinstance(cell, np.ndarray | np.generic):
+        return type(cell), cell.dtype, cell.ndim
+    if isinstance(cell, datetime | time):
+        return type(cell), cell.tzinfo is None
+    return type(cell), _is_float_list(cell)
+
+
+def _is_float_list(cell: Any) -> bool:
+    return type(cell) is list and set(map(type, cell)) == {float}
+
+
+def _is_arrow_array_or_number(cell: Any) -> bool:
+    """Return whether Arrow supports this NumPy scalar or vector."""
+    if not (type(cell) is np.ndarray and cell.ndim == 1) and not isinstance(cell, np.generic):
+        return False
+    return cell.dtype.kind in "biuf" or (
+        cell.dtype.kind in "mM" and np.datetime_data(cell.dtype.str)[0] in _UNITS
+    )
+
+
+def _as_numpy(tensor: Any) -> Any:
+    """Convert a tensor to NumPy, so that its 32-bit floats are written with their own few digits."""
+    if isinstance(tensor, np.ndarray):
+        return tensor
+    try:
+        return np.asarray(tensor)
+    except (
+        TypeError,
+        RuntimeError,
+    ):  # The tensor is on a GPU, has a gradient, or has a type that NumPy lacks.
+        return json_values.to_plain(tensor)
+
+
+def _simpler(cell: Any) -> Any:
+    """Convert a cell of another type towards the types that :meth:`CellEncoder._alike` encodes."""
+    if isinstance(cell, pa.Scalar | pa.Array):
+        return cell.as_py() if isinstance(cell, pa.Scalar) else cell.to_pylist()
+    if isinstance(cell, np.ndarray | np.generic | datetime | timedelta):
+        return json_values.to_plain(cell)
+    if json_values.is_tensor(cell) or hasattr(cell, "__array__"):
+        return _as_numpy(cell)
+    return msgspec.to_builtins(cell, enc_hook=json_values.to_plain, builtin_types=(bytes, bytearray))

@@ -1,0 +1,123 @@
+"""Pairs the rows that a function has returned with the records that it was given."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeAlias
+
+import pyarrow.compute as pc
+
+from raftlog.data.cells import cells_of
+from raftlog.errors import ConfigError, InvalidRecord
+from raftlog.record.arrow import pa
+from raftlog.record.encoding import is_data_frame
+
+if TYPE_CHECKING:
+    from raftlog.record.types import Record
+
+Unclear: TypeAlias = Literal["reordered", "unpaired"]
+"""Why rows cannot be paired: they are in another order, or some records have no row or several."""
+
+
+class Part(NamedTuple):
+    """A batch that the function has returned or yielded."""
+
+    columns: dict[str, Any]
+    size: int
+    labels: list[Any] | None
+    """The index, if the batch is a DataFrame."""
+
+    @classmethod
+    def of(cls, returned: Any) -> Part:
+        """Take a batch of any format apart.
+
+        Raises:
+            ConfigError: This is not a batch. The message describes it.
+            InvalidRecord: The columns have different lengths.
+        """
+        labels = None
+        if isinstance(returned, pa.Table | pa.RecordBatch):
+            pairs = list(zip(returned.column_names, returned.columns, strict=True))
+        elif isinstance(returned, Mapping):
+            pairs = list(returned.items())
+        elif is_data_frame(returned) and hasattr(returned, "index"):  # A DataFrame of Polars has no index.
+            pairs, labels = list(returned.items()), list(returned.index)
+        else:
+            raise ConfigError(
+                f"a value of type {type(returned).__name__}, but with batch_format it must return columns: a "
+                "dict of arrays or lists, a pandas.DataFrame or a pyarrow.Table"
+            )
+        columns = {str(name): column for name, column in pairs}
+        if len(columns) < len(pairs):
+            raise ConfigError(f"two columns with the same name, among {[name for name, _ in pairs]}")
+        for name, column in pairs:
+            if isinstance(column, str | bytes | Mapping) or not hasattr(column, "__len__"):
+                raise ConfigError(
+                    f"a value of type {type(column).__name__} as the column {name!r}, which must be a list"
+                )
+        sizes = {name: len(column) for name, column in columns.items()}
+        if len({*sizes.values()}) > 1:
+            raise InvalidRecord(f"the function must return columns of equal length, got {sizes}")
+        return cls(columns, max(sizes.values(), default=len(labels or ())), labels)
+
+    def cast(self, name: str, kind: pa.DataType) -> pa.Array | None:
+        """Return a column with the type that it had in the input, or None if it is missing or has changed."""
+        with suppress(KeyError, TypeError, ValueError, OverflowError, pa.ArrowException):
+            column = self.columns[name]
+            if not isinstance(column, pa.Array | pa.ChunkedArray):
+                column = pa.array(column, from_pandas=True)
+            return (column.combine_chunks() if isinstance(column, pa.ChunkedArray) else column).cast(kind)
+        return None
+
+
+def owners_of(parts: Sequence[Part], records: Sequence[Record], given: pa.Table) -> list[int] | Unclear:
+    """Return the position of each row's record in ``records``, from which the table ``given`` was decoded."""
+    count = sum(part.size for part in parts)
+    if len(records) == 1 or not count:
+        return [0] * count
+    if (owners := _by_reserved_columns(parts, records)) is not None:
+        return owners
+    if count != len(records):
+        return "unpaired"
+    return _evidence_against_positions(parts, given) or list(range(count))
+
+
+def _by_reserved_columns(parts: Sequence[Part], records: Sequence[Record]) -> list[int] | None:
+    has_topic = all("_topic" in part.columns for part in parts)
+    names = ("topic", "partition", "offset") if has_topic else ("partition", "offset")
+    positions = {tuple(getattr(record, name) for name in names): at for at, record in enumerate(records)}
+    if len(positions) == len(records):  # Records of different topics may have the same partition and offset.
+        with suppress(KeyError, TypeError):  # A column is missing, or no longer identifies the records.
+            places = (
+                zip(*(cells_of(part.columns[f"_{name}"]) for name in names), strict=True) for part in parts
+            )
+            return [positions[place] for each in places for place in each]
+    return None
+
+
+def _evidence_against_positions(parts: Sequence[Part], given: pa.Table) -> Unclear | None:
+    """Compare a DataFrame's index, and the columns that the function has kept, with those of the input."""
+    positions = list(range(len(given)))
+    labels = parts[0].labels if len(parts) == 1 else None
+    if labels is not None and labels != positions and {*labels} == {*positions}:
+        return "reordered"
+    # explode() repeats labels. An index of only zeros instead comes from concatenating single rows.
+    has_repeats = labels is not None and {0} != {*labels} < {*positions} and labels == sorted(labels)
+    is_confirmed = False
+    for name, before in zip(given.column_names, given.columns, strict=True):
+        if pa.types.is_nested(before.type):  # Such a column cannot be sorted or counted.
+            continue
+        chunks = [part.cast(name, before.type) for part in parts]
+        if any(each is None for each in chunks):
+            continue
+        after = pa.chunked_array(chunks)
+        with suppress(pa.ArrowException):  # The same is true of a few other types.
+            is_unique = len(before.unique()) == len(before)
+            if after.equals(before):
+                is_confirmed |= is_unique
+            elif after.sort().equals(before.sort()):
+                return "reordered"
+            elif is_unique or name.removeprefix("_") in ("key", "partition", "offset"):
+                has_repeats |= pc.all(pc.is_in(after, before.combine_chunks())).as_py()
+    return "unpaired" if has_repeats and not is_confirmed else None

@@ -1,0 +1,89 @@
+"""Finds the cells that a function has returned unchanged, so that they are written as they arrived.
+
+A column cannot hold every JSON value exactly. A field of several types becomes text, a map becomes a list of
+pairs, and an object gets the keys of the other records as nulls.
+"""
+
+from __future__ import annotations
+
+import json
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any, Final
+
+import msgspec
+import pyarrow.compute as pc
+
+from raftlog.data.cells import raw_texts
+from raftlog.errors import ConfigError, InvalidRecord
+from raftlog.record.arrow import pa
+from raftlog.schemas.fields import Field, field_of
+from raftlog.schemas.json_rows import load
+from raftlog.util import json_values
+
+NULL: Final = msgspec.Raw(b"null")
+_split: Final = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
+
+
+def fields_of(value: bytes | None) -> dict[str, msgspec.Raw]:
+    """Return the JSON text of each field of a record's value, which the schema has accepted."""
+    try:
+        return {} if value is None else _split(value)
+    except (msgspec.DecodeError, UnicodeError):  # The value has a byte-order mark, a bare NaN or a surrogate.
+        found = load(value or b"")
+    quoted = json.loads(json.dumps(found), parse_constant=str)  # Columns write NaN as a string.
+    return {name: msgspec.Raw(json.dumps(each).encode()) for name, each in quoted.items()}
+
+
+def is_exact(column: pa.ChunkedArray, field: Field | None) -> bool:
+    """Return whether an input column certainly keeps its values in every format. Most columns do."""
+    kind, kinds = column.type, pa.types
+    if column.null_count or (field is not None and (field.is_json or field.takes_any)):
+        return False
+    if kinds.is_floating(kind):
+        return not pc.any(pc.is_nan(column.cast(pa.float64()))).as_py()
+    if kinds.is_string(kind):  # An inferred column holds an unpaired surrogate as its escape.
+        return not pc.any(pc.match_substring(column, "\\ud")).as_py()
+    return bool(kinds.is_integer(kind) or kinds.is_boolean(kind))
+
+
+def needs_source(field: Field) -> bool:
+    """Return whether only the record's value says what a field held, because the column does not.
+
+    That is so for an inferred field, and for bytes that a model's validator may have decoded from Base64.
+    """
+    return field.is_inferred or (field.parsed is None and _has_bytes(field))
+
+
+def _has_bytes(field: Field) -> bool:
+    return field.type == pa.binary() or any(map(_has_bytes, field.children))
+
+
+def declared_texts(column: pa.ChunkedArray, field: Field | None) -> list[msgspec.Raw]:
+    """Return each cell of an input column as JSON. ``field`` is None for Avro and Protobuf, whose cells may
+    have no such form. The result is then empty.
+    """
+    if field is not None:
+        return raw_texts(column.combine_chunks(), _by_name(field))
+    with suppress(ConfigError, InvalidRecord):
+        return raw_texts(column.combine_chunks(), field_of(pa.field("", column.type)))
+    return []
+
+
+def _by_name(field: Field) -> Field:
+    """Make a field write its parts as the function sees them: under their names, and even if null."""
+    return replace(field, key=field.name, omits_null=False, children=tuple(map(_by_name, field.children)))
+
+
+def is_same_cell(one: Any, other: Any) -> bool:
+    """Compare two cells, which may contain arrays, NaN and pandas' NA."""
+    try:
+        packed = [msgspec.msgpack.encode(each, enc_hook=json_values.to_plain) for each in (one, other)]
+    except (TypeError, ValueError, OverflowError, RecursionError):  # No input cell is like that.
+        return False
+    return packed[0] == packed[1]
+
+
+def is_same_json(one: msgspec.Raw, other: msgspec.Raw) -> bool:
+    """Return whether two JSON texts have the same value."""
+    return bool(json.loads(bytes(one)) == json.loads(bytes(other)))

@@ -1,0 +1,96 @@
+"""Reads the records around a batch, from which ``schema="json"`` infers the batch's columns."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from typing import Any, Final
+
+from raftlog.client.cluster.cluster_client import ClusterClient
+from raftlog.client.consumer.offsets import LOOKUP_TIMEOUT_S, OffsetFinder
+from raftlog.errors import CorruptBatch, RaftlogError, UnknownTopic
+from raftlog.net.rpc import OFFSET_EARLIEST, OFFSET_LATEST
+from raftlog.processing.calling.caller import Caller
+from raftlog.processing.item import stored_record
+from raftlog.queues.browsing import read_from
+from raftlog.record.types import Record
+
+_OFFSETS: Final = 200
+"""How many offsets are read before a batch, and how many after it, in all partitions together."""
+_BACKOFF_S: Final = 0.25
+_PARTITIONS_MAX: Final = 16
+_READS_MAX: Final = 4
+"""The limit for each partition and direction. One read returns about a megabyte."""
+
+
+class Sampler:
+    """Chooses the columns for each batch of one worker, one batch at a time.
+
+    Args:
+        columns: the worker's ``ColumnBatches``.
+    """
+
+    def __init__(self, cluster: ClusterClient, caller: Caller, columns: Any) -> None:
+        self._cluster = cluster
+        self._caller = caller
+        self._columns = columns
+        self._lock = asyncio.Lock()
+        self._has_history = False
+
+    async def plan(self, items: list[Record], is_stopping: Callable[[], bool]) -> Any:
+        """Return the ``Plan`` for a batch. In an outage, wait, or return None if the worker stops."""
+        records = list(map(stored_record, items))
+        async with self._lock:
+            # Parse the values where the function runs, because a large batch would delay the heartbeats.
+            plan = await self._caller.run(partial(self._columns.plan, records))
+            while plan is None:
+                try:
+                    around = await self._read_around(records)
+                except RaftlogError as error:
+                    if not error.retriable:
+                        raise
+                    await asyncio.sleep(_BACKOFF_S)
+                    if is_stopping():
+                        return None
+                else:
+                    plan = await self._caller.run(partial(self._columns.plan, records, around))
+                    self._has_history = True
+            return plan
+
+    async def _read_around(self, records: list[Record]) -> tuple[list[Record], list[Record]]:
+        offsets: dict[tuple[str, int], list[int]] = {}
+        for record in records:
+            offsets.setdefault((record.topic, record.partition), []).append(record.offset)
+        places = list(offsets)[-_PARTITIONS_MAX:]
+        count, before, after = _OFFSETS // len(places), [], []
+        for place in places:
+            after += await self._read(*place, max(offsets[place]) + 1, count)
+            if not self._has_history:  # Later, the worker remembers the earlier records itself.
+                before += await self._read(*place, min(offsets[place]), -count)
+        if not self._has_history and len(before) + len(records) + len(after) < _OFFSETS // 4:
+            # These partitions say too little, so add the latest records of the topic's others.
+            topic = await self._cluster.topic(records[0].topic, timeout=LOOKUP_TIMEOUT_S)
+            others = [each for each in topic.partitions if (each.topic, each.index) not in offsets]
+            others = others[:_PARTITIONS_MAX]
+            ends = await OffsetFinder(self._cluster).find_each(others, OFFSET_LATEST)
+            for view, end in zip(others, ends, strict=True):
+                before[:0] = await self._read(view.topic, view.index, end, -(_OFFSETS // len(others)))
+        return before, after
+
+    async def _read(self, topic: str, partition: int, offset: int, count: int) -> list[Record]:
+        """Read ``count`` offsets from ``offset``, or before it if ``count`` is negative."""
+        start, end = sorted((offset, offset + count))
+        found: list[Record] = []
+        # The user may have moved the group past a corrupt batch, and a retry may outlive its partition.
+        with suppress(CorruptBatch, UnknownTopic, IndexError):
+            view = (await self._cluster.topic(topic, timeout=LOOKUP_TIMEOUT_S)).partitions[partition]
+            if count < 0:
+                start = max(start, await OffsetFinder(self._cluster).find(view, OFFSET_EARLIEST))
+            for _ in range(_READS_MAX if start < end else 0):
+                records, start = await read_from(self._cluster, view, previous := start)
+                found += records
+                if start == previous or start >= end:
+                    break
+        return [each for each in found if each.offset < end]

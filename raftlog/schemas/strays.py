@@ -1,0 +1,218 @@
+"""Infers the columns of a live topic, so that a record with an unusual type does not change them.
+
+The columns grow with the records, until a batch would give some field a second type and so turn it into
+strings. The records around that batch then decide between three cases:
+
+- The second type is rare. Its records are *strays*, which do not match the schema.
+- Several records in a row have it. The data has changed, so the field's type is inferred again.
+- The types keep alternating. The field is *mixed*, and becomes a column of strings.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
+from itertools import groupby, takewhile
+from typing import Any, Final, NamedTuple, TypeAlias
+
+from raftlog.schemas.json_rows import EXACT_MAX, Unfit, load
+from raftlog.schemas.shapes import INT64_MAX, NON_FINITE_TEXTS, NonFinite, Objects, Shape
+
+logger = logging.getLogger("raftlog.data")
+
+Place: TypeAlias = tuple[str, int, int]
+"""A record's topic, partition and offset."""
+Values: TypeAlias = Mapping[Place, bytes]
+_Path: TypeAlias = tuple[str | None, ...]
+"""The names that lead to a nested field. None stands for all items of a list or a map."""
+
+CHANGED_AFTER: Final = 5
+"""How many records in a row must have another type to show that the data has changed."""
+MIXED_SHARE: Final = 0.2
+"""A field is mixed if this share of its values are scattered ones of another type, and at least three."""
+HISTORY_RECORDS: Final = 200
+_HISTORY_BYTES: Final = 16 << 20
+_TYPE_NAMES: Final = {str: "a string", bool: "a boolean", dict: "an object", list: "a list"}
+
+
+class Admission(NamedTuple):
+    """Says which records of a batch one call gets, and with which columns."""
+
+    seen: Objects
+    """The summary from which to infer the columns. It is never modified."""
+    strays: Mapping[Place, str]
+    """The reason why each stray does not match."""
+    end: Place | None = None
+    """The first record that needs other columns. It and the following records belong in another call."""
+
+
+class LiveInference:
+    """Infers the columns for the batches of one worker. Not thread-safe."""
+
+    def __init__(self) -> None:
+        self._seen = Objects()
+        self._history: dict[Place, bytes] = {}
+        """The latest values, in the order in which the worker has first received them."""
+        self._count = 0
+
+    def admit(self, batch: Values) -> Admission | None:
+        """Extend the columns for a batch. Return None if :meth:`judge` must decide instead."""
+        if not batch:  # The records are all tombstones.
+            return Admission(self._seen, {})
+        trial = _extended(self._seen, batch.values())
+        if not self._count or _mixed_paths(trial).keys() - self._settled_paths():
+            return None
+        return self._adopt(trial, batch, {}, None)
+
+    def _settled_paths(self) -> Iterable[_Path]:
+        # The first few records of a topic may look mixed by chance, so these paths are judged again.
+        return _mixed_paths(self._seen) if self._count >= HISTORY_RECORDS else ()
+
+    def judge(self, batch: Values, before: Values, after: Values) -> Admission:
+        """Choose the columns for a batch from the records around it, including those of earlier batches."""
+        window = {**before, **self._history, **batch, **after}
+        objects = {}
+        for place, value in window.items():
+            with suppress(Unfit):
+                objects[place] = load(value)
+        places, settled = list(batch), self._settled_paths()
+        strays: dict[Place, str] = {}
+        misfits: set[Place] = set()
+        judged: set[tuple[_Path, int | None]] = set()
+        # Leaving out the misfits of one field can reveal a conflict in a field that is nested in it.
+        while True:
+            fitting = [value for place, value in window.items() if place not in misfits]
+            seen, fresh = _extended(self._seen, fitting), _extended(Objects(), fitting)
+            conflicts = (_mixed_paths(seen) | _mixed_paths(fresh)).items()
+            if not (left := [each for each in conflicts if each not in judged and each[0] not in settled]):
+                break
+            judged.update(left)
+            for path, integer_max in left:
+                types = {place: _type_at(each, path, integer_max) for place, each in objects.items()}
+                some_misfits, reasons = _judge_field(path, types, places)
+                misfits, strays = misfits | some_misfits, strays | reasons
+        self._follow_changes(seen, fresh, {path for path, _ in judged}, places[0])
+        end = next((place for place in places if place in misfits and place not in strays), None)
+        admitted = {place: batch[place] for place in takewhile(lambda place: place != end, places)}
+        return self._adopt(seen, {**before, **admitted}, strays, end)
+
+    def _follow_changes(self, seen: Objects, fresh: Objects, judged: set[_Path], first: Place) -> None:
+        """Forget the former type of each field that is mixed only because of earlier records."""
+        for path in (_mixed_paths(seen).keys() & judged) - _mixed_paths(fresh).keys():
+            seen.fields[str(path[0])] = fresh.fields.get(str(path[0]), Shape())
+            logger.warning(
+                "%s[%d] offset %d: the type of field %s has changed, so its column is inferred again",
+                *(*first, _name(path)),
+            )
+        for path in _mixed_paths(seen).keys() - _mixed_paths(self._seen):
+            logger.warning("field %s has values of several types, so its column holds strings", _name(path))
+
+    def _adopt(
+        self, seen: Objects, values: Values, strays: Mapping[Place, str], end: Place | None
+    ) -> Admission:
+        self._seen = self._seen if seen == self._seen else seen
+        self._count += len(values.keys() - self._history.keys())
+        kept = list((self._history | dict(values)).items())[-HISTORY_RECORDS:]
+        size = sum(len(value) for _, value in kept)
+        while size > _HISTORY_BYTES and len(kept) > CHANGED_AFTER:
+            size -= len(kept.pop(0)[1])
+        self._history = dict(kept)
+        return Admission(self._seen, strays, end)
+
+
+def _extended(seen: Objects, values: Iterable[bytes]) -> Objects:
+    copy = Objects()
+    copy.merge(seen)
+    copy.learn(values)
+    return copy
+
+
+def _name(path: _Path) -> str:
+    return "".join("[]" if part is None else f".{part}" for part in path)[1:]
+
+
+def _mixed_paths(seen: Objects) -> dict[_Path, int | None]:
+    """Find the fields whose values no single type holds. If the cause is that some integers are too large,
+    the result has the largest integer that would fit.
+    """
+    found: dict[_Path, int | None] = {}
+    left: list[tuple[_Path, Shape | None]] = [((name,), shape) for name, shape in seen.fields.items()]
+    while left:
+        path, shape = left.pop()
+        if shape is None:
+            continue
+        if len({int if kind is float else kind for kind in shape.kinds - {NonFinite}}) > 1:
+            found[path] = None
+        elif shape.largest > (limit := EXACT_MAX if float in shape.kinds else INT64_MAX):
+            found[path] = limit
+        else:
+            left += [((*path, name), each) for name, each in shape.names.items()]
+            left.append(((*path, None), shape.any_name or shape.items))
+    return found
+
+
+def _values_at(value: Any, path: _Path) -> Iterator[Any]:
+    if not path:
+        yield value
+    elif path[0] is None and isinstance(value, dict | list):
+        for each in value.values() if isinstance(value, dict) else value:
+            yield from _values_at(each, path[1:])
+    elif isinstance(value, dict):
+        yield from _values_at(value.get(path[0]), path[1:])
+
+
+def _type_at(value: Any, path: _Path, integer_max: int | None) -> str:
+    """Name the types that a record has at a path. Return "" if it has only values that fit any column."""
+    names = {
+        "a large integer"
+        if type(each) is int and integer_max is not None and abs(each) > integer_max
+        else _TYPE_NAMES.get(type(each), "a number")
+        for each in _values_at(value, path)
+        if each not in (None, [], {}, *NON_FINITE_TEXTS)
+    }
+    return " and ".join(sorted(names))
+
+
+def _judge_field(
+    path: _Path, types: Mapping[Place, str], batch: list[Place]
+) -> tuple[set[Place], dict[Place, str]]:
+    """Choose a field's type for the beginning of a batch. Return all records that have another type, and the
+    reason for each stray in the batch. Both are empty if the field is mixed.
+    """
+    types = {place: name for place, name in types.items() if name}
+    if (expected := _expected_types(types)) is None:
+        return set(), {}
+    chosen = next((expected[place] for place in batch if place in expected), [*expected.values()][-1])
+    return {place for place, name in types.items() if name != chosen}, {
+        place: f"{_name(path)} is {types[place]}, but {expected[place]} in the records around it"
+        for place in batch
+        if types.get(place) != expected.get(place)
+    }
+
+
+def _expected_types(types: Mapping[Place, str]) -> dict[Place, str] | None:
+    """Return the type that each of these records should have, or None if the field is mixed."""
+    counts = Counter(types.values())
+    # In a tie, the string is the more likely stray, as with "n/a".
+    usual = max(counts, key=lambda name: (counts[name], name != _TYPE_NAMES[str]), default="")
+    runs = [(name, list(places)) for name, places in groupby(types, types.__getitem__)]
+    unusual = [len(places) for name, places in runs if name != usual]
+    scattered = sum(size for size in unusual if size < CHANGED_AFTER)
+    is_close = len(types) < 2 * CHANGED_AFTER and scattered > max(1, counts[usual] / 2)
+    keeps_changing = sum(size >= CHANGED_AFTER for size in unusual) >= 3
+    if (
+        not usual
+        or " and " in usual
+        or is_close
+        or keeps_changing
+        or scattered >= max(3, MIXED_SHARE * len(types))
+    ):
+        return None
+    expected: dict[Place, str] = {}
+    current = usual
+    for name, places in runs:
+        current = name if len(places) >= CHANGED_AFTER else current
+        expected |= dict.fromkeys(places, usual if name == usual else current)
+    return expected
