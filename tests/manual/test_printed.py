@@ -31,6 +31,7 @@ def test_the_comments_fit_the_blocks(page):
 
 
 @pytest.mark.slow
+@pytest.mark.filterwarnings("ignore::DeprecationWarning:ray")  # Ray Data warns of its own defaults.
 @pytest.mark.parametrize("page", PAGES)
 def test_the_page_runs(page, tmp_path):
     if steps(text := manual.read(page)):
