@@ -63,7 +63,7 @@ class EagerTensor:
 )
 def test_scalars_times_and_tensors(value, written):
     assert json.loads(encode_value({"x": value})) == {"x": written}
-    assert json.loads(messages.encode({"x": value}, "a result")) == {"x": written}
+    assert json.loads(messages.encode({"x": value}, "a result", keeps_types=False)) == {"x": written}
 
 
 @pytest.mark.slow
