@@ -58,6 +58,7 @@ from raftlog.client.settings import (
     QueueSettings,
     documents_settings,
 )
+from raftlog.client.work.registry import running_processors
 from raftlog.config import BrokerConfig, ConsumerConfig, ProducerConfig, QueueConfig
 from raftlog.environment import Environment, Transport
 from raftlog.errors import Closed, ConfigError
@@ -69,7 +70,7 @@ from raftlog.processing.sources.task_source import source_for
 from raftlog.processing.state_table import AioStateTable, StateFormat
 from raftlog.processing.workers.aio_processing import AioProcessing as Processing
 from raftlog.processing.workers.pipeline import AioPipelineProcessing
-from raftlog.processing.workers.registry import register_processor, running_processors
+from raftlog.processing.workers.registry import register_processor
 from raftlog.queues.aio_queue import Queue
 from raftlog.queues.dead_letter_admin import DeadLetter, DeadLetterAdmin, LetterOutcome, Letters
 from raftlog.queues.schedule_runs import run_schedule
@@ -346,9 +347,9 @@ class Log(
         register_processor(processing, self.cluster_id, stages, asyncio.get_running_loop())
         return processing
 
-    async def stop_processors(self, group: str) -> None:
+    async def stop_processors(self, group: str, *, queue: str | None = None) -> None:
         """Stop a group's processors on the running event loop, like :meth:`raftlog.Log.stop_processors`."""
-        for processing in running_processors(self.cluster_id, group, asyncio.get_running_loop()):
+        for processing in running_processors(self.cluster_id, group, queue, asyncio.get_running_loop()):
             await processing.close()
 
     async def mirror(

@@ -45,18 +45,26 @@ def work(
         str,
         typer.Argument(
             metavar="MODULE:FUNCTION",
-            help="The function that takes a task and returns its result. The module may be in the "
-            "current directory.",
+            help="The function that takes a task and returns its result, or a class with such a __call__ "
+            "method, which is constructed once. The module may be in the current directory.",
         ),
     ],
     queue: Annotated[
         str,
         typer.Option("--queue", metavar="TOPIC", help="Name of the queue.", autocompletion=complete_topic),
     ],
-    threads: Annotated[int, typer.Option(metavar="N", min=1, help="Number of tasks to run at a time.")] = 8,
+    threads: Annotated[
+        int | None,
+        typer.Option(
+            metavar="N", min=1, help="Number of tasks to run at a time. Default: 8, or 1 for a class."
+        ),
+    ] = None,
     stop_timeout: Annotated[
         float, duration_option(help="How long running tasks may continue after a stop signal.")
     ] = 25,
+    until: Annotated[
+        str | None, typer.Option(metavar="end", help="Exit once the tasks that are due now have ended.")
+    ] = None,
     group: Annotated[
         str | None,
         _setting("GROUP", "The worker group. Each task goes to one worker of each group.", "--group", "-g"),
@@ -122,8 +130,8 @@ def work(
     the queue. If you pass any of them, they and the defaults of the rest replace the stored settings, except
     that the order changes only with --order.
 
-    The exit code is 1 if no broker has confirmed the outcomes of the last tasks, which may then run again, or
-    if too many threads are hanging.
+    The exit code is 1 if no broker has confirmed the outcomes of the last tasks, which may then run again, if
+    too many threads are hanging, or with --until if the function has never worked.
     """
     stop_watching_signals()
     from raftlog.config import QueueConfig
@@ -139,13 +147,13 @@ def work(
             # Validate the settings before importing the user's module, which may be slow.
             QueueConfig(**settings)
             fn = _load(function)
-            check_work(fn, threads, stop_timeout)
+            check_work(fn, threads, stop_timeout, until)
             _show_logs()
             tasks = stack.enter_context(connected(ctx, cluster, explain=False)).queue(queue, **settings)
         # Let the user's function print to the real stdout.
         stack.enter_context(contextlib.redirect_stdout(stdout()))
         try:
-            if tasks.work(fn, threads, stop_timeout):
+            if tasks.work(fn, threads, stop_timeout, until="end" if until else None):
                 _exit_immediately(tasks, 0)
         except KeyboardInterrupt:
             _exit_immediately(tasks, _INTERRUPTED)

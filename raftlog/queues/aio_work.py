@@ -23,13 +23,18 @@ from raftlog.queues.receiver import TaskReceiver
 from raftlog.queues.running import (
     FLUSH_GRACE_S,
     INTERRUPT_GRACE_S,
+    REPLACED_STOP_S,
     RUN_ALONE_WAIT_S,
     Function,
     RunningTasks,
+    check_function,
+    construct,
     final_flush,
+    is_constructed_once,
 )
 from raftlog.queues.stop_signals import Stoppable, stopped_by_signals
 from raftlog.queues.task import Task
+from raftlog.queues.until_end import log_what_is_left, wait_for_end
 
 
 class WorkableQueue(Stoppable, Protocol):
@@ -37,6 +42,8 @@ class WorkableQueue(Stoppable, Protocol):
 
     _core: QueueCore
     _changed: Waiters
+
+    def stop(self) -> None: ...
 
     async def _iteration(self) -> tuple[AsyncIterator[Task], TaskReceiver] | None: ...
 
@@ -56,17 +63,21 @@ class AioWork:
         self._loop = asyncio.get_running_loop()
         self._running = RunningTasks(queue._core, self._loop.call_soon, queue._changed, None)
         self._workers: list[asyncio.Task[None]] = []
+        self._stop_timeout: float | None = None
         self._error: Exception | None = None
         """The error that stopped the queue, if any. :meth:`run` raises it."""
 
-    async def run(self, stop_timeout: float | None) -> int:
+    async def run(self, stop_timeout: float | None, until: str | None = None) -> int:
         """Process tasks until the queue is stopped. See :meth:`raftlog.aio.Queue.work`."""
-        queue = self._queue
+        queue, self._stop_timeout = self._queue, stop_timeout
         with (
+            self._running.registered(self, self._fn, self._loop),
             stopped_by_signals(queue),
             joined_gate(queue._core, queue.stop) as gated,
             self._running.judging(),
         ):
+            if is_constructed_once(self._fn):
+                self._fn = await self._construct(self._fn)
             if gated is not None:
                 await wait_at_gate(queue._core, gated)
             self._workers = [
@@ -74,15 +85,44 @@ class AioWork:
             ]
             self._running.supervise(self._replace_worker)
             try:
-                await self._wait(self._running.is_stopped, None)
-                cut_off = await self._stop(stop_timeout, FLUSH_GRACE_S)
+                is_at_end = await self._wait_for_stop(until)
+                cut_off = await self._stop(self._stop_timeout, FLUSH_GRACE_S)
             except (asyncio.CancelledError, KeyboardInterrupt):
                 with suppress(RaftlogError):
                     await self._stop(0.0, INTERRUPT_GRACE_S)
                 raise
         if self._error is not None:
             raise self._error
+        if is_at_end:
+            queue._core.resume()
+            await log_what_is_left(queue._core)
         return cut_off
+
+    async def _construct(self, kind: Any) -> Function:
+        self._is_async = inspect.iscoroutinefunction(kind.__call__)
+        # Loading a model on the event loop would block the client's heartbeats.
+        return await construct(kind) if self._is_async else check_function(await asyncio.to_thread(kind))
+
+    async def _wait_for_stop(self, until: str | None) -> bool:
+        """Wait until the worker must stop, and return whether that is because it has reached ``until``."""
+        if until is None:
+            await self._wait(self._running.is_stopped, None)
+            return False
+        try:
+            return await wait_for_end(self._queue._core, self._running)
+        except RaftlogError as error:
+            self._error = self._error or error
+            return False
+
+    def done(self) -> bool:
+        """Return whether :meth:`run` has returned."""
+        return self._running.has_returned
+
+    async def close(self) -> None:
+        """Make :meth:`run` return soon, and wait for that. ``log.stop_processors`` calls this."""
+        self._stop_timeout = REPLACED_STOP_S
+        self._running.end()
+        await self._wait(self.done, REPLACED_STOP_S + FLUSH_GRACE_S + INTERRUPT_GRACE_S)
 
     def _replace_worker(self) -> None:
         error = self._running.too_many_abandoned(self._count)
@@ -91,10 +131,10 @@ class AioWork:
             self._workers.append(self._loop.create_task(self._run_worker(False)))
         else:
             self._error = self._error or error
-            self._queue.stop()
+            self._running.end()
 
     async def _stop(self, timeout: float | None, flush_grace_s: float) -> int:
-        self._queue.stop()
+        self._running.end()
         self._running.log_stopping(timeout)
         flush_deadline = Deadline(None if timeout is None else timeout + flush_grace_s, self._loop.time)
         await self._wait(self._running.is_empty, timeout)
@@ -123,7 +163,7 @@ class AioWork:
             self._error = self._error or error
         finally:
             if not is_abandoned:
-                self._queue.stop()
+                self._running.end()
 
     async def _iterate(self, *, logs_start: bool) -> bool:
         """Process tasks one at a time, until the queue is stopped or closed.

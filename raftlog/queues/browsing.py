@@ -168,15 +168,13 @@ class QueuePartition:
         request = DescribeQueuesRequest([view.topic_id], [self._group], [(view.index, at) for at in offsets])
         return await describe_at_leader(self._cluster, view, request)
 
-    async def pages(self, start: int = 0) -> AsyncGenerator[Page]:
-        """Yield the unfinished tasks in offset order, from ``start`` to the current committed end of the
-        partition.
+    async def pages(self, start: int = 0, stop: int | None = None) -> AsyncGenerator[Page]:
+        """Yield the unfinished tasks in offset order, from ``start`` to ``stop``. The default is the current
+        committed end of the partition.
         """
         finder = OffsetFinder(self._cluster)
-        first, end = (
-            await finder.find(self.view, OFFSET_EARLIEST),
-            await finder.find(self.view, OFFSET_LATEST),
-        )
+        first = await finder.find(self.view, OFFSET_EARLIEST)
+        end = await finder.find(self.view, OFFSET_LATEST) if stop is None else stop
         offset = max(start, first, *(row.start for row in (await self._describe_offsets([0])).queues))
         while offset < end:
             try:

@@ -48,6 +48,7 @@ class QueueCore:
         self.lookup: Final = TaskLookup(self.context)
         self.is_stopped = False
         """True once :meth:`stop` has been called. The process then starts no new tasks."""
+        self._is_stopped_for_good = False
         self._worker_wait_timeouts: set[asyncio.Timeout] = set()
         self._cluster = cluster
         self._settler: Settler | None = None
@@ -125,8 +126,12 @@ class QueueCore:
                 return None if self.is_stopped else worker
         return None
 
-    def stop(self) -> None:
-        """Stop starting new tasks. Thread-safe, and safe to call from a signal handler."""
+    def stop(self, *, is_final: bool = True) -> None:
+        """Stop starting new tasks, for good or until :meth:`resume`. Thread-safe, and safe to call from a
+        signal handler.
+        """
+        if is_final:
+            self._is_stopped_for_good = True
         self.is_stopped = True
         if not (self.context.is_closed or self.context.is_inherited):
             self.context.call_soon(self._stop)
@@ -138,6 +143,19 @@ class QueueCore:
         if self._settler is not None and not self.context.is_closed:
             self._settler.worker.stop()
             self._settler.writer.acknowledgements.send()
+
+    def resume(self) -> None:
+        """Start tasks again, unless a stop was final. Thread-safe."""
+        if self.is_stopped and not self._is_stopped_for_good and not self.context.is_closed:
+            self.is_stopped = False
+            self.context.call_soon(self._resume)
+        # A signal or another thread may have stopped the queue for good since the check.
+        if self._is_stopped_for_good:
+            self.stop()
+
+    def _resume(self) -> None:
+        if self._settler is not None:
+            self._settler.worker.resume()
 
     async def flush(self) -> None:
         """Wait until the outcomes of all tasks settled so far are committed."""

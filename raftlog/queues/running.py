@@ -19,12 +19,13 @@ import logging
 import threading
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, TypeAlias, cast
 from weakref import WeakKeyDictionary
 
 from raftlog.client.cluster.waiting import Call, Waiters
 from raftlog.client.consumer.offsets import check_count, check_timeout
 from raftlog.client.work.dead_letters import format_error
+from raftlog.client.work.registry import register
 from raftlog.client.work.retry_later import RetryLater
 from raftlog.client.work.runner import Raised, await_guarded, call_guarded, release_frames
 from raftlog.errors import Closed, ConfigError, RaftlogError, RequestTimeout
@@ -40,6 +41,8 @@ THREADS: Final = 8
 THREADS_MAX: Final = 10_000
 STOP_S: Final = 25.0
 """Default stop timeout, chosen to fit within the 30 s termination grace period of Kubernetes pods."""
+REPLACED_STOP_S: Final = 5.0
+"""The stop timeout when ``log.stop_processors`` stops the worker."""
 FLUSH_GRACE_S: Final = 2.0
 """Extra time after the stop timeout for the brokers to commit the last task outcomes."""
 INTERRUPT_GRACE_S: Final = 1.0
@@ -63,12 +66,48 @@ Function: TypeAlias = Callable[[Task], Any]
 FailureHandler: TypeAlias = Callable[[Task, Any], None]
 
 
-def check_work(fn: object, threads: int, stop_timeout: Span | None) -> float | None:
-    """Validate the arguments of ``queue.work``, and return the stop timeout in seconds.
+def check_work(
+    fn: object, threads: int | None, stop_timeout: Span | None, until: str | None = None
+) -> tuple[int, float | None]:
+    """Validate the arguments of ``queue.work``, and return the number of threads and the stop timeout in
+    seconds.
 
     Raises:
         ConfigError: an argument is invalid. For example, ``fn`` would fail for every task.
     """
+    if until not in (None, "end"):
+        raise ConfigError(f'until must be "end" or None, got {until!r}')
+    if threads is None:
+        threads = 1 if is_constructed_once(fn) else THREADS
+    if not is_constructed_once(fn):
+        check_function(fn)
+    if check_count(threads, "threads") > THREADS_MAX:
+        raise ConfigError(f"threads must be at most {THREADS_MAX}, got {threads}")
+    seconds = None if stop_timeout is None else seconds_of(stop_timeout, "stop_timeout")
+    if (check_timeout(seconds, "stop_timeout") or 0) < 0:
+        raise ConfigError(f"stop_timeout must not be negative, got {stop_timeout}")
+    return threads, seconds
+
+
+def is_constructed_once(fn: object) -> bool:
+    """Return whether ``fn`` is a class that needs no argument, and whose instances can be called.
+
+    Any other class is called with each task, like a function.
+    """
+    if isinstance(fn, type) and any("__call__" in vars(each) for each in fn.__mro__):
+        with suppress(TypeError, ValueError):
+            inspect.signature(fn).bind()
+            return True
+    return False
+
+
+async def construct(kind: Callable[..., Any]) -> Function:
+    """Construct a class on the running event loop, which the constructor of an async client may need."""
+    return check_function(kind())
+
+
+def check_function(fn: Any) -> Function:
+    """Return ``fn``, or raise ConfigError if calling it with a task cannot work."""
     if not callable(fn):
         raise ConfigError(f"fn must be callable, got {fn!r}")
     name = getattr(fn, "__qualname__", fn)
@@ -81,12 +120,7 @@ def check_work(fn: object, threads: int, stop_timeout: Span | None) -> float | N
             inspect.signature(fn, follow_wrapped=False).bind(None)
     except TypeError as error:
         raise ConfigError(f"{name} must take one argument, the task: {error}") from None
-    if check_count(threads, "threads") > THREADS_MAX:
-        raise ConfigError(f"threads must be at most {THREADS_MAX}, got {threads}")
-    seconds = None if stop_timeout is None else seconds_of(stop_timeout, "stop_timeout")
-    if (check_timeout(seconds, "stop_timeout") or 0) < 0:
-        raise ConfigError(f"stop_timeout must not be negative, got {stop_timeout}")
-    return seconds
+    return cast(Function, fn)
 
 
 class RunningTasks:
@@ -120,6 +154,10 @@ class RunningTasks:
             context.topic, context.cluster.runtime.clock_s, context.counts_every_failure
         )
         """Receives the outcomes of tasks only within :meth:`judging`."""
+        self.longest_running_s = 0.0
+        """For how long the oldest running task had been running, at the latest check for lost tasks."""
+        self.has_returned = False
+        self._has_ended = False
         self._has_paused_threads = False
         self._has_serde = context.config.serde is not None
         self._lock = threading.Lock()
@@ -128,6 +166,37 @@ class RunningTasks:
         self._abandoned: set[Task] = set()
         """The tasks whose threads were replaced, until their functions return."""
         self._first_seen: WeakKeyDictionary[Task, float] = WeakKeyDictionary()
+
+    @contextmanager
+    def registered(
+        self, handle: object, fn: Function, loop: asyncio.AbstractEventLoop | None
+    ) -> Iterator[None]:
+        """Resume the queue after an earlier call of ``work``, and list this one as running in the block."""
+        context = self._core.context
+        self._core.resume()
+        if self._core.is_stopped:
+            log.warning(
+                "queue %s: work() does nothing, because this handle was stopped for good", context.topic
+            )
+        code = fn, context.config.serde, context.config.result_serde
+        register(
+            handle, context.cluster.bootstrap.cluster_id, context.config.group, context.topic, code, loop
+        )
+        try:
+            yield
+        finally:
+            self.has_returned = True
+            self._changed.wake()
+
+    def end(self) -> None:
+        """End this call of ``work``, and stop the queue until the next one."""
+        if not self._has_ended:
+            self._has_ended = True
+            self._core.stop(is_final=False)
+            # A thread that notices the stop only after the queue has been resumed would take another task.
+            if not self._core.context.is_closed:
+                self._call_soon(_end_iterators, list(self.receivers))
+        self._changed.wake()
 
     @contextmanager
     def judging(self) -> Iterator[None]:
@@ -159,13 +228,15 @@ class RunningTasks:
         """Check for lost tasks periodically until the queue is stopped, and call ``replace`` for each thread
         that is abandoned. Runs on the queue's event loop.
         """
-        if self._core.is_stopped:
+        if self.is_stopped():
             return
         loop, limit = asyncio.get_running_loop(), self._core.context.config.time_limit
         with self._lock:
             tasks = list(self._tasks)
+        self.longest_running_s = 0.0
         for task in tasks:
             running_s = loop.time() - self._first_seen.setdefault(task, loop.time())
+            self.longest_running_s = max(self.longest_running_s, running_s + LOST_CHECK_INTERVAL_S)
             if not task.is_lost:
                 continue
             # The margin leaves time to cancel an ``async`` function, whose thread is then free again.
@@ -206,12 +277,13 @@ class RunningTasks:
         return unregister
 
     def is_stopped(self) -> bool:
-        """Return whether the queue is stopped."""
-        return self._core.is_stopped
+        """Return whether this call of ``work`` must start no more tasks."""
+        # Threads may outlive their call. They must not continue when a later call resumes the queue.
+        return self._core.is_stopped or self._has_ended
 
     def may_hurry(self) -> bool:
         """Return whether a thread can end its pause, because a task has succeeded or the queue is stopped."""
-        return self.judge.stalled_at is None or self._core.is_stopped
+        return self.judge.stalled_at is None or self.is_stopped()
 
     def may_start_tasks(self) -> bool:
         """Return whether a thread can stop waiting for its turn to take tasks.
@@ -219,14 +291,14 @@ class RunningTasks:
         Threads wait while a task that may crash the process runs alone. The wait also ends when the queue is
         stopped.
         """
-        return self._task_running_alone is None or self._core.is_stopped
+        return self._task_running_alone is None or self.is_stopped()
 
     def is_alone(self, task: Task) -> bool:
         """Return whether a task that must run alone can stop waiting for the other tasks.
 
         The wait ends when no other task is running, when the task is lost, or when the queue is stopped.
         """
-        return len(self._tasks) <= 1 or task.is_lost or self._core.is_stopped
+        return len(self._tasks) <= 1 or task.is_lost or self.is_stopped()
 
     def is_empty(self) -> bool:
         """Return whether no tasks are running."""
@@ -239,7 +311,7 @@ class RunningTasks:
         return False.
         """
         with self._lock:
-            is_admitted = self._task_running_alone is None and not self._core.is_stopped
+            is_admitted = self._task_running_alone is None and not self.is_stopped()
             if is_admitted:
                 self._tasks.add(task)
                 if task._lost_workers >= RUN_ALONE_AFTER_LOST_WORKERS:
@@ -268,7 +340,7 @@ class RunningTasks:
                 self._abandoned.remove(task)
                 return True
             self._tasks.discard(task)
-            has_waiters = self._task_running_alone is not None or self._core.is_stopped
+            has_waiters = self._task_running_alone is not None or self.is_stopped()
             if task is self._task_running_alone:
                 self._task_running_alone = None
         if has_waiters:
@@ -328,7 +400,7 @@ class RunningTasks:
         elif isinstance(error, RetryLater):
             with suppress(Closed):
                 _raised(task, error)
-        elif self._core.is_stopped:
+        elif self.is_stopped():
             log.warning(
                 "%r failed while its worker was stopping, so the attempt is not counted: %s",
                 task,
@@ -418,7 +490,7 @@ def _end_iterators(receivers: list[TaskReceiver]) -> None:
     Runs on the queue's event loop.
     """
     for receiver in receivers:
-        receiver.error = Closed("paused while a task runs alone")
+        receiver.error = Closed("the iterator has ended")
         receiver._worker.cancel_wait(receiver)
     for receiver in receivers:
         receiver._worker.put_back(receiver.chunk)

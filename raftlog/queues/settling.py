@@ -146,6 +146,14 @@ class Settler:
             pause = self._backoff_s(task.failed) if delay is None else delay
             self._add_outcome(task, partial(self.writer.release_task, 1, pause))
 
+    def cancelled(self, task: Task) -> None:
+        """Release a task whose asyncio task was cancelled. See :meth:`Worker.note_cancelled`."""
+        self._add_outcome(task, self._release_cancelled)
+
+    def _release_cancelled(self, task: Task) -> None:
+        self.worker.note_cancelled(task)
+        self.writer.release_task(0, 0.0, task)
+
     def _backoff_s(self, failed: int) -> float:
         """Return the delay before retrying a task that had failed ``failed`` times before this attempt."""
         return retry_delay_s(self._context.config.retry_delay, failed + 1)
@@ -382,6 +390,16 @@ class Settler:
         reason = f"no retries are left after {task.failed} attempts (retries={config.retries}): "
         task.failed -= 1  # the current attempt never starts, so it is not counted
         self.writer.begin_dead_letter(RaftlogError(reason + ", and ".join(causes) + " of them"), None, task)
+
+    def count_cancellation(self, task: Task) -> None:
+        """Retry or dead-letter a task whose previous attempt in this worker was cancelled."""
+        why = "the attempt was cancelled, for example by a timeout around `async with task`"
+        log.warning("%r failed: %s", task, why)
+        if task.failed >= self._context.config.retries:
+            self.fail(task, why)
+        else:
+            self._context.counts.note_failure(why)
+            self._add_outcome(task, partial(self.writer.release_task, 1, self._backoff_s(task.failed)))
 
     def worker_lost(self, worker: str) -> None:
         """Abort any open transaction of a worker that the broker reported as lost."""

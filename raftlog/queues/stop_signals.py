@@ -26,7 +26,7 @@ class Stoppable(Protocol):
     @property
     def is_stopped(self) -> bool: ...
 
-    def stop(self) -> None: ...
+    def _stop(self, *, is_final: bool) -> None: ...
 
 
 _queues: list[Stoppable] = []
@@ -40,7 +40,8 @@ _held_back: list[BaseException] = []
 def stopped_by_signals(queue: Stoppable) -> Iterator[None]:
     """Make SIGTERM and Ctrl-C stop the queue while the ``with`` block runs.
 
-    If the queue is already stopped, Ctrl-C raises KeyboardInterrupt.
+    After Ctrl-C, the next ``work`` resumes it. If the queue is already stopped, Ctrl-C raises
+    KeyboardInterrupt.
 
     This does nothing outside the main thread, the only one that can handle signals. Ignored signals stay
     ignored.
@@ -70,7 +71,7 @@ def stopped_by_signals(queue: Stoppable) -> Iterator[None]:
 def _handle(number: int, frame: FrameType | None) -> None:
     is_repeated = number == signal.SIGINT and all(queue.is_stopped for queue in _queues)
     for queue in list(_queues):
-        queue.stop()
+        queue._stop(is_final=number != signal.SIGINT)
     handler = _original_handlers.get(signal.Signals(number))
     if callable(handler) and not _is_default(handler):
         try:

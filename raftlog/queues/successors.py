@@ -73,7 +73,8 @@ class SuccessorLinks:
         if group not in self._lookups:
             first = (await current_topic(self._cluster, self._topic)).partitions[0]
             queue = await QueuePartition(self._cluster, first, group).status()
-            self._lookups[group] = queue and TaskLookup(InspectionContext(self._cluster, self._topic, group))
+            context = InspectionContext(self._cluster, self._topic, group)
+            self._lookups[group] = None if queue is None else TaskLookup(context)
         return self._lookups[group]
 
     async def close(self) -> None:

@@ -7,13 +7,14 @@ run on one separate event loop while their threads wait, so they cannot block th
 from __future__ import annotations
 
 import concurrent.futures
+import inspect
 import itertools
 import logging
 from collections.abc import Callable, Coroutine, Iterator
-from contextlib import suppress
+from contextlib import closing, suppress
 from functools import partial
 from time import monotonic
-from typing import Any, Final, Protocol
+from typing import Any, Final, Protocol, TypeVar
 
 from raftlog.client.cluster.io_thread import IoThread
 from raftlog.client.cluster.waiting import Deadline, Waiters, block_until
@@ -25,16 +26,23 @@ from raftlog.queues.receiver import TaskReceiver
 from raftlog.queues.running import (
     FLUSH_GRACE_S,
     INTERRUPT_GRACE_S,
+    REPLACED_STOP_S,
     RUN_ALONE_WAIT_S,
     FailureHandler,
     Function,
     RunningTasks,
+    check_function,
+    construct,
     final_flush,
+    is_constructed_once,
 )
 from raftlog.queues.stop_signals import Stoppable, stopped_by_signals
 from raftlog.queues.task import Task
+from raftlog.queues.until_end import log_what_is_left, wait_for_end
 
 log = logging.getLogger("raftlog.client")
+
+T = TypeVar("T")
 
 PAUSE_S_MAX: Final = 60.0
 """Maximum backoff after an error, for threads that retry instead of stopping the queue."""
@@ -47,6 +55,8 @@ class WorkableQueue(Stoppable, Protocol):
     _io: IoThread
     _changed: Waiters
 
+    def stop(self) -> None: ...
+
     def _iteration(self) -> tuple[Iterator[Task], TaskReceiver] | None: ...
 
     def flush(self, timeout: float | None = None) -> None: ...
@@ -55,7 +65,7 @@ class WorkableQueue(Stoppable, Protocol):
 class Coroutines(Protocol):
     """Runs the coroutines of ``async`` functions. See :class:`~raftlog.client.work.runner.LoopThread`."""
 
-    def submit(self, make: Callable[[], Coroutine[Any, Any, None]]) -> concurrent.futures.Future[None]: ...
+    def submit(self, make: Callable[[], Coroutine[Any, Any, T]]) -> concurrent.futures.Future[T]: ...
 
     def close(self) -> None: ...
 
@@ -92,23 +102,28 @@ class WorkThreads:
         self._running = RunningTasks(queue._core, queue._io.call_soon, queue._changed, failed)
         self._coroutines = coroutines or LoopThread("raftlog-async")
         self._thread_numbers = itertools.count()
+        self._stop_timeout: float | None = None
         self._error: Exception | None = None
         """The error that stopped the queue, if any. :meth:`run` raises it."""
 
-    def run(self, stop_timeout: float | None) -> int:
+    def run(self, stop_timeout: float | None, until: str | None = None) -> int:
         """Process tasks until the queue is stopped. See :meth:`raftlog.Queue.work`."""
-        queue = self._queue
+        queue, running, self._stop_timeout = self._queue, self._running, stop_timeout
         with (
+            running.registered(self, self._fn, None),
             stopped_by_signals(queue),
+            closing(self._coroutines),
             joined_gate(queue._core, queue.stop) as gated,
-            self._running.judging(),
+            running.judging(),
         ):
+            if is_constructed_once(self._fn):
+                self._fn = self._construct(self._fn)
             try:
                 if gated is not None:
                     queue._io.call(wait_at_gate(queue._core, gated))
                 self.start()
-                self._wait(self._running.is_stopped, None)
-                cut_off = self.stop(stop_timeout)
+                is_at_end = self._wait_for_stop(until)
+                cut_off = self.stop(self._stop_timeout)
             except RaftlogError:  # raised at the gate or by stop(), so no task is running
                 raise
             except BaseException:  # re-raised below
@@ -117,7 +132,36 @@ class WorkThreads:
                 raise
         if self._error is not None:
             raise self._error
+        if is_at_end:
+            queue._core.resume()
+            queue._io.call(log_what_is_left(queue._core))
         return cut_off
+
+    def _construct(self, kind: Any) -> Function:
+        if inspect.iscoroutinefunction(kind.__call__):
+            return self._coroutines.submit(partial(construct, kind)).result()
+        return check_function(kind())
+
+    def _wait_for_stop(self, until: str | None) -> bool:
+        """Wait until the worker must stop, and return whether that is because it has reached ``until``."""
+        if until is None:
+            self._wait(self._running.is_stopped, None)
+            return False
+        try:
+            return self._queue._io.call(wait_for_end(self._queue._core, self._running))
+        except RaftlogError as error:
+            self._error = self._error or error
+            return False
+
+    def done(self) -> bool:
+        """Return whether :meth:`run` has returned."""
+        return self._running.has_returned
+
+    def _interrupt(self) -> None:
+        """Make :meth:`run` return soon, and wait for that. ``log.stop_processors`` calls this."""
+        self._stop_timeout = REPLACED_STOP_S
+        self._running.end()
+        self._wait(self.done, REPLACED_STOP_S + FLUSH_GRACE_S + INTERRUPT_GRACE_S)
 
     def start(self) -> None:
         """Start the threads, and return without waiting for them."""
@@ -136,7 +180,7 @@ class WorkThreads:
             self._start_thread(is_first=False)
         else:
             self._error = self._error or error
-            self._queue.stop()
+            self._running.end()
 
     def stop(self, timeout: float | None, delay: float = 0.0, flush_grace_s: float = FLUSH_GRACE_S) -> int:
         """Stop the queue, and wait up to ``timeout`` seconds for the running tasks.
@@ -149,7 +193,7 @@ class WorkThreads:
                 timeout.
             PermissionDenied: see :meth:`raftlog.Queue.flush`.
         """
-        self._queue.stop()
+        self._running.end()
         self._running.log_stopping(timeout)
         flush_deadline = Deadline(None if timeout is None else timeout + flush_grace_s)
         self._wait(self._running.is_empty, timeout)
@@ -190,7 +234,7 @@ class WorkThreads:
             self._error = self._error or error
         finally:
             if not is_abandoned:
-                self._queue.stop()
+                self._running.end()
 
     def _iterate(self, *, logs_start: bool) -> bool:
         """Process tasks one at a time, until the queue is stopped or closed.

@@ -145,7 +145,8 @@ class Task(Record[RecordT], frozen=False, eq=False, weakref=True, gc=True):  # t
 
     The block catches the exceptions of its body, except those that end a program or a coroutine, such as
     KeyboardInterrupt, SystemExit and CancelledError. If the program ends in good order, as with
-    ``sys.exit(0)``, the task is released without a failed attempt.
+    ``sys.exit(0)``, the task is released without a failed attempt. A cancellation, as by a timeout around
+    the block, counts as one only if the same worker then receives the task again.
 
     Attributes:
         result: the value that :meth:`raftlog.Queue.result` returns for this task, or None for no result.
@@ -279,7 +280,10 @@ class Task(Record[RecordT], frozen=False, eq=False, weakref=True, gc=True):  # t
             return False
         if _is_exit_request(error):
             with suppress(Closed):  # if the queue is closed, the task has already been released
-                self.release()
+                if isinstance(error, CancelledError):
+                    self._owner.cancelled(self)
+                else:
+                    self.release()
             return False
         self._owner.raised(self, error)
         return not isinstance(error, _EXIT_EXCEPTIONS)

@@ -33,6 +33,8 @@ DELAY_MAX_S: Final = 30.0
 """The longest delay of an excused task, unless ``Retry-After`` or ``retry_delay`` asks for more."""
 PACE_MAX_S: Final = 2.0
 """The longest interval between the new tasks that a stalled worker takes."""
+BROKEN_S: Final = 10.0
+"""A call with ``until`` gives up after this long on code that has never worked, unless the network fails."""
 _PACE_MIN_S: Final = 0.1
 _PACE_GROWTH: Final = 0.02
 """The share of a stall's duration that is added to the interval. The worker tries about 50 tasks in the first
@@ -73,6 +75,8 @@ class TaskJudge:
         """The number of new tasks that have failed in this stall, and for which no thread has paused yet."""
         self._next_start_at = -math.inf
         self._has_advised = False
+        self._last_failure: tuple[str, bool] = "", False
+        """The latest error, and whether it was a failure of the network."""
 
     @property
     def has_never_worked(self) -> bool:
@@ -107,7 +111,10 @@ class TaskJudge:
         key, asked_s = (task.partition, task.offset), refusal_delay_s(error)
         with self._lock:
             now = self._clock_s()
-            since = self._note_failure(task, error, now)
+            since, self._last_failure = (
+                self._note_failure(task, error, now),
+                (format_error(error), is_network),
+            )
             stalled_at = -math.inf if self.stalled_at is None else self.stalled_at
             if is_network and self.stalled_at is not None and now >= stalled_at + NETWORK_WAIT_S:
                 self._advise_to_reconnect(now - stalled_at)
@@ -174,6 +181,21 @@ class TaskJudge:
                     offset=task.offset,
                 )
                 self.error.__cause__ = error
+
+    def raise_if_stalled(self, longest_running_s: float) -> None:
+        """Raise ProcessingFailed if a call with ``until`` has been stalled for too long.
+
+        A slow task may still succeed, so only the time before the start of the oldest running task counts.
+        """
+        stalled_at, (error, is_network) = self.stalled_at, self._last_failure
+        patience_s = NETWORK_WAIT_S if is_network else BROKEN_S
+        if stalled_at is not None and self._clock_s() - longest_running_s >= stalled_at + patience_s:
+            raise ProcessingFailed(
+                f"the worker of queue {self._topic!r} has stopped, because more than {LONE_RECORDS_MAX} "
+                f"tasks have failed and none has succeeded for {patience_s:.0f} s: {error}",
+                hint="fix the function or its service, and start the worker again. If the tasks themselves "
+                "are bad, pass retries=3, so that they become dead letters",
+            )
 
     def pause_s(self) -> float:
         """Return how long the calling thread must wait before it takes its next task.

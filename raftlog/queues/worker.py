@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections import deque
+from collections import OrderedDict, deque
 from operator import attrgetter
 from typing import Final, Protocol
 from weakref import ref
@@ -48,6 +48,7 @@ wants to prefetch.
 The factor applies only while the brokers have enough tasks for all workers. Otherwise it is 1.
 """
 _UNSETTLED_TASKS_WARNING_THRESHOLD: Final = 10_000
+_CANCELLED_MAX: Final = 10_000
 _start_deadline: Final = attrgetter("_start_deadline")
 
 
@@ -66,6 +67,9 @@ class UnstartedTaskHandler(Protocol):
         """Dead-letter a task that has no attempts left, because its workers were lost before they could
         report a failure.
         """
+
+    def count_cancellation(self, task: Task) -> None:
+        """Retry or dead-letter a task whose previous attempt in this worker was cancelled."""
 
     def worker_lost(self, worker: str) -> None:
         """Handle the loss of another worker, which may have left a transaction open."""
@@ -108,6 +112,8 @@ class Worker:
         receiver would modify the set during iteration.
         """
         self._waiting: dict[TaskReceiver, None] = {}
+        self._cancelled: OrderedDict[tuple[int, int], None] = OrderedDict()
+        """The partitions and offsets of the tasks that were passed to :meth:`note_cancelled`."""
         self._is_closed = False
         self._is_stopped = False
         self._is_full = False
@@ -219,6 +225,20 @@ class Worker:
         self._give_back_surplus()
         self._fetcher.update()
 
+    def resume(self) -> None:
+        """Undo :meth:`stop`."""
+        self._is_stopped = False
+
+    def note_cancelled(self, task: Task) -> None:
+        """Remember that a task was released because its asyncio task was cancelled.
+
+        A cancellation is either the end of the program, which must cost no attempt, or a timeout around the
+        task, which must. If this worker asks for tasks again and gets the same one, it was not the end.
+        """
+        self._cancelled[task.partition, task.offset] = None
+        if len(self._cancelled) > _CANCELLED_MAX:  # other workers have received the oldest ones
+            self._cancelled.popitem(last=False)
+
     def _hand_out(self) -> None:
         if self._is_full:
             return
@@ -230,7 +250,13 @@ class Worker:
             tasks: list[Task] = []
             while ready and len(tasks) < count:
                 task = ready.popleft()
-                if not task.is_lost:
+                if task.is_lost:
+                    continue
+                if self._cancelled and (task.partition, task.offset) in self._cancelled:
+                    del self._cancelled[task.partition, task.offset]
+                    self._report([task])
+                    self._owner.count_cancellation(task)
+                else:
                     tasks.append(task)
             if tasks and self._needs_confirmation(tasks):
                 if self._unconfirmed_tasks:

@@ -14,7 +14,7 @@ import threading
 from collections.abc import Awaitable, Callable, Coroutine
 from concurrent.futures import Future
 from contextlib import suppress
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 from raftlog import Queue, Task
 from raftlog.api.extension import DELAY_MAX_S, WorkThreads
@@ -33,6 +33,7 @@ REDELIVERY_DELAY_S: Final = 2.0
 process.
 """
 
+T = TypeVar("T")
 Handler = Callable[..., Any]
 
 
@@ -42,14 +43,12 @@ class _ReplicaLoop:
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
         self._lock = threading.Lock()
-        self._running: set[Future[None]] = set()
+        self._running: set[Future[Any]] = set()
         self._is_closed = False
 
-    def submit(self, make: Callable[[], Coroutine[Any, Any, None]]) -> Future[None]:
+    def submit(self, make: Callable[[], Coroutine[Any, Any, T]]) -> Future[T]:
         with self._lock:
-            future = (
-                Future[None]() if self._is_closed else asyncio.run_coroutine_threadsafe(make(), self._loop)
-            )
+            future = Future[T]() if self._is_closed else asyncio.run_coroutine_threadsafe(make(), self._loop)
             self._running.add(future)
         future.add_done_callback(self._running.discard)
         if self._is_closed:

@@ -191,3 +191,20 @@ def render(task):
             each.terminate()
         assert [each.wait(PATIENCE_S) for each in workers] == [0, 0]
     deployments.check(tmp_path)
+
+
+@pytest.mark.slow
+def test_a_class_works_until_the_end_at_a_rate_in_celerys_notation(cluster, start, tmp_path: Path) -> None:
+    program = "class Model:\n  def __init__(self): print('loaded')\n  def __call__(self, task): return 'ok'\n"
+    (tmp_path / "models.py").write_text(program)
+    cluster.log.create_topic("batch")
+    with cluster.log.queue("batch") as queue:
+        ids = queue.put_many(["a", "b", "c"])
+        queue.put("later", delay="1h")
+        worker = start("models:Model --queue batch --until end --rate-limit 6000/m")
+        out, errors = worker.communicate()
+        assert (worker.returncode, out) == (0, "loaded\n"), errors
+        assert "up to 1 tasks at a time" in errors
+        assert "leaves 1 unfinished tasks" in errors
+        assert [queue.result(each, 0) for each in ids] == [b"ok"] * 3
+    assert cluster.log.describe_queue("batch").settings["rate_limit"] == 100

@@ -122,7 +122,7 @@ def test_an_exit_in_a_subtask_fails_only_its_task(log, topic, error):
 class StubQueue:
     is_stopped = False
 
-    def stop(self):
+    def _stop(self, *, is_final):
         self.is_stopped = True
 
 

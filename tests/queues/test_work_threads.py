@@ -7,6 +7,7 @@ import signal
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from unittest.mock import patch
 
 import pytest
 from waiting import PATIENCE_S, until
@@ -142,3 +143,85 @@ def test_stop_ends_iterations_and_take_on_other_threads(log: Log, topic: str) ->
         until("both threads wait", lambda: queue._worker and len(queue._worker._waiting) == 2)
         queue.stop()
         assert [each.result(PATIENCE_S) for each in waiting] == [[], []]
+
+
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+def test_a_handle_works_again_after_ctrl_c_but_not_after_sigterm(log: Log, topic: str, number: int) -> None:
+    before = signal.signal(signal.SIGINT, signal.default_int_handler)
+    try:
+        with log.queue(topic) as queue:
+            queue.put(b"first")
+            queue.work(lambda _: signal.pthread_kill(threading.main_thread().ident, number))
+            assert queue.is_stopped
+            queue.put(b"second")
+            queue.work(lambda _: None, until="end")
+            assert queue.size() == (number == signal.SIGTERM)
+    finally:
+        signal.signal(signal.SIGINT, before)
+
+
+@pytest.mark.slow
+def test_a_thread_that_outlives_its_call_takes_no_task_of_the_next_call(log: Log, topic: str) -> None:
+    began, go_on = threading.Event(), threading.Event()
+
+    def old(task):
+        began.set()
+        go_on.wait(PATIENCE_S)
+        return b"old"
+
+    with log.queue(topic) as queue, ThreadPoolExecutor() as pool:
+        ids = [queue.put(b"a")]
+        first = pool.submit(queue.work, old, 1)
+        assert began.wait(PATIENCE_S)
+        with patch("raftlog.queues.sync_work.REPLACED_STOP_S", 0.0):
+            log.stop_processors("workers", queue=topic)
+        assert first.result(PATIENCE_S) == 1
+        ids += queue.put_many([b"b"] * 50)
+        queue.work(lambda _: go_on.set() or b"new", until="end")
+        assert {queue.result(each, 0) for each in ids} == {b"new"}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("face", ["blocking", "aio"])
+@pytest.mark.parametrize("kind", ["plain", "async"])
+def test_a_class_is_constructed_once_and_gets_one_thread(
+    log: Log, topic: str, face: str, kind: str, caplog
+) -> None:
+    caplog.set_level("INFO", "raftlog.client")
+    loops = []
+
+    class Plain:
+        def __init__(self, name="model"):
+            loops.append(asyncio._get_running_loop())
+
+        def __call__(self, task):
+            return asyncio._get_running_loop() is loops[0]
+
+    class Async(Plain):
+        async def __call__(self, task):
+            return super().__call__(task)
+
+    async def work(model):
+        async with aio.Log(log.bootstrap) as own:
+            await own.queue(topic).work(model, until="end")
+
+    model = Plain if kind == "plain" else Async
+    with log.queue(topic) as queue:
+        ids = queue.put_many([b"a"] * 3)
+        queue.work(model, until="end") if face == "blocking" else asyncio.run(work(model))
+        assert [queue.result(each, 0) for each in ids] == [b"true"] * 3
+    assert len(loops) == 1
+    assert "up to 1 tasks at a time" in caplog.text
+
+
+def test_a_class_that_takes_the_task_is_still_called_for_each(log: Log, topic: str) -> None:
+    class Job:
+        def __init__(self, task):
+            task.done(b"constructed")
+
+        def __call__(self): ...
+
+    with log.queue(topic) as queue:
+        task_id = queue.put(b"a")
+        queue.work(Job, until="end")
+        assert queue.result(task_id, 0) == b"constructed"

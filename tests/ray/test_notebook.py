@@ -1,4 +1,4 @@
-"""Drives a real Jupyter kernel on Ray through the cycle of running, interrupting and editing a processor."""
+"""Drives a real Jupyter kernel on Ray through the cycle of running, interrupting and editing a worker."""
 
 from __future__ import annotations
 
@@ -149,3 +149,44 @@ def test_a_worker_with_only_bad_records_does_not_stop_a_pool_whose_function_work
         "log.process('mixed', None, 'parse', parse, workers=2, until='end').wait()"
     )
     assert shown.count("this run has written 7 dead letters") == 1, shown
+
+
+def test_each_task_has_the_result_of_the_worker_that_was_current(
+    log: raftlog.Log, notebook: Notebook
+) -> None:
+    log.create_topic("jobs")
+    queue = log.queue("jobs")
+    notebook.run("import threading\njobs = log.queue('jobs')")
+    define = "def label(task): return b'{} ' + task.{}\n".format
+    on_thread = "threading.Thread(target=jobs.work, args=[label], daemon=True).start()\n"
+    # The warning comes from the new thread, so let the cell last until that has finished a task.
+    one_task = "jobs.result(jobs.put('x'))\n"
+
+    def check(ids: list[str], version: str) -> None:
+        assert {queue.result(each, PATIENCE_S) for each in ids} == {f"{version} x".encode()}
+
+    # Run a cell, and interrupt it.
+    notebook.begin(define("first", "value") + "jobs.work(label)")
+    check(queue.put_many(["x"] * 20), "first")
+    notebook.manager.interrupt_kernel()
+    assert notebook.finish()[0] is None
+
+    # Make a typo, and correct it. The same handle works again each time.
+    ids = queue.put_many(["x"] * 20)
+    notebook.begin(define("second", "valeu") + "jobs.work(label, until='end')")
+    error, shown = notebook.finish()
+    assert "ProcessingFailed" in str(error), shown
+    assert "valeu" in shown
+    notebook.run(define("second", "value") + "jobs.work(label, until='end')")
+    assert queue.size() == 0
+    check(ids, "second")
+
+    # Run a cell twice that does not wait, edit it, and follow the advice of the warning.
+    for _ in range(2):
+        assert "other code" not in notebook.run(define("third", "value") + on_thread + one_task)
+    advice = "log.stop_processors('workers', queue='jobs')"
+    until_new = "while jobs.result(jobs.put('x')) != b'fourth x': pass"
+    assert advice in notebook.run(define("fourth", "value") + on_thread + until_new)
+    notebook.run(advice)
+    assert "other code" not in notebook.run(on_thread + one_task)
+    check(queue.put_many(["x"] * 40), "fourth")

@@ -5,7 +5,7 @@ postpone a record, and ``counted_retries`` computes the backoff after a failure.
 the exceptions of unreachable services, and ``patience`` limits how long a worker excuses failures.
 ``dead_letters`` builds the dead letter for a record that keeps failing, and ``retries`` names the topics
 through which dead letters are retried. ``work`` defines outputs, and the arguments and counters of a
-processor's workers.
+processor's workers. ``registry`` remembers which code is running in this process.
 
 In a deployed program, each processing loop looks up its topics (``topic_lookup``), and then waits until the
 deployment supervisor lets it run (``gate``). ``protocol`` defines the messages between the program and the

@@ -1,27 +1,13 @@
-"""Remembers the processors that this process has started, and warns if a group runs two versions of its code.
-
-In a notebook, each run of a cell starts another processor, and often drops the handle of the previous one.
-The two then share the group's records, so some results come from code that no longer exists in the notebook.
-"""
+"""Enters processors in the registry of running code (``raftlog.client.work.registry``)."""
 
 from __future__ import annotations
 
 import asyncio
-import gc
-import logging
-import os
-from collections import deque
-from collections.abc import Iterable, Sequence
-from dataclasses import is_dataclass
-from functools import partial
-from itertools import islice
-from types import CodeType, FunctionType, MethodType
-from typing import Any, Final, NamedTuple
-from weakref import WeakKeyDictionary
+from collections.abc import Sequence
+from typing import Final
 
+from raftlog.client.work.registry import register
 from raftlog.processing.pipelines.stages import PlannedStage
-
-log = logging.getLogger("raftlog.client")
 
 _CODE_SETTINGS: Final = (
     "value_deserializer",
@@ -30,22 +16,6 @@ _CODE_SETTINGS: Final = (
     "fn_constructor_args",
     "fn_constructor_kwargs",
 )
-_PARTS_MAX: Final = 2_000
-"""How many objects a fingerprint covers. A function may refer to a large model, or to itself."""
-
-
-class _Entry(NamedTuple):
-    """Describes one call of ``log.process``."""
-
-    key: tuple[int, str, str]
-    """The id of the process, which a forked child does not share, the id of the cluster, and the group."""
-    loop: asyncio.AbstractEventLoop | None
-    """The event loop of a processor of ``raftlog.aio``, or None for one of a blocking Log."""
-    fingerprint: list[object]
-
-
-_entries: WeakKeyDictionary[Any, _Entry] = WeakKeyDictionary()
-"""The entry for each handle. Running workers keep their handle alive."""
 
 
 def register_processor(
@@ -55,82 +25,5 @@ def register_processor(
     loop: asyncio.AbstractEventLoop | None = None,
 ) -> None:
     """Remember a processor that has just started, and warn if its group is still running with other code."""
-    group = stages[-1].work.group
     code = [(function, *(getattr(work.config, name) for name in _CODE_SETTINGS)) for work, function in stages]
-    new = _Entry((os.getpid(), cluster_id, group), loop, _fingerprint(code))
-    if others := [each for each in _running(new.key).values() if each.fingerprint != new.fingerprint]:
-        log.warning(
-            "group %s: this process is already running that group with other code, which will "
-            "keep processing a share of the records. Call `%slog.stop_processors(%r)`, which stops both, and "
-            "start the new one again",
-            *(group, "" if others[0].loop is None else "await ", group),
-        )
-    _entries[handle] = new
-
-
-def running_processors(
-    cluster_id: str, group: str, loop: asyncio.AbstractEventLoop | None = None
-) -> list[Any]:
-    """Return the handles of a group's processors that run on this event loop, or else on blocking Logs."""
-    return [
-        handle for handle, each in _running((os.getpid(), cluster_id, group)).items() if each.loop is loop
-    ]
-
-
-def _running(key: tuple[int, str, str]) -> dict[Any, _Entry]:
-    # Unlike iterating over the dictionary, keyrefs() is safe while another thread adds an entry.
-    handles = filter(None, (ref() for ref in _entries.keyrefs()))
-    found = {each: _entries[each] for each in handles if _entries[each].key == key and not each.done()}
-    # The task of a processor never ends if its event loop was closed without cancelling it.
-    return {handle: each for handle, each in found.items() if each.loop is None or not each.loop.is_closed()}
-
-
-def _fingerprint(roots: Iterable[object]) -> list[object]:
-    """Describe code, and the constants and other code that it refers to, as a list of plain values.
-
-    Running the same cell again creates new functions and classes, which get the same fingerprint.
-    """
-    found: list[object] = []
-    waiting = deque(roots)
-    while waiting and len(found) < _PARTS_MAX:
-        value = waiting.popleft()
-        if value is None or type(value) in (str, bytes, int, float, bool):
-            found.append(value)
-        else:
-            found.append(type(value).__name__)
-            waiting.extend(islice(_parts_of(value), _PARTS_MAX))
-    return found
-
-
-def _parts_of(value: object) -> Iterable[object]:
-    """Return the objects that determine what a value does.
-
-    Lists, sets and most instances have no parts here, because they change while the same code runs.
-    """
-    if isinstance(value, FunctionType):
-        # Ray sends a copy of these globals to its actors, so editing one of them changes the code.
-        scope = value.__globals__ if value.__module__ == "__main__" else {}
-        used = [scope[name] for name in _names_in(value.__code__) if name in scope]
-        captured = gc.get_referents(*value.__closure__ or ())
-        return value.__code__, value.__defaults__, value.__kwdefaults__, *captured, *used
-    if isinstance(value, CodeType):
-        return value.co_code, value.co_names, value.co_consts
-    if isinstance(value, partial | MethodType | staticmethod | classmethod):
-        return gc.get_referents(value)
-    if isinstance(value, type) and value.__module__.partition(".")[0] in ("raftlog", "builtins"):
-        # Users do not edit these classes. Their methods would fill the fingerprint, and hide the user's code.
-        return (value.__qualname__,)
-    if isinstance(value, type):
-        return *value.__bases__, *filter(callable, vars(value).values())
-    is_operator_part = type(value).__module__.startswith("raftlog.processing.")  # such as an aggregate
-    if callable(value) or is_dataclass(value) or is_operator_part:
-        return type(value), object.__getstate__(value)
-    if type(value) is dict:
-        return value.copy().items()  # another thread may be changing the original
-    return value if isinstance(value, tuple) else ()
-
-
-def _names_in(code: CodeType) -> list[str]:
-    """Return the names that a function uses, also in its comprehensions and inner functions."""
-    inner = [name for each in code.co_consts if isinstance(each, CodeType) for name in _names_in(each)]
-    return [*code.co_names, *inner]
+    register(handle, cluster_id, stages[-1].work.group, None, code, loop)

@@ -16,9 +16,9 @@ import pytest
 
 import raftlog
 from raftlog import agg, windows
+from raftlog.client.work.registry import _fingerprint
 from raftlog.errors import ProcessingFailed, RequestTimeout
 from raftlog.processing.workers import outcome
-from raftlog.processing.workers.registry import _fingerprint
 from raftlog.testing import LocalCluster
 from tests.client.transaction_kit import OTHER, TOPIC
 from tests.processing.workers.process_loop_kit import GROUP, ProcessWorld, upper

@@ -1,0 +1,89 @@
+"""Decides when ``queue.work(until="end")`` returns.
+
+The call waits for the tasks that were due when it began, whichever worker gets them. It cannot wait for the
+queue to be empty, because tasks may keep arriving, or be due next week. Instead, it browses the unfinished
+tasks that precede the end of each partition, and polls their states one after another.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from contextlib import aclosing, suppress
+from typing import Final
+
+from raftlog.client.cluster.outages import inherits_deadline, no_deadline
+from raftlog.client.consumer.offsets import OffsetFinder
+from raftlog.errors import Closed, RaftlogError
+from raftlog.net.rpc import OFFSET_LATEST
+from raftlog.queues.browsing import QueuePartition
+from raftlog.queues.context import QueueContext
+from raftlog.queues.core import QueueCore
+from raftlog.queues.running import RunningTasks
+from raftlog.record.task_records import due_ms
+
+log = logging.getLogger("raftlog.client")
+
+_POLL_S: Final = 0.1
+
+
+async def wait_for_end(core: QueueCore, running: RunningTasks) -> bool:
+    """Wait until the tasks that are due now have ended, and return True. Return False if the worker stops.
+
+    Raises:
+        ProcessingFailed: the function has never worked, or its service is down.
+    """
+    waiting = core.context.cluster.spawn(_wait_for_due_tasks(core))
+    try:
+        while not (waiting.done() or running.is_stopped()):
+            running.judge.raise_if_stalled(running.longest_running_s)
+            await asyncio.wait([waiting], timeout=_POLL_S)
+        if waiting.done() and not waiting.cancelled():
+            with suppress(Closed):
+                waiting.result()
+                return True
+        return False
+    finally:
+        waiting.cancel()
+
+
+async def _wait_for_due_tasks(core: QueueCore) -> None:
+    context, began_ms = core.context, core.context.now_ms()
+    with no_deadline():
+        await core.worker()  # creates the queue, and adopts its stored order
+        views = list((await context.open()).partitions)
+        find = inherits_deadline(OffsetFinder(context.cluster).find)
+        ends = await asyncio.gather(*(find(each, OFFSET_LATEST) for each in views))
+        for view, end in zip(views, ends, strict=True):
+            await _wait_in(
+                context, QueuePartition(context.cluster, view, context.config.group), end, began_ms
+            )
+
+
+@inherits_deadline
+async def _wait_in(context: QueueContext, partition: QueuePartition, end: int, began_ms: int) -> None:
+    """Wait for the tasks of one partition that precede the offset ``end``, and were due at ``began_ms``."""
+    held_up_keys: set[bytes] = set()
+    async with aclosing(partition.pages(0, end)) as pages:
+        async for page in pages:
+            due = []
+            for record, _ in page.unfinished:
+                # The header has the delay of ``put``. A task that only waits for its retry counts as due.
+                if due_ms(record.headers) <= began_ms and record.key not in held_up_keys:
+                    due.append(record)
+                elif context.config.order == "key" and record.key is not None:
+                    held_up_keys.add(record.key)
+            # Tasks end roughly in order, so asking only for the last one keeps the polls small.
+            while due := [record for record, _ in await partition.unfinished(due)]:
+                while await partition.unfinished(due[-1:]):  # noqa: ASYNC110  the leader sends no event
+                    await asyncio.sleep(_POLL_S)
+
+
+async def log_what_is_left(core: QueueCore) -> None:
+    """Log how many tasks the worker leaves unfinished."""
+    with suppress(RaftlogError):  # the work is done, even if the brokers cannot count the rest
+        left = await core.lookup.size()
+        level = logging.WARNING if left else logging.INFO
+        log.log(
+            level, "queue %s: the worker has ended, and leaves %d unfinished tasks", core.context.topic, left
+        )
