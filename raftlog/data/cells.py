@@ -104,16 +104,16 @@ class CellEncoder:
 
     def _alike(self, cells: list[Any], given: pa.DataType) -> list[msgspec.Raw]:
         """Encode cells for which :func:`_kind_of` is equal."""
-        first, kind = cells[0], type(cells[0])
-        if first is None or kind in (bool, int):
+        first, kind, items = cells[0], type(cells[0]), _item_type(cells[0])
+        if first is None or kind in (bool, int) or items in (bool, int) or (kind is time and first.tzinfo):
             return [_raw(cell) for cell in cells]
         if isinstance(first, Mapping):
             return self._objects(cells, given)
-        if kind in _ARROW_SCALARS or _is_arrow_array_or_number(first) or _is_float_list(first):
+        if kind in _ARROW_SCALARS or items in (float, str) or _is_arrow_array_or_number(first):
             return self._arrow(pa.array(cells), given)
         if isinstance(first, list | tuple):
-            items = iter(self._cells([each for cell in cells for each in cell], type_at(given, (None,))))
-            return [_raw(list(islice(items, len(cell)))) for cell in cells]
+            texts = iter(self._cells([each for cell in cells for each in cell], type_at(given, (None,))))
+            return [_raw(list(islice(texts, len(cell)))) for cell in cells]
         return self._cells([_simpler(cell) for cell in cells], given)
 
     def _objects(self, cells: list[Mapping[Any, Any]], given: pa.DataType) -> list[msgspec.Raw]:
@@ -153,11 +153,13 @@ def _kind_of(cell: Any) -> Hashable:
         return type(cell), cell.dtype, cell.ndim
     if isinstance(cell, datetime | time):
         return type(cell), cell.tzinfo is None
-    return type(cell), _is_float_list(cell)
+    return type(cell), _item_type(cell)
 
 
-def _is_float_list(cell: Any) -> bool:
-    return type(cell) is list and set(map(type, cell)) == {float}
+def _item_type(cell: Any) -> type | None:
+    """Return the type of a list's items if they all have the same, as in a vector, and otherwise None."""
+    kinds = set(map(type, cell)) if type(cell) is list else set()
+    return kinds.pop() if len(kinds) == 1 else None
 
 
 def _is_arrow_array_or_number(cell: Any) -> bool:
@@ -175,10 +177,8 @@ def _as_numpy(tensor: Any) -> Any:
         return tensor
     try:
         return np.asarray(tensor)
-    except (
-        TypeError,
-        RuntimeError,
-    ):  # The tensor is on a GPU, has a gradient, or has a type that NumPy lacks.
+    except (TypeError, RuntimeError):
+        # The tensor is on a GPU, has a gradient, or has a type that NumPy lacks.
         return json_values.to_plain(tensor)
 
 
