@@ -35,6 +35,7 @@ from raftlog.storage import system_calls
 from raftlog.storage.background_process import run_in_process
 from raftlog.storage.disk import Disk, DiskFile, Write
 from raftlog.storage.disk_watchdog import HUNG_READ, DiskWatchdog
+from raftlog.storage.removal import FileRemover
 from raftlog.storage.volatile_note import VolatileNote
 from raftlog.telemetry.counters import Latency
 from raftlog.util.buffers import uninitialized_buffer
@@ -204,6 +205,7 @@ class RealDisk:
         self._read_pool = ThreadPoolExecutor(_POOL_THREADS, thread_name_prefix="raftlog-read")
         self._idle_readers = asyncio.Semaphore(_POOL_THREADS)
         self.watchdog: Final = DiskWatchdog()
+        self._remover = FileRemover()
         self._lock_fd = -1
         self._closed = False
         self.boot_id: Final = _boot_id()
@@ -248,9 +250,6 @@ class RealDisk:
             self._idle_readers.release()
 
         return await self.watchdog.retry_shortages(attempt)
-
-    def _is_closed(self) -> bool:
-        return self._closed
 
     async def open(self, path: str, *, create: bool = False, allocate: int = 0) -> DiskFile:
         # Opening an existing file reads its inode, which can hang on a failing disk. Run the call through
@@ -381,10 +380,10 @@ class RealDisk:
         return await self._run(system_calls.exists, self.root, path)
 
     async def remove(self, path: str) -> None:
-        await self._run(system_calls.remove, self.root, path, self._is_closed)
+        await self._run(system_calls.remove, self.root, path, self._remover)
 
     async def remove_tree(self, folder: str) -> None:
-        await self._run(system_calls.remove_tree, self.root, folder, self._is_closed)
+        await self._run(system_calls.remove_tree, self.root, folder, self._remover)
 
     async def rename(self, old: str, new: str) -> None:
         await self._run(system_calls.rename, self.root, old, new)
@@ -432,6 +431,7 @@ class RealDisk:
             await self._run(self._writer.join)
         for pool in (self._sync_pool, self._pool):
             await asyncio.get_running_loop().run_in_executor(None, pool.shutdown)
+        await asyncio.get_running_loop().run_in_executor(None, self._remover.close)
         # If the watchdog reports a problem, a read may be hanging, so do not wait for the reader threads to
         # exit. A read cannot modify any file, and waiting for it would keep the data directory locked.
         stop_reading = partial(self._read_pool.shutdown, wait=not self.watchdog.problem)

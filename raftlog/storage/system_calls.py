@@ -13,7 +13,7 @@ import fcntl
 import mmap
 import os
 import shutil
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from functools import partial
 from pathlib import Path
@@ -22,7 +22,7 @@ from typing import Final
 from raftlog.errors import DataDirLocked, RaftlogError, StorageFailed, StorageFull
 from raftlog.record.frame import Buffer
 from raftlog.storage.disk import Write
-from raftlog.storage.removal import remove_file
+from raftlog.storage.removal import FileRemover
 from raftlog.storage.unreadable import PAGE_BYTES, UnreadablePage, is_unreadable, read_with_filler
 from raftlog.util import portable_calls
 
@@ -349,22 +349,22 @@ def list_names(folder: Path) -> list[str]:
         return []
 
 
-def remove(root: Path, path: str, is_urgent: Callable[[], bool]) -> None:
+def remove(root: Path, path: str, remover: FileRemover) -> None:
     full = root / path
     with _storage_errors(path), contextlib.suppress(FileNotFoundError):
         with contextlib.suppress(FileNotFoundError):
-            remove_file(full, is_urgent)
+            remover.remove(full)
         # Sync even if the file was already gone, because an earlier sync may have failed.
         _sync_folder(full.parent)
 
 
-def remove_tree(root: Path, folder: str, is_urgent: Callable[[], bool]) -> None:
+def remove_tree(root: Path, folder: str, remover: FileRemover) -> None:
     full = root / folder
     with _storage_errors(folder), contextlib.suppress(FileNotFoundError):
         for parent, _, names in os.walk(full):
             for name in names:
                 with contextlib.suppress(FileNotFoundError):
-                    remove_file(Path(parent, name), is_urgent)
+                    remover.remove(Path(parent, name))
         with contextlib.suppress(FileNotFoundError):
             shutil.rmtree(full)
         _sync_folder(full.parent)

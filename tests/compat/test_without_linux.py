@@ -16,7 +16,7 @@ LIFE = """
 import os, resource, sys
 from pathlib import Path
 from for_0_1_0 import main, values
-from raftlog.storage.removal import STEP_BYTES, remove_file
+from raftlog.storage.removal import STEP_BYTES, FileRemover
 from raftlog.telemetry.process_memory import resident_bytes
 from raftlog.testing import LocalCluster
 
@@ -43,7 +43,9 @@ assert len(values(log, "large")) == 6
 log.delete_topic("large")
 cluster.stop()
 (data / "large").write_bytes(bytes(2 * STEP_BYTES))
-remove_file(data / "large", lambda: False)
+remover = FileRemover()
+remover.remove(data / "large")
+remover.close()
 """
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform != "linux", reason="it is taken from Linux")]
