@@ -103,7 +103,7 @@ class LossReports:
                 new.append((KnownLoss(spec.topic_id, spec.partition, REPORTED, start, end), report))
         if isinstance(replica, PartitionReplica):
             aborts = _find_aborts(replica, Runs([*lost, *reported]))
-            new += [each for each in aborts if each[0] not in known]
+            new += [each for each in aborts if each[0] not in known and each[0].end > replica.first_offset]
         if new and self._host.feature_level >= CONSENTS_LEVEL:
             # A loss that was reported before the upgrade gets no second report.
             added = tuple((loss, "" if loss in self._reported_before_upgrade else text) for loss, text in new)
@@ -144,7 +144,10 @@ class LossReports:
             # it.
             return [loss] if isinstance(replica, PartitionReplica) and replica.is_leaving_gap else []
         if loss.end <= _first_offset(replica):
-            return []
+            # A replica that cannot start does not know that the records are deleted, so it needs the consent
+            # for as long as the leader's log has the damaged entries too.
+            skipped = Runs(part.span(replica.log.spec) for part in replica.log.missing)
+            return [loss] if loss.kind == ACCEPTED and skipped.overlaps(loss.start, loss.end) else []
         if loss.kind == ABORTED:
             return [loss]
         remains = Runs([(loss.start, loss.end)])

@@ -34,7 +34,7 @@ class LossGuard:
         self.blocked: BlockedRanges | None = None
         self._partition = partition
         self._next_check_ms = 0
-        self._known_at_last_check: tuple[KnownLoss, ...] = ()
+        self._given_up_at_last_check: tuple[tuple[KnownLoss, ...], int] = (), 0
 
     @asynccontextmanager
     async def converting(self, segments: Sequence[Segment]) -> AsyncIterator[None]:
@@ -87,12 +87,15 @@ class LossGuard:
 
     @property
     def is_backing_off(self) -> bool:
-        """True shortly after a conversion was postponed, unless a user has accepted a loss since. Each check
-        reads whole files, which is too costly to repeat every few seconds.
+        """True shortly after a conversion was postponed, unless records were given up or deleted since. Each
+        check reads whole files, which is too costly to repeat every few seconds.
         """
-        partition = self._partition
-        is_recent = partition.host.now_ms() < self._next_check_ms
-        return is_recent and partition.known_losses == self._known_at_last_check
+        is_recent = self._partition.host.now_ms() < self._next_check_ms
+        return is_recent and self._given_up == self._given_up_at_last_check
+
+    @property
+    def _given_up(self) -> tuple[tuple[KnownLoss, ...], int]:
+        return self._partition.known_losses, self._partition.machine.log_start
 
     def postpone(self, error: RaftlogError) -> None:
         """Record why damaged records cannot be given up now."""
@@ -105,7 +108,7 @@ class LossGuard:
             self.blocked.note(error)
             delay_ms = _RECHECK_UNPROVEN_MS if is_unproven else _RECHECK_MS
             self._next_check_ms = self._partition.host.now_ms() + delay_ms
-            self._known_at_last_check = self._partition.known_losses
+            self._given_up_at_last_check = self._given_up
 
     def reset(self) -> None:
         """Forget the last fault, because it has passed or its records have been given up."""

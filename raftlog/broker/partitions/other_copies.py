@@ -5,6 +5,8 @@ copies are known to be corrupt, or else a user has accepted the loss of exactly 
 disk merely cannot read may be intact, and so may the unproven records between two corrupt places
 (:mod:`raftlog.storage.repair.missing_records`).
 
+Records below the partition's log start offset count as given up, because no reader can get them any more.
+
 Until then, the checks in this module raise Busy, with the blocked ranges in the error's details.
 """
 
@@ -27,10 +29,20 @@ def accepted_ranges(image: MetadataState, spec: ReplicaSpec) -> Runs:
     return ranges_of(image.known_losses_of(spec.topic_id, spec.partition), ACCEPTED)
 
 
+def _not_deleted(
+    host: PartitionHost, spec: ReplicaSpec, ranges: Iterable[tuple[int, int]]
+) -> list[tuple[int, int]]:
+    """Return the parts of these ranges that lie at or above the log start offset."""
+    first = host.log_start_of(spec.replica_id)
+    return [(max(start, first), end) for start, end in ranges if end > first]
+
+
 def check_accepted(host: PartitionHost, spec: ReplicaSpec, unreadable: Sequence[tuple[int, int]]) -> None:
     """Raise Busy, unless a user has accepted the loss of all these ranges, which no disk can read."""
     accepted = accepted_ranges(host.image, spec)
-    if blocked := [each for each in Runs(unreadable) if not covers(accepted, *each)]:
+    if blocked := [
+        each for each in Runs(_not_deleted(host, spec, unreadable)) if not covers(accepted, *each)
+    ]:
         place = name_ranges(blocked, is_internal=spec.internal)
         raise Busy(f"it needs the records at {place}, but {WAITS_FOR_DISK}", blocked=blocked, brokers=())
 
@@ -38,7 +50,7 @@ def check_accepted(host: PartitionHost, spec: ReplicaSpec, unreadable: Sequence[
 def check_unproven(host: PartitionHost, spec: ReplicaSpec, unproven: Sequence[tuple[int, int]]) -> None:
     """Raise Busy, unless a user has accepted the loss of all these ranges, which have unproven records."""
     given_up = accepted_ranges(host.image, spec)
-    if blocked := [each for each in unproven if not covers(given_up, *each)]:
+    if blocked := [each for each in _not_deleted(host, spec, unproven) if not covers(given_up, *each)]:
         message = f"the damage at {name_ranges(blocked)} surrounds records that may be intact"
         raise Busy(message, blocked=blocked, brokers=(), is_unproven=True)
 
@@ -51,7 +63,7 @@ def check_responded(
     silent: Collection[int],
 ) -> None:
     """Raise Busy if one of the ``silent`` replicas, which have not responded, may have the damaged ranges."""
-    hosts = topic.partitions[spec.partition].hosts
+    hosts, damaged = topic.partitions[spec.partition].hosts, _not_deleted(host, spec, damaged)
     awaited = sorted(
         {hosts[each] for each in silent if not _is_written_off(host, topic, spec, each, damaged)}
     )

@@ -12,6 +12,8 @@ from __future__ import annotations
 import asyncio
 from typing import Any, Final
 
+from msgspec.structs import replace
+
 from raftlog.broker.broker import Broker
 from raftlog.broker.coordinators.transaction_replica import TransactionReplica
 from raftlog.broker.partitions.other_copies import accepted_ranges
@@ -23,7 +25,9 @@ from raftlog.net.rpc import AMNESIAC, BrokerRow, ReplicaRow
 from raftlog.raft.progress import Progress, ProgressState
 from raftlog.raft.quorum import voter_ids
 from raftlog.raft.types import Role
+from raftlog.record.consents import BlockedRange
 from raftlog.record.gap import offsets_between
+from raftlog.record.runs import Runs
 from raftlog.state.image import Broker as RegisteredBroker
 from raftlog.storage.config import ReplicaSpec
 from raftlog.util.visible import redact_address
@@ -115,6 +119,10 @@ def replica_row(broker: Broker, replica: Replica[Any]) -> ReplicaRow:
         if replica.staged is not None:
             repair_note, archive_faults = repair_note or guard.note, sorted(replica.archive_faults)
             blocked += guard.blocked.describe() if guard.blocked else ()
+            blocked += _unproven_ranges(replica)
+        # A repair notices only at its next attempt that records were deleted.
+        first = replica.machine.log_start
+        blocked = [replace(each, start=max(each.start, first)) for each in blocked if each.end > first]
         if offsets := replica.held_back.offsets:
             held_back = offsets_between(offsets.start, offsets.stop)
             held_back_ms = replica.held_back.duration_ms(replica.leader_time_ms())
@@ -181,6 +189,14 @@ def replica_row(broker: Broker, replica: Replica[Any]) -> ReplicaRow:
         held_back=held_back,
         held_back_ms=held_back_ms,
     )
+
+
+def _unproven_ranges(replica: PartitionReplica) -> list[BlockedRange]:
+    """Return the skipped ranges that have records which may be intact."""
+    log = replica.log
+    unproven = Runs(each for part in log.missing for each in log.segment_of(part.base_index).unproven)
+    skipped = [each for each in log.missing_ranges() if unproven.overlaps(*each)]
+    return [BlockedRange(*each, brokers=(), age_s=0, is_unproven=True) for each in skipped]
 
 
 def _drained_brokers(broker: Broker) -> list[int]:

@@ -275,7 +275,7 @@ class DamageRegistry:
         with suppress(FileNotFoundError):
             await self._disk.drop_cache(segment.path)
         scan = await scan_running_segment(self._disk, segment)
-        found = scan.segment
+        found, segment.unproven = scan.segment, scan.unproven
         is_known = all(
             any(
                 old.first_index <= new.first_index <= new.last_index <= old.last_index
@@ -356,6 +356,7 @@ class DamageRegistry:
         for segment in [each for each in log.segments if each.base_index == base_index]:
             scan = await scan_running_segment(self._disk, segment)
             scan.check(on_unreadable)
+            segment.unproven = scan.unproven
             await self._apply_scan(log, segment, scan.segment)
         self._segments.get(replica_id, {}).pop(base_index, None)
         return True

@@ -14,7 +14,7 @@ the frames in memory, is therefore ahead of ``end_position``, which counts those
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
@@ -192,6 +192,7 @@ class Segment:
         "spec",
         "terms",
         "totals",
+        "unproven",
     )
 
     def __init__(
@@ -240,6 +241,8 @@ class Segment:
         self.markers = 0
         self.terms: list[tuple[int, int]] = []
         self.confs: list[tuple[int, ConfState]] = []
+        self.unproven: Sequence[tuple[int, int]] = ()
+        """The (start, end) of the missing ranges in which the latest scan has found unproven records."""
         self.missing: tuple[MissingRecords, ...] = ()
         """The ranges of entries in this segment that no replica has any more, in order. Each range has an
         item in the sparse index.

@@ -15,43 +15,22 @@ from tests.broker.archiving.cut_maker_kit import Cutting
 from tests.broker.host_kit import TOPIC, Host
 from tests.broker.hosting.lost_everywhere_kit import accept, enable_setting
 from tests.broker.hosting.only_replica_kit import read_all
-from tests.broker.hosting.passing_read_errors_kit import flush
 from tests.broker.hosting.replica_repair_kit import restart
+from tests.broker.hosting.unproven_records_kit import RECORDS, count_copies, fill, restart_with_damage
 from tests.broker.hosting.unreadable_disks_kit import problems, scrub
 
-RECORDS = 40
 
-
-def fill(host: Host, count: int = RECORDS, size: int = 1000) -> Host:
-    """Write records to the newest segment, which has no index file yet."""
-    host.loop.lift_limits()
-    host.loop.on_step = None  # The invariants do not allow for lost entries.
-    host.produce(count, size=size)
-    host.wait(host.is_equal)
-    flush(host)
-    return host
-
-
-def restart_with_damage(host: Host, *offsets: int) -> None:
-    """Erase each of these records on every disk, together with the header of the next one."""
-    paths = {each: host.replica(each).log.segments[-1].path for each in host.cluster.brokers}
-    for broker_id, path in paths.items():
-        host.cluster.kill_broker(broker_id)
-        disk = host.cluster.disks[broker_id]
-        for offset in offsets:
-            start, end = (disk.content(path).index(b"%d:xxxx" % each) for each in (offset, offset + 1))
-            disk.overwrite(path, start, bytes(end - start))
-    host.cluster.start_all()
-    host.wait(lambda: host.leader_id is not None)
-
-
-def count_copies(host: Host, offset: int) -> int:
-    return sum(
-        b"%d:xxxx" % offset in disk.content(path)
-        for disk in host.cluster.disks.values()
-        for path in disk.paths()
-        if path.endswith(".seg")
-    )
+@pytest.mark.quick_cases("1")
+@pytest.mark.parametrize("brokers", [1, 3])
+def test_health_says_at_once_that_unproven_records_may_be_intact(brokers: int) -> None:
+    with closing(fill(Host(7, brokers, internal_partitions=1))) as host:
+        restart_with_damage(host, 10, 30)
+        for _ in range(2):
+            host.loop.run_for(5.0)
+            (report,) = problems(host).values()
+            assert "offsets 10 to 31 surrounds records that may be intact" in report
+            assert "copy the file" in report
+            restart_with_damage(host)
 
 
 def test_unproven_records_are_deleted_only_with_consent() -> None:
