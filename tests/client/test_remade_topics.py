@@ -135,6 +135,29 @@ def test_a_transaction_that_has_written_to_a_deleted_topic_fails() -> None:
         assert world.read(OTHER) == []
 
 
+@pytest.mark.parametrize("who", ["the program itself", "another one"])
+@pytest.mark.parametrize("is_once", [False, True])
+def test_a_commit_fails_if_a_topic_was_deleted_after_its_last_write(who: str, is_once: bool) -> None:
+    with TransactionWorld() as world:
+
+        async def work() -> None:
+            async with world.log() as log, log.producer(transactional_id="t") as producer:
+
+                async def transfer(*, is_disturbed: bool) -> None:
+                    async with log.once("transfer") if is_once else producer.transaction() as txn:
+                        await (await txn.send(TOPIC, b"debit", partition=0))
+                        await (await txn.send(OTHER, b"credit"))
+                        if is_disturbed:
+                            await (replace(log) if who == "the program itself" else replace_elsewhere(world))
+
+                with pytest.raises(TransactionAborted, match="was deleted"):
+                    await transfer(is_disturbed=True)
+                await transfer(is_disturbed=False)
+
+        world.run(work())
+        assert (world.read(), world.read(OTHER)) == ([b"debit"], [b"credit"])
+
+
 @pytest.mark.slow_cases("g")
 @pytest.mark.parametrize("group", [None, "g"])
 def test_consumer_abandons_a_leader_that_missed_the_deletion(group: str | None) -> None:

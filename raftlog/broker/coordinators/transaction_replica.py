@@ -48,6 +48,7 @@ from raftlog.errors import (
     NeedsUpgrade,
     RaftlogError,
     StaleCoordinator,
+    TransactionAborted,
     UnknownReplica,
 )
 from raftlog.net.rpc import Empty
@@ -359,6 +360,10 @@ class TransactionReplica(CoordinatorReplica[TransactionsState]):
             now_ms: int,
             new_producer_id: int | None,
         ) -> Decision:
+            known = staged.transactions.get(name)
+            # The retry of a commit that has succeeded must succeed too, whatever was deleted since.
+            if commit and known is not None and (known.identity, known.phase) == (identity, Phase.ONGOING):
+                self._check_topics_exist(known, request.partitions)
             return coordinator.end(
                 staged,
                 now_ms,
@@ -372,6 +377,19 @@ class TransactionReplica(CoordinatorReplica[TransactionsState]):
             )
 
         self._decide(name, decide, done)
+
+    def _check_topics_exist(self, transaction: Transaction, written: Sequence[Target]) -> None:
+        """Raise TransactionAborted if some of the transaction's records were deleted with their topic."""
+        if written:
+            self.host.deleted_topics.check_current()
+        image = self.host.metadata.image
+        if any(image.topic_by_id(topic_id) is None for topic_id, _ in written):
+            if image.applied_index < transaction.topics_version:
+                raise Busy("this broker does not know all topics of the transaction yet; try again")
+            raise TransactionAborted(
+                f"{transaction.transactional_id!r}: its transaction cannot commit, because a topic that it "
+                "has written to was deleted, and those records are lost"
+            )
 
     def _waits_for_archive(self, name: str) -> bool:
         """Return True if the commit of transactional id ``name`` must reach the archive before it is

@@ -115,9 +115,10 @@ class BlockingMethods(ABC):
 
         - A producer sends its unacknowledged records there, in order. They fail with UnknownTopic if the
           topic is missing or has another number of partitions. An open transaction can still commit, unless
-          it had already written to the old topic.
+          it had already written to the old topic. A Kafka client's transaction commits even then.
         - A consumer starts where ``auto_offset_reset`` says, and raises UnknownTopic until the topic exists.
           No old offset is committed for the new topic, except by Kafka clients of the classic group protocol.
+          A consumer of librdkafka may stall without an error, as on Kafka, so restart it.
         - ``log.table`` keeps the old rows until it has loaded the new topic. Once it has found no topic, it
           raises UnknownTopic for good.
         - A queue or a share group starts empty. For an old task, ``task.is_lost`` is true, finishing has no

@@ -567,7 +567,7 @@ class Sender:
             queue.waiting = True
             orphans[queue] = None
             return
-        if self._transactional and self._has_acknowledged(queue):
+        if self._transactional and self.has_acknowledged(queue.view):
             self._fail_queue(queue, TransactionAborted(f"topic {topic!r} was deleted during the transaction"))
             return
         try:
@@ -591,9 +591,9 @@ class Sender:
         self._by_view[successor.view] = successor
         self._advance(successor)
 
-    def _has_acknowledged(self, queue: PartitionQueue) -> bool:
+    def has_acknowledged(self, partition: PartitionView) -> bool:
         """Return whether any partition of the same topic has acknowledged a batch in this transaction."""
-        topic_id = queue.view.topic_id
+        topic_id = partition.topic_id
         return any(
             each.window.has_acknowledged for view, each in self._by_view.items() if view.topic_id == topic_id
         )

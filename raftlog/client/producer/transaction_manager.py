@@ -695,6 +695,8 @@ class TransactionManager:
                 await wait_until(partial(when_all_done, batches), None)
             while self._staging:
                 await asyncio.wait(self._staging)
+            if not doubtful:
+                self._check_deleted_topics()
             if self.state is not State.COMMITTING:
                 raise self._refusal()
             if self._begun:
@@ -707,6 +709,17 @@ class TransactionManager:
             self.ending = None
             ending.set_result(None)
         self._finish(State.READY)
+
+    def _check_deleted_topics(self) -> None:
+        """Fail the transaction if a topic that has acknowledged its records is known to be deleted.
+
+        The coordinator checks for the deletions that this client does not know of.
+        """
+        for view in [each for each in self._written if each.deleted]:
+            if self._sender.has_acknowledged(view):
+                self.failed(TransactionAborted(f"topic {view.topic!r} was deleted during the transaction"))
+            else:
+                del self._written[view]  # Its batches have moved to the recreated topic.
 
     def _commit_failed(self, error: BaseException, sent: bool, doubtful: bool) -> None:
         """Update the state after a commit that was rejected, was cancelled or got no response."""
