@@ -114,9 +114,10 @@ class ConsumerSettings(TypedDict, Generic[ValueT], total=False):
       raises OffsetOutOfRange. A group that starts at the latest record commits that offset, and reads
       partitions that are added later from their beginning.
     - auto_commit = ...: Commit offsets automatically after processing, which gives at-least-once semantics.
-      Records count as processed when the program polls for the next ones or closes the consumer. Offsets are
-      committed every few seconds, and before a partition is revoked. Without this setting, only ``commit()``
-      commits them. If nothing else determines the value, it is False.
+      Records count as processed when the program polls for the next ones or closes the consumer, unless an
+      exception has interrupted it. Offsets are committed every few seconds, and before a partition is
+      revoked. Without this setting, only ``commit()`` commits them. If nothing else determines the value, it
+      is False.
     - enable_auto_commit = ...: Deprecated, because it does not mean what Kafka's ``enable.auto.commit``
       means. Makes ``poll`` commit the offsets of its records before it returns them, so a crash can skip
       records. Use ``auto_commit`` for Kafka's behaviour, or ``semantics="at-most-once"`` for this one. If

@@ -236,8 +236,9 @@ async def resolve(
         for view, stop, high, last in zip(views, stops, ends, lasts, strict=True)
         if high == last and (stop == "latest" or isinstance(stop, datetime))
     ]
-    if read_ends is not None and (later := await read_ends.wait_for_committed(open_ended)):
-        lasts = [later.get(view, last) for view, last in zip(views, lasts, strict=True)]
+    later = {} if read_ends is None else await read_ends.wait_for_committed(open_ended)
+    if (moved := [later.get(view, last) for view, last in zip(views, lasts, strict=True)]) != lasts:
+        lasts = moved
         ends = await _find_offsets(finder, views, stops, firsts, lasts)
     starts = await _find_offsets(finder, views, begins, firsts, lasts)
     spans = []

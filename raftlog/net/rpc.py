@@ -766,6 +766,19 @@ LEAVE_EPOCH: Final = -1
 NO_MEMBER: Final = ""
 
 
+class SilentOwner(Struct, frozen=True):
+    """A member that owns partitions of another member's topics, and has not shown that it is alive."""
+
+    member_id: str
+    client_id: str
+    host: str
+    session_timeout_ms: int
+    partitions: dict[str, tuple[int, ...]]
+    """The partitions of those topics that the member has, or is about to get, by topic name."""
+    is_away: bool
+    """True for a static member that has left, and keeps its partitions for the case that it returns."""
+
+
 class GroupHeartbeatResponse(Struct, frozen=True):
     member_epoch: int
     """The epoch that the member must use in offset commits from now on. LEAVE_EPOCH confirms that the member
@@ -785,6 +798,10 @@ class GroupHeartbeatResponse(Struct, frozen=True):
     The member then has all the partitions intended for it, and neither it nor another member still has to
     release any. An empty assignment is complete only once the partitions' owners have shown that they are
     alive. The default is True, because older coordinators do not send the field.
+    """
+    silent_owners: tuple[SilentOwner, ...] = ()
+    """The owners that have not answered the request's ``roll_call``, beginning with those that are not away.
+    A long list is truncated. Coordinators up to release 1.6 report none.
     """
 
 
@@ -815,6 +832,10 @@ class GroupHeartbeatRequest(Request[GroupHeartbeatResponse], frozen=True):
     """The partition assignor. The group uses the assignor of its newest member."""
     wait_ms: int = 0
     """How long the coordinator may wait for a change before it responds."""
+    roll_call: int = 0
+    """The number of the member's latest bounded read, or 0. When the number rises, the coordinator begins to
+    wait for a new heartbeat from every other owner of the member's topics.
+    """
 
     api = 40
     response = GroupHeartbeatResponse

@@ -10,6 +10,7 @@ from typing import Final
 
 from raftlog.client.admin.losses import store_loss
 from raftlog.client.consumer.aio_consumer import Consumer
+from raftlog.client.consumer.bounded_read import BoundedRead
 from raftlog.client.consumer.missed_tombstones import MissedTombstones
 from raftlog.client.work.work import Work
 from raftlog.errors import RaftlogError
@@ -53,6 +54,7 @@ class GroupReader:
         self._skipped_to: dict[TopicPartition, int] = {}
         """Where the last skip in each partition ended. A batch that is tried again skips the same offsets."""
         self._skipped_to_store = 0
+        self._read = BoundedRead(consumer._core) if work.until_end else None
         consumer._core.in_group.member.after_joining = calls.after_joining
         consumer._core.on_skipped = self._count_skipped
         consumer._core.on_missed_tombstones = self.skip_tombstones
@@ -108,6 +110,10 @@ class GroupReader:
                 records = core.take(room)
             core.assignment.undo = None  # the records are handed over, so they must not be put back
         return records
+
+    def may_end(self, *, has_read_share: bool) -> bool:
+        """Return whether a run with ``until="end"`` is over. See :meth:`BoundedRead.may_end`."""
+        return self._read is not None and self._read.may_end(has_read_share=has_read_share)
 
     def _warn_if_unused(self) -> None:
         """Warn once if the group has no partition for this worker, which may not belong to a pool."""

@@ -261,7 +261,7 @@ class CompactedTopic:
         ends = await consumer.assignment.end_offsets()
         consumer.assignment.begin_reading(None, ends)
         found: dict[bytes, bytes | None] = {}
-        while not consumer.all_stopped():
+        while not consumer.assignment.all_stopped():
             for record in consumer.take(5 if is_slow else 1000):
                 assert record.key is not None, "found a record without a key, but every writer sends keys"
                 found[bytes(record.key)] = None if record.value is None else bytes(record.value)

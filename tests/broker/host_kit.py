@@ -166,7 +166,7 @@ class Host:
             consumer.seek(TopicPartition(TOPIC, 0), start)
         consumer.assignment.begin_reading(None, await consumer.assignment.end_offsets())
         records: list[Record] = []
-        while not consumer.all_stopped():
+        while not consumer.assignment.all_stopped():
             records += consumer.take(1000)
             await asyncio.sleep(0.01)
         await consumer.close()

@@ -39,6 +39,9 @@ A member follows these rules:
 - If a commit fails with StaleMember and the ``member_epoch`` detail is not -1, it is still a member but has
   another epoch. It heartbeats, and then repeats the commit for the partitions that it still owns.
 - It leaves with epoch -1.
+- When it begins a bounded read, it raises its ``roll_call``. The responses then list the other owners of its
+  topics from which no heartbeat has arrived since. Their epochs would prove nothing: a delayed heartbeat can
+  advance a dead member, and a busy member may keep its old epoch for minutes.
 
 A Kafka client's *static* member has an instance id. It may leave with epoch -2 and come back under another
 member id. If it returns before its session expires, it gets its partitions back and the group does not
@@ -66,9 +69,10 @@ The replica that uses this module follows these rules:
 
 from __future__ import annotations
 
-from collections.abc import Collection, Hashable
+from collections.abc import Collection, Hashable, Iterator
 from dataclasses import dataclass
 from heapq import heappop, heappush
+from itertools import count, islice
 from typing import Final
 
 import msgspec
@@ -86,7 +90,7 @@ from raftlog.broker.coordinators.group_offsets import (
     stale_member,
 )
 from raftlog.broker.coordinators.group_update import GroupUpdate, TopicView, from_classic
-from raftlog.broker.coordinators.topic_patterns import restrict
+from raftlog.broker.coordinators.topic_patterns import resolve, restrict
 from raftlog.errors import ConfigError, GroupNotEmpty
 from raftlog.net.rpc import (
     JOIN_EPOCH,
@@ -100,6 +104,7 @@ from raftlog.net.rpc import (
     GroupOffset,
     GroupRow,
     MemberRow,
+    SilentOwner,
 )
 from raftlog.state.groups import (
     ClassicGroup,
@@ -128,6 +133,8 @@ BROKEN_SESSION_MS: Final = 1_000
 """The time left for a member whose connection broke to heartbeat on another connection."""
 RECONCILE_INTERVAL_MS: Final = 200
 """The heartbeat interval of members that are waiting for a partition or are behind the group epoch."""
+_SILENT_OWNERS_MAX: Final = 20
+"""The most owners that one response lists. In a large group, all of them are silent at first."""
 
 
 _LEAVE_RESPONSE: Final = GroupHeartbeatResponse(LEAVE_EPOCH, 0, {}, 0)
@@ -165,8 +172,13 @@ class _Session:
     revoke_by_ms: int | None = None
     rejoin_deadline_ms: int | None = None
     """The deadline for a classic member to send the JoinGroup or SyncGroup that the group is waiting for."""
+    last_arrival: int = 0
+    """The number of the member's latest heartbeat among all arrivals at this coordinator, or 0."""
+    roll_call: int = 0
+    roll_call_arrival: int = 0
+    """The number of the arrival with which the member joined, or began its latest roll call."""
     is_waiting_for_owners: bool = False
-    """Whether the member was last told that its empty assignment is not final."""
+    """Whether the member was last told that some owners have yet to show that they are alive."""
 
     @property
     def due_ms(self) -> int:
@@ -187,6 +199,7 @@ class GroupCoordinator:
         self._sessions: dict[tuple[str, str], _Session] = {}
         self._timers: list[tuple[int, str, str]] = []
         """A heap of session timers, as (time, group id, member id). A timer may be early, but never late."""
+        self._arrivals = count(1)
 
     # -- members ---------------------------------------------------------------------------------------------
 
@@ -204,6 +217,7 @@ class GroupCoordinator:
         protocols: Protocols | None = None,
         allows_mixed_groups: bool = True,
         present: Collection[str] | None = None,
+        is_delayed: bool = False,
     ) -> Decision[GroupHeartbeatResponse]:
         """Handle a heartbeat, with which a member joins, stays in or leaves a group.
 
@@ -216,6 +230,7 @@ class GroupCoordinator:
                 handled as a heartbeat (``mixed_groups.py``).
             allows_mixed_groups: True if members of both protocols may share a group.
             present: The ids of a classic group's current members. See :func:`from_classic`.
+            is_delayed: True if the heartbeat arrived earlier and is decided again. Its sender may be dead.
 
         Raises:
             StaleMember: The member is unknown, or has another epoch.
@@ -272,7 +287,45 @@ class GroupCoordinator:
                 self._sessions.pop((group.group_id, each.member_id), None)
                 self.renew_session(group.group_id, each, now_ms)
         self.renew_session(group.group_id, member, now_ms, connection)
+        if not is_delayed:
+            self.note_arrival(group.group_id, member.member_id)
         return self._decide_response(update, member, request)
+
+    def note_arrival(self, group_id: str, member_id: str) -> None:
+        """Record that a request has just arrived from a member, which answers all earlier roll calls."""
+        session = self._sessions[group_id, member_id]
+        session.last_arrival = next(self._arrivals)
+        session.roll_call_arrival = session.roll_call_arrival or session.last_arrival
+
+    def begins_roll_call(self, request: GroupHeartbeatRequest) -> bool:
+        """Return whether a heartbeat that has not been handled yet begins a roll call."""
+        session = self._sessions.get((request.group_id, request.member_id))
+        return request.roll_call > (0 if session is None else session.roll_call)
+
+    def _find_silent_owners(self, update: GroupUpdate, member: Member, since: int) -> Iterator[SilentOwner]:
+        """Yield the owners of the member's topics that have sent nothing after the arrival ``since``, and
+        then those that are away.
+        """
+        away = dict.fromkeys(each.member_id for each in update.static.values() if each.is_away)
+        silent = [
+            name
+            for name in update.members
+            if name not in away
+            and name != member.member_id
+            and (
+                (session := self._sessions.get((update.group.group_id, name))) is None
+                or session.last_arrival <= since
+            )
+        ]
+        topics = [name for name in sorted(resolve(member.topics, update.topics)) if name in update.topics]
+        for owner in filter(None, map(update.members.get, [*silent, *away])):
+            shares, partitions = (owner.assigned, owner.revoking, owner.target), {}
+            for name in topics:
+                if indices := {index for each in shares for index in each.get(update.topics[name][0], ())}:
+                    partitions[name] = tuple(sorted(indices))
+            if partitions:
+                who = owner.member_id, owner.client_id, owner.host, owner.session_timeout_ms
+                yield SilentOwner(*who, partitions, is_away=owner.member_id in away)
 
     def _decide_response(
         self, update: GroupUpdate, member: Member, request: GroupHeartbeatRequest
@@ -281,15 +334,20 @@ class GroupCoordinator:
         unknown = (member.epoch, member.revision) != (request.member_epoch, request.revision)
         interval = max(1, member.session_timeout_ms // 3)
         in_place = has_reached_target(member, update.epoch)
-        has_update = unknown
-        if in_place and not member.assigned:
-            # The partitions' owners may be dead, until a heartbeat has moved them to the group's epoch. If an
-            # empty assignment were final before then, a read until the end would leave their records unread.
-            in_place = all(each.epoch == update.epoch for each in update.members.values() if each.assigned)
-            session = self._sessions[request.group_id, member.member_id]
-            has_update |= in_place and session.is_waiting_for_owners
-            session.is_waiting_for_owners = not in_place
-        if member.state != MemberState.UNREVOKED and not in_place:
+        session = self._sessions[request.group_id, member.member_id]
+        if self.begins_roll_call(request):
+            session.roll_call, session.roll_call_arrival = request.roll_call, session.last_arrival
+        silent: tuple[SilentOwner, ...] = ()
+        if request.roll_call or not member.assigned:
+            found = self._find_silent_owners(update, member, session.roll_call_arrival)
+            silent = tuple(islice(found, _SILENT_OWNERS_MAX))
+        is_waiting = any(not each.is_away for each in silent)
+        has_update = unknown or (session.is_waiting_for_owners and not is_waiting)
+        session.is_waiting_for_owners = is_waiting
+        # Clients up to release 1.6 begin no roll call, and end a bounded read as soon as an empty assignment
+        # is final. They would then leave the records of a dead owner unread.
+        in_place = in_place and (bool(member.assigned) or not is_waiting)
+        if member.state != MemberState.UNREVOKED and (is_waiting or not in_place):
             interval = min(interval, RECONCILE_INTERVAL_MS)
         answer = GroupHeartbeatResponse(
             member_epoch=member.epoch,
@@ -297,6 +355,7 @@ class GroupCoordinator:
             assigned=member.assigned if unknown else None,
             heartbeat_ms=interval,
             in_place=in_place,
+            silent_owners=silent if request.roll_call else (),
         )
         return Decision(update.commands(), answer, has_update)
 

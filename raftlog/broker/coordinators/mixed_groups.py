@@ -219,6 +219,7 @@ class MixedGroupCoordinator:
                 f"{generation} as in the request: rejoin the group",
             )
         self._coordinator.renew_session(group_id, member, now_ms)
+        self._coordinator.note_arrival(group_id, member.member_id)
         return member
 
 

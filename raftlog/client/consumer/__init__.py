@@ -6,7 +6,7 @@ Start reading at ``core``, which returns records to the user, and ``assignment``
 what happens when a call is interrupted. ``assigned_partition`` and ``fetcher`` fetch the records, and
 ``group_membership`` and ``rebalance`` decide which partitions they come from. ``actions`` explains how the
 two interfaces share code that has to wait. ``table_follower`` keeps the newest value of each key for
-``log.table``. ``read_ends`` decides where a bounded read ends.
+``log.table``. ``read_ends`` decides where a bounded read ends, and ``bounded_read`` whether it is complete.
 
 Brokers return records as *frames*. A frame is one encoded Raft log entry, which holds a record batch or a
 command.

@@ -80,6 +80,8 @@ class Assignment:
         """The partitions' positions before the current (or interrupted) call took records, so that they can
         be rewound. The value is None when no call is taking records.
         """
+        self.before_last_poll: Mapping[AssignedPartition, int] = {}
+        """The positions before the records that the user has received since last requesting more."""
         self.current = NO_PARTITION
         """The partition from which an iterator is currently returning records."""
         self.reader: object = None

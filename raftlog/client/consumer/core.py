@@ -266,7 +266,7 @@ class ConsumerCore:
         assignment_state = self.assignment
         if assignment_state.closed:
             raise Closed("the consumer is closed")
-        assignment_state.undo = {}
+        assignment_state.undo = assignment_state.before_last_poll = {}
         assignment_state.enqueue_updated_partitions()
         left = records_max
         for _ in range(len(assignment_state.round_robin)):
@@ -395,6 +395,7 @@ class ConsumerCore:
         ready = each.cursor + each.available()
         if self.config.enable_auto_commit and each.first_offset is not None:
             ready = min(ready, each.index_of(each.committed_ahead))
+        self.assignment.before_last_poll = {each: each.position or 0}
         each.ready = ready
 
     @property
@@ -479,7 +480,10 @@ class ConsumerCore:
         This is called when the user polls for more records, which implies that the earlier records were
         processed. It is called again while that poll is waiting.
         """
-        if self.rebalance is not None and self.rebalance.auto_commits and self._clock() >= self._commit_at:
+        if self.rebalance is None or not self.rebalance.auto_commits:
+            return
+        self.rebalance.note_poll()
+        if self._clock() >= self._commit_at:
             self._commit_at = self._clock() + AUTO_COMMIT_S
             yield from self.rebalance.commit_processed()
 
@@ -512,14 +516,21 @@ class ConsumerCore:
     def follow_topic_changes(self) -> Actions[None]:
         """Refresh the metadata, and switch to recreated topics and added partitions.
 
-        This applies only to a consumer without a group. Even a new consumer needs it, because a new consumer
-        starts from the client's cached metadata, which may be stale.
+        Even a new consumer needs this, because it starts from the client's cached metadata, which may be
+        stale. A group's member switches when the coordinator assigns the new partitions.
+
+        Raises:
+            UnknownTopic: A topic was deleted and not recreated.
         """
-        if self.rebalance is not None:
-            return
         views = [each.view for each in self.assignment.partitions.values()]
-        yield self._cluster.metadata(sorted({view.topic for view in views}), timeout=LOOKUP_TIMEOUT_S)
-        self._deleted_topics.update((view.topic, None) for view in views if view.deleted)
+        if views:
+            yield self._cluster.metadata(sorted({view.topic for view in views}), timeout=LOOKUP_TIMEOUT_S)
+        deleted = dict.fromkeys(view.topic for view in views if view.deleted)
+        if self.rebalance is not None:
+            for topic in deleted:
+                yield self._cluster.topic(topic, timeout=LOOKUP_TIMEOUT_S)
+            return
+        self._deleted_topics.update(deleted)
         yield from self._switch_to_recreated_topics()
         self.read_added()
 
@@ -665,11 +676,3 @@ class ConsumerCore:
             for name, each in self.assignment.partitions.items()
             if name in stops and is_compacted(self._cluster, name.topic)
         }
-
-    def all_stopped(self) -> bool:
-        """Return whether every partition has reached its stop offset, and no assignment change is pending."""
-        if self.rebalance is not None and (
-            not self.rebalance.member.has_full_assignment or self.rebalance.member.has_change
-        ):
-            return False
-        return self.assignment.all_stopped()

@@ -53,6 +53,7 @@ from raftlog.net.rpc import (
     GroupOffset,
     OffsetCommitRequest,
     OffsetFetchRequest,
+    SilentOwner,
 )
 from raftlog.record.types import TopicPartition
 
@@ -221,6 +222,11 @@ class Membership:
         """The earliest time for the next commit after one was denied. This backoff is needed because the
         program may keep polling.
         """
+        self._roll_call = 0
+        self._roll_call_result: tuple[int, Sequence[SilentOwner]] = 0, ()
+        """The roll call that the latest response belongs to, and the owners that have not answered it."""
+        self._long_poll: asyncio.Timeout | None = None
+        """Ends the wait for the response to the heartbeat in flight, if the coordinator may delay it."""
         self._overdue_at: float | None = None
         self._wakeup = asyncio.Event()
         self._heartbeat_waiters: list[asyncio.Future[None]] = []
@@ -259,9 +265,10 @@ class Membership:
             if self._is_fenced:
                 await self._sleep(None)
                 continue
-            member_id = self._member_id
+            member_id, roll_call = self._member_id, self._roll_call
             try:
-                answer = await self._heartbeat()
+                if (answer := await self._heartbeat(roll_call)) is None:
+                    continue
                 if self._epoch == JOIN_EPOCH and self.after_joining is not None:
                     await self.after_joining(self._step_out)
             except StaleMember as error:
@@ -280,7 +287,7 @@ class Membership:
                     member_id != self._member_id
                 ):  # the member was fenced meanwhile, so this response is for its old id
                     continue
-                await self._apply_heartbeat_response(answer, member_id)
+                await self._apply_heartbeat_response(answer, member_id, roll_call)
                 if self._acknowledged != self._revision:  # the consumer has partitions to give up
                     await self._sleep(
                         min(answer.heartbeat_ms / 1000, REVOKING_INTERVAL_S, self._seconds_to_give_up())
@@ -322,9 +329,13 @@ class Membership:
                 await self._wakeup.wait()
         self._wakeup.clear()
 
-    async def _heartbeat(self) -> GroupHeartbeatResponse:
+    async def _heartbeat(self, roll_call: int) -> GroupHeartbeatResponse | None:
+        """Send a heartbeat and return the response, or None if a new roll call has ended the wait for it."""
         config, now = self._config, self._loop.time()
         topics = tuple(name for name in self._topics if self._denied_topics.get(name, 0.0) <= now)
+        wait_ms = WAIT_MS if len(self._target) == len(self._keys) else UNRESOLVED_WAIT_MS
+        # A coordinator of release 1.6 ignores roll calls, and would delay the response that the read awaits.
+        is_long_poll = roll_call == self._roll_call_result[0]
         request = GroupHeartbeatRequest(
             topic_id=self._coordinator.topic_id,
             partition=self._coordinator.index,
@@ -337,17 +348,33 @@ class Membership:
             rebalance_timeout_ms=config.rebalance_timeout_ms,
             client_id=self._cluster.client_id,
             assignor=config.assignor,
-            wait_ms=WAIT_MS if len(self._target) == len(self._keys) else UNRESOLVED_WAIT_MS,
+            wait_ms=wait_ms if is_long_poll else 0,
+            roll_call=roll_call,
         )
-        answer, _ = await self._cluster.call_leader(
-            self._coordinator, request, timeout=HEARTBEAT_TIMEOUT_S, retriable=_never
-        )
+        try:
+            async with asyncio.timeout(None) as long_poll:
+                self._long_poll = long_poll if is_long_poll and self._epoch != JOIN_EPOCH else None
+                answer, _ = await self._cluster.call_leader(
+                    self._coordinator, request, timeout=HEARTBEAT_TIMEOUT_S, retriable=_never
+                )
+        except TimeoutError:
+            if long_poll.expired():
+                return None
+            raise
+        finally:
+            self._long_poll = None
         self._denial = None
         for name in topics:
             self._denied_topics.pop(name, None)
         return answer
 
-    async def _apply_heartbeat_response(self, answer: GroupHeartbeatResponse, member_id: str) -> None:
+    def _end_long_poll(self) -> None:
+        if self._long_poll is not None and not self._long_poll.expired():
+            self._long_poll.reschedule(self._loop.time())
+
+    async def _apply_heartbeat_response(
+        self, answer: GroupHeartbeatResponse, member_id: str, roll_call: int
+    ) -> None:
         """Apply the assignment in a heartbeat response.
 
         Partitions that are missing from this client's metadata are added when a later response arrives.
@@ -367,8 +394,9 @@ class Membership:
         self._epoch, self._revision = answer.member_epoch, answer.revision
         self._target = target
         self._update_change_flags()
-        # Written last, because the consumer's thread reads it first.
+        # These two are written last, because the consumer's thread reads them first, in the opposite order.
         self.has_full_assignment = answer.in_place and len(self._target) == len(self._keys)
+        self._roll_call_result = roll_call, answer.silent_owners
         answered, self._heartbeat_waiters = self._heartbeat_waiters, []
         for future in answered:
             if not future.done():
@@ -516,6 +544,19 @@ class Membership:
             self._is_fenced = self._is_fenced and bool(self._lost)
             self._update_change_flags()
             self._wakeup.set()
+
+    def begin_roll_call(self) -> int:
+        """Request a new heartbeat from every other owner of this member's topics, and return a number for
+        :meth:`silent_owners`. Call this in the consumer's thread or task.
+        """
+        self._roll_call += 1
+        self._call_soon(self._end_long_poll)
+        return self._roll_call
+
+    def silent_owners(self, roll_call: int) -> Sequence[SilentOwner] | None:
+        """Return the owners that have not answered a roll call, or None before the first response."""
+        answered, owners = self._roll_call_result
+        return owners if answered >= roll_call else None
 
     @property
     def target(self) -> frozenset[PartitionView]:

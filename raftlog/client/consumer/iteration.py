@@ -12,6 +12,7 @@ from typing import Any, Final
 
 from raftlog.client.consumer.actions import Actions, Wait
 from raftlog.client.consumer.assignment import StopOffsets
+from raftlog.client.consumer.bounded_read import BoundedRead
 from raftlog.client.consumer.compaction_check import compacted_beyond
 from raftlog.client.consumer.core import ConsumerCore
 from raftlog.client.consumer.exclusive_use import ExclusiveUse
@@ -48,6 +49,7 @@ class Iteration:
         "_idle_timeout",
         "_is_over",
         "_me",
+        "_read",
         "_stop_offsets",
         "_stops_at_end",
         "_use",
@@ -64,6 +66,7 @@ class Iteration:
         self._stops_at_end = stops_at_end(until)
         self._idle_timeout = check_timeout(idle_timeout, "idle_timeout")
         self._stop_offsets: StopOffsets | None = None
+        self._read: BoundedRead | None = None
         self._extensions = 0
         self._has_begun = False
         self._is_over = False
@@ -96,7 +99,10 @@ class Iteration:
             yield warn_if_half_copied(
                 core._cluster, sorted({each.topic for each in assignment_state.names()})
             )
-            self._stop_offsets = yield assignment_state.end_offsets()
+            self._read = BoundedRead(core)
+            # A member looks up its ends in the rebalance below, which first drops the partitions that it has
+            # lost. Those of a deleted topic would make the lookup fail.
+            self._stop_offsets = {} if core.rebalance is not None else (yield assignment_state.end_offsets())
         self._has_begun = True
         deadline = core.deadline(self._idle_timeout)
         while True:
@@ -117,10 +123,13 @@ class Iteration:
                     yield from core.in_group.commit_decoded(assignment_state.current)
                 core.release_current()
                 return True
-            is_at_end = self._stops_at_end and core.all_stopped()
+            read = self._read
+            is_at_end = read is not None and read.may_end(has_read_share=assignment_state.all_stopped())
             if is_at_end and (yield from self._follow_compaction()):
                 continue
             if is_at_end or deadline.over():
+                if read is not None and not is_at_end:
+                    read.give_up(self._idle_timeout)
                 self._is_over = True
                 return False
             if core.config.auto_commit:

@@ -4,8 +4,12 @@ A bounded read includes every record that was committed before it began, or warn
 
 Consumers cannot read past a partition's first open transaction. With the last stable offset, the leader
 therefore reports where the committed records end. If they end later, the read waits until the last stable
-offset has got there. It only ever waits for a transaction below that fixed offset, and thus never for one
-that began after the read.
+offset has got there.
+
+A transaction that commits during the wait may have records in other partitions too. After a wait, the read
+therefore looks up all ends once more, and waits in the same way for those, until the same deadline. It does
+not repeat that, because overlapping transactions could keep it waiting for ever. The ends are thus not a
+snapshot across partitions.
 """
 
 from __future__ import annotations
@@ -16,7 +20,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from itertools import count
 from math import inf
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeAlias
 
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.coordinators import TRANSACTIONS_TOPIC
@@ -47,6 +51,10 @@ class _HeldBack(NamedTuple):
     offsets: range
 
 
+_HeldBackBy: TypeAlias = dict[Identity, list[_HeldBack]]
+"""What each transaction still held back when the read stopped waiting for it."""
+
+
 class ReadEnds:
     """Finds the end offsets of one bounded read.
 
@@ -70,8 +78,6 @@ class ReadEnds:
         self._isolation = isolation
         self._is_abandoned = is_abandoned
         self._answers: dict[PartitionView, OffsetAnswer] = {}
-        self._held_back: dict[Identity, list[_HeldBack]] = {}
-        """What each transaction still held back when the read stopped waiting for it."""
 
     async def find(self, views: Sequence[PartitionView], timeout: float | None = None) -> list[int]:
         """Return the offset at which the read ends in each partition. See :meth:`wait_for_committed`."""
@@ -93,26 +99,45 @@ class ReadEnds:
             timeout: The longest wait in seconds. Naming a transaction may take a quarter of that in addition.
 
         Returns:
-            The new end offsets of the partitions in which records were held back.
+            The end offsets, which replace those of :meth:`find_stable`.
         """
         if self._isolation != READ_COMMITTED:
             return {}
+        timeout, now = inf if timeout is None else timeout, asyncio.get_running_loop().time
+        deadline = now() + min(timeout, WAIT_AGE_S)
+        ends, held_back = await self._wait_in_all(views, deadline)
+        if any(end != self._answers[view].offset for view, end in ends.items()):
+            # If a leader is lost now, the read keeps the first ends, which include all that it must return.
+            with suppress(TimeoutError):
+                async with asyncio.timeout_at(max(deadline, now()) + 2 * _POLL_S_MAX):
+                    await self.find_stable(views)
+                    ends, held_back = await self._wait_in_all(views, deadline)
+        if held_back and self._warns:
+            names = await self._transactional_ids(min(timeout / 4, _NAMING_TIMEOUT_S))
+            for identity, held in held_back.items():
+                self._warn(identity, names.get(identity), held)
+        return ends
+
+    async def _wait_in_all(
+        self, views: Sequence[PartitionView], deadline: float
+    ) -> tuple[dict[PartitionView, int], _HeldBackBy]:
+        """Wait for what was committed at the latest lookup. Return the ends, and what is still held back."""
+        ends = {view: self._answers[view].offset for view in views}
         wanted = {view: self._answers[view].committed_end for view in views}
         # Brokers up to release 1.5 do not report where the committed records end, so assume the worst.
         if unknown := [view for view, end in wanted.items() if end < 0]:
             finder = OffsetFinder(self._cluster, READ_UNCOMMITTED)
             wanted |= zip(unknown, await finder.find_each(unknown, OFFSET_LATEST), strict=True)
-        blocked = [view for view, end in wanted.items() if end > self._answers[view].offset]
-        timeout = inf if timeout is None else timeout
-        deadline = asyncio.get_running_loop().time() + min(timeout, WAIT_AGE_S)
-        ends = await asyncio.gather(*(self._wait_in(view, wanted[view], deadline) for view in blocked))
-        if self._held_back and self._warns:
-            names = await self._transactional_ids(min(timeout / 4, _NAMING_TIMEOUT_S))
-            for identity, held in self._held_back.items():
-                self._warn(identity, names.get(identity), held)
-        return dict(zip(blocked, ends, strict=True))
+        blocked = [view for view in views if wanted[view] > ends[view]]
+        held_back: _HeldBackBy = {}
+        later = await asyncio.gather(
+            *(self._wait_in(each, wanted[each], deadline, held_back) for each in blocked)
+        )
+        return ends | dict(zip(blocked, later, strict=True)), held_back
 
-    async def _wait_in(self, view: PartitionView, wanted: int, deadline: float) -> int:
+    async def _wait_in(
+        self, view: PartitionView, wanted: int, deadline: float, held_back: _HeldBackBy
+    ) -> int:
         """Wait for a partition's last stable offset to reach ``wanted``, and return its last value."""
         cluster, request = self._cluster, OpenTransactionsRequest(view.topic_id, view.index)
         attempts = count(1)
@@ -127,7 +152,7 @@ class ReadEnds:
             left_s = min(WAIT_AGE_S - age_s, deadline - asyncio.get_running_loop().time())
             if left_s <= 0 or cluster.identities.is_own_transaction(identity):
                 held = _HeldBack(view, range(state.last_stable, wanted))
-                self._held_back.setdefault(identity, []).append(held)
+                held_back.setdefault(identity, []).append(held)
                 return state.last_stable
             await asyncio.sleep(min(next(attempts) * _POLL_STEP_S, _POLL_S_MAX, left_s))
             # If the leader is lost now, the wait still ends in time, with what the leader has last reported.

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Concatenate, Final, Generic, Literal, Par
 
 from raftlog.client.cluster.handle import Handle
 from raftlog.client.cluster.process_client import ProcessClient
+from raftlog.client.cluster.user_calls import note_call
 from raftlog.client.cluster.waiting import Deadline, block_until
 from raftlog.client.consumer.actions import Action, Actions, Callback, Rebalance, Wait
 from raftlog.client.consumer.core import ARROW_RECORDS, ConsumerCore
@@ -209,6 +210,7 @@ class Consumer(Handle, Generic[ValueT]):
             block_until(partial(core.when_arrived, seen), core.wait_s(deadline))
 
     def _enter(self, me: int) -> None:
+        note_call()
         use = self._use
         if use.iteration is not None:
             iteration = use.iteration()
@@ -270,14 +272,16 @@ class Consumer(Handle, Generic[ValueT]):
                 transaction holds back such records, the iteration waits until it has ended or is ten seconds
                 old, unless it belongs to this process. Otherwise it stops there, and logs a warning. A group
                 member first waits for its share of the partitions, which other members may have to give up.
-                If other live members own all partitions, that share is empty, and the iteration ends
-                immediately. If compaction passes the end during the read, a consumer without a group
-                continues as far as compaction has got, and a group gets the newer records in its next run.
-                With None the iteration continues forever.
+                It ends only after a new heartbeat from every other owner of its topics, so it takes over the
+                partitions of a dead one. If live members own all partitions, it returns nothing. If
+                compaction passes the end during the read, a consumer without a group continues as far as
+                compaction has got, and a group gets the newer records in its next run. With None the
+                iteration continues forever.
             idle_timeout: Stop when no record has arrived for this many seconds. This also limits the wait for
-                an open transaction.
+                an open transaction. With ``until="end"``, a warning names the unfinished partitions.
 
         Raises:
+            RequestTimeout, ConnectionLost: The ends could not be looked up within 30 seconds.
             ConfigError: ``until`` is neither "end" nor None.
             OffsetOutOfRange: Compaction has passed the end more than ten times.
             Any error that :meth:`poll` raises, except Closed.
@@ -425,7 +429,9 @@ class Consumer(Handle, Generic[ValueT]):
         """Stop reading, and leave the group.
 
         Any thread may call this method. A waiting poll raises Closed, and an iteration ends. Positions are
-        committed only with ``auto_commit``, and not if an exception ends the consumer's ``with`` block.
+        committed only with ``auto_commit``, and not if an exception ends the consumer's ``with`` block. The
+        last poll stays uncommitted if an exception other than ``SystemExit(0)`` has become active since, as
+        in a ``finally`` block after Ctrl-C.
 
         ``on_revoked`` is called first, unless another thread is using the consumer.
 

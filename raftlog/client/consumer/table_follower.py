@@ -19,6 +19,7 @@ from typing import Final, TypeGuard, TypeVar
 
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.retry import BACKOFF, is_retriable
+from raftlog.client.cluster.user_calls import note_call
 from raftlog.client.cluster.waiting import Deadline, Waiters, wait_until
 from raftlog.client.consumer.compaction_check import compacted_beyond
 from raftlog.client.consumer.core import ConsumerCore
@@ -235,6 +236,7 @@ class TableFollower:
         """Wait until the table contains a given record, or all current records. See
         :meth:`raftlog.Table.catch_up`.
         """
+        note_call()
         deadline = Deadline(check_timeout(timeout), asyncio.get_running_loop().time)
         ends: dict[TopicPartition, int] | None = None
         if record is not None:

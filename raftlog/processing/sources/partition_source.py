@@ -422,6 +422,7 @@ class PartitionSource:
 
     async def is_over(self) -> bool:
         """Return whether all records are committed, up to the end offsets that the partitions had when the
-        consumer was opened.
+        consumer was opened, and the owners of the other partitions are alive.
         """
-        return not (self._pending or self._deferred) and self._consumer._core.all_stopped()
+        is_idle = not (self._pending or self._deferred)
+        return self._reader.may_end(has_read_share=is_idle and self._consumer._core.assignment.all_stopped())

@@ -176,6 +176,10 @@ class OwnedPartitions:
         is_loaded = {place.partition for place in self._assigned} == self._parts.keys()
         return is_loaded and member.has_full_assignment and not member.has_change
 
+    def may_end(self) -> bool:
+        """Return whether the group lets a bounded run end once this worker has finished its partitions."""
+        return self._reader.may_end(has_read_share=True) and self.is_settled
+
     @property
     def is_rebalancing(self) -> bool:
         """Whether the next poll may change the worker's partitions."""

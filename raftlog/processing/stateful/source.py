@@ -379,7 +379,7 @@ class StateSource:
         watermarks are forwarded. A drain also waits for the partitions of other members.
         """
         parts = self._parts.values()
-        if self._step is not None or self._deferred or not self._owned.is_settled:
+        if self._step is not None or self._deferred or not self._owned.may_end():
             return False
         if self._forwarder.unsent(self._topic.partitions, self._topic.feature_level):
             return False

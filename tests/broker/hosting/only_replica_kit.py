@@ -30,7 +30,7 @@ async def _read_all(host: Host) -> tuple[list[int], list[tuple[int, int]]]:
     offsets: list[int] = []
     missing: list[tuple[int, int]] = []
     consumer.assignment.begin_reading(None, await consumer.assignment.end_offsets())
-    while not consumer.all_stopped():
+    while not consumer.assignment.all_stopped():
         try:
             offsets += [record.offset for record in consumer.take(1000)]
         except CorruptBatch as error:

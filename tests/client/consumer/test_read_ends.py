@@ -46,6 +46,7 @@ class World(IdleWorld):
         async def write():
             txn = await self.log_of(node).once(name, **settings).begin()
             await (await txn.send("t", name.encode(), key=name.encode()))
+            self.loop.abandon(txn)  # Otherwise the garbage collector could abort it.
             return txn
 
         return self.run(write(), node)
@@ -165,14 +166,22 @@ def test_a_transaction_that_commits_during_the_wait_is_read_whole(world):
     assert seconds == pytest.approx(2, abs=AT_ONCE_S)
 
 
-def test_a_read_does_not_wait_for_a_transaction_that_began_after_it(world):
+def test_a_read_does_not_wait_for_a_transaction_that_began_after_its_second_lookup(world):
     txn = world.open()
     world.write(b"behind")
     world.later(1, lambda: hold_back_again(world))
     world.later(2, txn.abort)
+
+    async def hold_back_a_third_time():
+        async with world.log_of("app").once("third") as third, world.log_of("app").producer() as producer:
+            await (await third.send("t", b"", key=b"third"))
+            await (await producer.send("t", b"", key=b"behind all"))
+            await asyncio.sleep(6)
+
+    world.later(3, hold_back_a_third_time)
     keys, seconds = world.read()
-    assert (keys, world.warnings) == ([b"before", b"behind"], [])
-    assert seconds == pytest.approx(2, abs=AT_ONCE_S)
+    assert (keys, world.warnings) == ([b"before", b"behind", b"second", b"behind both"], [])
+    assert seconds < 7 + AT_ONCE_S
 
 
 def test_a_read_does_not_wait_for_its_own_process(world):
@@ -333,3 +342,53 @@ def test_with_an_older_broker_anything_behind_a_transaction_may_be_committed(wor
     assert world.warnings.pop().startswith("this read may lack committed records")
     world.later(1, txn.abort)
     assert (world.read()[0], world.warnings) == ([b"before", b"behind"], [])
+
+
+# -- transactions across partitions --------------------------------------------------------------------------
+
+
+def open_transfer(world):
+    """Return an open transaction with a record in "t" and in "u". Only "t" has a committed one behind it."""
+    world.topics("u")
+    txn = world.open("debit")
+
+    async def credit():
+        await (await txn.send("u", b"", key=b"credit"))
+
+    world.run(credit(), "app")
+    world.write(b"behind")
+    return txn
+
+
+def read_both(world, **settings):
+    async def read():
+        async with world.log_of("reader").consumer("t", "u", **settings) as consumer:
+            return {each.key async for each in consumer.records("end")}
+
+    return world.timed(read())
+
+
+@pytest.mark.parametrize("group", [None, "g"])
+def test_a_read_that_has_waited_for_a_transaction_returns_all_of_it(world, group):
+    world.later(2, open_transfer(world).commit)
+    assert read_both(world, group=group)[0] == {b"before", b"debit", b"credit", b"behind"}
+    assert world.warnings == []
+
+
+def test_the_second_lookup_keeps_the_deadline_and_warns_of_what_is_held_back(world):
+    async def block_the_other_topic():
+        log = world.log_of("app")
+        txn = await log.once("late").begin()
+        world.loop.abandon(txn)
+        await (await txn.send("u", b""))
+        async with log.producer() as producer:
+            await producer.send("u", b"", key=b"behind late")
+
+    world.later(6, open_transfer(world).commit)
+    world.later(5, block_the_other_topic)
+    keys, seconds = read_both(world)
+    assert keys == {b"before", b"debit", b"credit", b"behind"}
+    assert seconds < WAIT_AGE_S + AT_ONCE_S
+    (warning,) = world.warnings
+    assert "late" in warning
+    assert "of u[0]" in warning

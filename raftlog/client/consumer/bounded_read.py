@@ -1,0 +1,122 @@
+"""Decides whether a read with ``until="end"`` is complete, and logs what an incomplete one lacks.
+
+``read_ends`` finds the offset at which the read ends in each partition. Without a group, the read is complete
+once it has reached those offsets. A group's member reads only its own share of the partitions, and leaves the
+others to their owners, which may be dead. It therefore begins a *roll call*: the coordinator reports each
+other owner of the member's topics until a new heartbeat has arrived from it. A dead owner is reported until
+its session expires, and its partitions then move to the remaining members.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable, Iterator
+from typing import Final
+
+from raftlog.client.cluster.handle import listed
+from raftlog.client.cluster.waiting import Deadline
+from raftlog.client.consumer.assigned_partition import AssignedPartition
+from raftlog.client.consumer.core import ConsumerCore
+from raftlog.net.rpc import SilentOwner
+from raftlog.util.commands import shell_command
+
+log = logging.getLogger("raftlog.client")
+
+QUIET_WAIT_S: Final = 4.0
+"""A read logs that it waits for an owner only after this time, because a live Kafka client may take three
+seconds to send its next heartbeat.
+"""
+
+
+class BoundedRead:
+    """One bounded read of a consumer, which begins when this object is created."""
+
+    def __init__(self, core: ConsumerCore) -> None:
+        self._core = core
+        self._member = None if core.rebalance is None else core.rebalance.member
+        self._roll_call = 0 if self._member is None else self._member.begin_roll_call()
+        self._quiet_until: dict[str, Deadline] = {}
+        """The time at which to log the wait for each silent owner, by member id."""
+        self._logged: set[str] = set()
+
+    def may_end(self, *, has_read_share: bool) -> bool:
+        """Return whether the read has nothing left to wait for, and log the owners that keep it incomplete.
+
+        Args:
+            has_read_share: Whether the reader has reached the end of the partitions that it holds.
+        """
+        member = self._member
+        if member is None or not has_read_share:
+            return has_read_share
+        # The event loop writes the owners last, so the assignment that is read below is at least as new.
+        owners = member.silent_owners(self._roll_call)
+        if owners is None:
+            return False
+        awaited = [each for each in owners if not each.is_away]
+        self._log_wait(awaited)
+        if awaited or not member.has_full_assignment or member.has_change:
+            return False
+        if away := [each for each in owners if each.member_id not in self._logged]:
+            self._logged.update(each.member_id for each in away)
+            self._warn("is incomplete", map(_describe_owner, away))
+        return True
+
+    def _log_wait(self, awaited: list[SilentOwner]) -> None:
+        earlier = self._quiet_until
+        self._quiet_until = {
+            each.member_id: earlier.get(each.member_id) or self._core.deadline(QUIET_WAIT_S)
+            for each in awaited
+        }
+        for each in awaited:
+            if self._quiet_until[each.member_id].over():
+                self._quiet_until[each.member_id] = self._core.deadline(None)
+                log.warning(
+                    "the read%s waits, because %s. If that member is dead, its partitions move to the others "
+                    "within %g s",
+                    *(self._core.about(), _describe_owner(each), each.session_timeout_ms / 1000),
+                )
+
+    def give_up(self, idle_timeout: float | None) -> None:
+        """Log which partitions are unfinished, because the read ends although :meth:`may_end` is False."""
+        self._warn(f"is incomplete, because idle_timeout={idle_timeout:g} has ended it", self._unfinished())
+
+    def _warn(self, what: str, reasons: Iterable[str]) -> None:
+        log.warning("the read%s %s: %s", self._core.about(), what, "; ".join(reasons))
+
+    def _unfinished(self) -> Iterator[str]:
+        by_reason: dict[str, list[str]] = {}
+        for _, each in sorted(self._core.assignment.partitions.items()):
+            if not each.has_stopped:
+                place = (
+                    f"{each.view}" if each.position is None else f"{each.view} from offset {each.position}"
+                )
+                by_reason.setdefault(self._explain(each), []).append(place)
+        yield from (f"it lacks {listed(places)}, {reason}" for reason, places in by_reason.items())
+        if (member := self._member) is None:
+            return
+        owners = member.silent_owners(self._roll_call)
+        yield from map(_describe_owner, owners or ())
+        if owners is None:
+            yield "it may lack any partition that it does not hold, because the coordinator has not responded"
+        elif not (owners or by_reason) or not member.has_full_assignment:
+            yield "it may lack any partition that it does not hold, because the group is still rebalancing"
+
+    def _explain(self, partition: AssignedPartition) -> str:
+        cluster = self._core._cluster.name
+        if partition.paused:
+            return "which the program has paused"
+        if partition.position is None and self._member is not None:
+            return (
+                "for which it has not received the group's offset, as happens while an open transaction "
+                f"includes that offset (see {shell_command('raftlog transactions list', cluster=cluster)})"
+            )
+        health = shell_command("raftlog health", cluster=cluster)
+        return f"whose records the brokers have not delivered in time (see {health})"
+
+
+def _describe_owner(owner: SilentOwner) -> str:
+    places = [f"{topic}[{index}]" for topic, indices in owner.partitions.items() for index in indices]
+    state = (
+        "is a static member that is away" if owner.is_away else "has sent no heartbeat since the read began"
+    )
+    return f"the owner of {listed(places)} (client {owner.client_id!r} on {owner.host!r}) {state}"
