@@ -44,6 +44,7 @@ from raftlog.client.cluster.process_client import process_client
 from raftlog.client.cluster.start_options import StartOptions
 from raftlog.client.cluster.task_retries import warn_of_retried_consumer, warn_of_retried_producer
 from raftlog.client.cluster.transports import transport_of
+from raftlog.client.cluster.user_calls import note_call
 from raftlog.client.consumer.aio_consumer import Consumer
 from raftlog.client.consumer.aio_table import Table
 from raftlog.client.producer.aio_producer import OnceTransaction, Producer, Transaction
@@ -477,6 +478,7 @@ class Log(
         return self._connected()
 
     def _connected(self) -> ClusterClient:
+        note_call()
         return self._loop_state().cluster
 
     def _loop_state(self) -> _LoopState:

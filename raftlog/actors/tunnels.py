@@ -5,8 +5,10 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Callable
 from functools import partial
+from math import inf
 from typing import Final
 
 import ray
@@ -16,6 +18,7 @@ from raftlog.actors.broker import find_broker, running_brokers
 from raftlog.actors.futures import result_of
 from raftlog.actors.options import Actor
 from raftlog.actors.ray_connection import attach_ray
+from raftlog.client.cluster import user_calls
 from raftlog.client.cluster.connections import Address
 from raftlog.errors import ConnectionLost
 from raftlog.net.network import StreamProtocol, ignore_exception
@@ -24,6 +27,34 @@ from raftlog.util.shielding import shield
 
 INFO_TIMEOUT_S: Final = 2.0
 """How long to wait for the broker actors to report their addresses."""
+_CALL_LASTS_S: Final = 5.0
+"""For how long a call by the program allows attaching to Ray. Its connection may have to await a backoff."""
+
+
+class _Attachment:
+    """Attaches this process to Ray, but after a ``ray.shutdown()`` only for a call by the program.
+
+    If background work such as prefetching attached too, the program's next ``ray.init()`` would fail.
+    """
+
+    def __init__(self) -> None:
+        self._allowed_until = inf
+
+    def ensure(self, *, has_undelivered: bool) -> None:
+        """Attach to Ray if necessary. Records that the program has sent count as a call in progress."""
+        if not (ray.is_initialized() or has_undelivered or time.monotonic() < self._allowed_until):
+            raise ConnectionLost(_SHUT_DOWN, hint="call ray.init() again")
+        attach_ray()
+        self._allowed_until = -inf
+        if not user_calls.listeners:
+            user_calls.listeners.append(self._note_call)
+
+    def _note_call(self) -> None:
+        self._allowed_until = -inf if ray.is_initialized() else time.monotonic() + _CALL_LASTS_S
+
+
+_SHUT_DOWN: Final = "Ray was shut down in this process"
+_attachment: Final = _Attachment()
 
 
 class ActorTunnels:
@@ -34,10 +65,12 @@ class ActorTunnels:
 
     Args:
         cluster: The name of the cluster.
+        has_undelivered: Returns whether the client's producers have records to deliver.
     """
 
-    def __init__(self, cluster: str) -> None:
+    def __init__(self, cluster: str, has_undelivered: Callable[[], bool]) -> None:
         self._cluster = cluster
+        self._has_undelivered = has_undelivered
         self._actors: dict[Address, Actor] = {}
         self._refresh_task: asyncio.Task[None] | None = None
 
@@ -83,12 +116,13 @@ class ActorTunnels:
         await shield(self._refresh_task)
 
     async def _update_actors(self) -> None:
-        self._actors = await asyncio.get_running_loop().run_in_executor(None, _find_actors, self._cluster)
+        find = partial(_find_actors, self._cluster, has_undelivered=self._has_undelivered())
+        self._actors = await asyncio.get_running_loop().run_in_executor(None, find)
 
 
-def _find_actors(cluster: str) -> dict[Address, Actor]:
+def _find_actors(cluster: str, *, has_undelivered: bool) -> dict[Address, Actor]:
     """Return the broker actors that respond, by broker address. This function blocks."""
-    attach_ray()
+    _attachment.ensure(has_undelivered=has_undelivered)
     actor_by_ref = {
         actor.info.remote(): actor
         for broker_id in running_brokers(cluster)
@@ -112,5 +146,5 @@ def _find_actors(cluster: str) -> dict[Address, Actor]:
 def _call(actor: Actor, message: bytes) -> asyncio.Future[bytes]:
     if not ray.is_initialized():
         # The call could start a new local Ray. The next connection attaches only to one that is running.
-        raise ConnectionLost("Ray was shut down in this process")
+        raise ConnectionLost(_SHUT_DOWN)
     return result_of(actor.exchange.remote(message))

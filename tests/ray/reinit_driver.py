@@ -8,6 +8,7 @@ import ray
 from waiting import PATIENCE_S, until
 
 import raftlog
+from raftlog.actors import tunnels
 
 
 def start_pool(group):
@@ -42,3 +43,19 @@ with raftlog.connect(sys.argv[1], transport="actor") as log, mock.patch("ray.ini
     producer.send("reinit", b"after").result()
     # Without an address, ray.init() starts a new Ray if it finds none.
     assert {call.kwargs.get("address") for call in init.call_args_list} == {"auto"}
+
+    consumer = log.consumer("reinit")
+    assert len(list(consumer.records(until="end"))) == 3
+    # The consumer keeps prefetching, which must not attach to Ray.
+    with mock.patch.object(tunnels, "_find_actors", wraps=tunnels._find_actors) as find_actors:
+        ray.shutdown()
+        until("the consumer has tried twice to reconnect", lambda: find_actors.call_count >= 2)
+    assert not ray.is_initialized()
+    ray.init(namespace="mine")
+    producer.send("reinit", b"after init").result()
+    assert [record.value for record in consumer.poll(PATIENCE_S)] == [b"after init"]
+
+    producer.send("reinit", b"for the poll").result()
+    ray.shutdown()
+    assert log.describe_topic("reinit").name == "reinit"
+    assert [record.value for record in consumer.poll(PATIENCE_S)] == [b"for the poll"]

@@ -91,6 +91,9 @@ LeadersChanged = Callable[[list[PartitionView]], None]
 class OpenProducer(Protocol):
     """A producer that may have undelivered records."""
 
+    @property
+    def has_undelivered(self) -> bool: ...
+
     async def leave(self, timeout: float | None = None) -> None:
         """Deliver the buffered records and close, dropping any that remain after ``timeout`` seconds."""
 

@@ -13,6 +13,7 @@ from contextlib import contextmanager
 from types import TracebackType
 from typing import Final, Never
 
+from raftlog.client.cluster.user_calls import note_call
 from raftlog.errors import Closed, NotPicklable, TiedToProcess, UseAfterFork
 
 log = logging.getLogger("raftlog.client")
@@ -52,6 +53,7 @@ class Handle:
 
     def _check_open(self) -> None:
         if self._usable:
+            note_call()
             return
         if self._pid != os.getpid():
             raise UseAfterFork(

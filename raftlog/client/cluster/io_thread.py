@@ -20,6 +20,7 @@ from typing import Any, Final, Generic, TypeVar
 
 from raftlog.client.cluster import ending
 from raftlog.client.cluster.inbox import acquire_within
+from raftlog.client.cluster.user_calls import note_call
 from raftlog.errors import Closed, ConfigError, RaftlogError
 
 log = logging.getLogger("raftlog.client")
@@ -86,6 +87,7 @@ class IoThread:
         if self.loop.is_closed():
             work.close()
             raise Closed("raftlog's I/O thread has stopped, because the process is ending")
+        note_call()
         running = _Call(work)
         try:
             self.loop.call_soon_threadsafe(running.start)

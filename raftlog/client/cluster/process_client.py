@@ -204,8 +204,9 @@ def process_client(bootstrap: Bootstrap) -> ClusterClient:
 
     All clients of a process have the same id in the brokers' logs, and share a pool of reusable producer ids.
     """
-    client = ClusterClient(
-        dataclasses.replace(real_runtime(), network=network_for(bootstrap)),
+    network = network_for(bootstrap, lambda: any(each.has_undelivered for each in client.producers))
+    client: ClusterClient = ClusterClient(
+        dataclasses.replace(real_runtime(), network=network),
         bootstrap,
         process_client_id(),
         refresh_through_ray(bootstrap),

@@ -130,13 +130,19 @@ class ChosenNetwork:
             log.info("cluster %r is reached over transport=%r: %s", self._cluster, transport, reason)
 
 
-def network_for(bootstrap: Bootstrap) -> Network:
-    """Create the Network for the transport that the bootstrap specifies."""
+def network_for(bootstrap: Bootstrap, has_undelivered: Callable[[], bool] = lambda: False) -> Network:
+    """Create the Network for the transport that the bootstrap specifies.
+
+    Args:
+        has_undelivered: Returns whether the client's producers have records to deliver.
+    """
     if bootstrap.transport in (None, "streams"):
         return RealNetwork()
     from raftlog.actors.tunnels import ActorTunnels
 
-    return ChosenNetwork(bootstrap.transport, bootstrap.name, RealNetwork(), ActorTunnels(bootstrap.name))
+    return ChosenNetwork(
+        bootstrap.transport, bootstrap.name, RealNetwork(), ActorTunnels(bootstrap.name, has_undelivered)
+    )
 
 
 def transport_of(network: Network) -> str:
