@@ -82,6 +82,8 @@ EVENTS_EXPECTED: Final = (
     "tables read",
     "records kept through read errors",
     "losses accepted",
+    "damaged records deleted",
+    "transactions aborted beside a recreated topic",
     "volumes",
     "Kafka sends ok",
     "Kafka records polled",

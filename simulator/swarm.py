@@ -14,6 +14,8 @@ from raftlog.config import BrokerConfig
 from raftlog.controller.reconcile import Policy
 from raftlog.storage.config import StorageConfig
 from simulator.checks.bundles import with_small_bundles
+from simulator.checks.deletions import DAMAGES
+from simulator.checks.shared_reads import SharedReadsProfile, draw_shared_reads
 from simulator.faults.archive import ARCHIVE_FAULTS, draw_archive
 from simulator.faults.clocks import draw_clocks
 from simulator.kafka.profile import KafkaProfile, draw_kafka
@@ -161,6 +163,12 @@ class Profile:
     """Tasks that use ``log.once``, if the run has any."""
     reads: ReadsProfile | None = None
     """Bounded reads behind open transactions, if the run has any."""
+    shared_reads: SharedReadsProfile | None = None
+    """Bounded reads of a group whose other members fail, if the run has any."""
+    deleted_damage: str | None = None
+    """The kind of damage that ``delete_records`` passes in a separate cluster, if any."""
+    recreates_topic: bool = False
+    """Whether a topic is recreated beside open transactions at the end of the run."""
     kafka: KafkaProfile | None = None
     """Kafka clients, if the run has any."""
     compacted: CompactedProfile | None = None
@@ -268,6 +276,13 @@ def draw(seed: int) -> Profile:
         profile = replace(
             profile, pipeline=pipeline, once=draw_once(seed), reads=draw_reads(seed), weights=weights
         )
+    deletions = random.Random(f"deletions {seed}")
+    profile = replace(
+        profile,
+        shared_reads=draw_shared_reads(seed),
+        deleted_damage=deletions.choice(DAMAGES) if deletions.random() < 0.25 else None,
+        recreates_topic=deletions.random() < 0.2,
+    )
     work = random.Random(f"work {seed}")
     if brokers > 1 and work.random() < 0.1:
         seconds = work.uniform(0.0005, WORK_SECONDS_MAX) * profile.config.election_timeout_ms / 1000

@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any, Final
 
+from simulator.checks.shared_reads import SharedReadsProfile
 from simulator.planted.mutation import Mutation
 from simulator.workloads.bounded_reads import ReadsProfile
 from simulator.workloads.once_tasks import OnceProfile
@@ -28,6 +29,9 @@ _BUSY: Final = PipelineProfile(
 
 
 _PROFILE: Final = {"pipeline": _BUSY, "values": 20, "liveness": False}
+_AFTER_FAULTS: Final = {"pipeline": None, "compacted": None, "values": 5, "fault_count": 0, "liveness": False}
+"""Settings for bugs that a check on the healed cluster finds."""
+_SHARED_READS: Final = _AFTER_FAULTS | {"shared_reads": SharedReadsProfile(reads=12)}
 _FAR_APART: Final = _PROFILE | {"latency": (0.005, 0.04), "values": 5, "compacted": None, "total_loss": False}
 """Settings with a high latency, for bugs that show only if another event occurs while a coordinator's
 decision is being replicated.
@@ -109,9 +113,39 @@ COORDINATION: Final = (
     _planted(
         "a bounded read stops waiting without a warning",
         "raftlog.client.consumer.read_ends",
-        "if self._held_back and self._warns:",
+        "if held_back and self._warns:",
         "if False:",
         _READS,
+    ),
+    _planted(
+        "a bounded read with a share of its own ignores dead owners",
+        "raftlog.broker.coordinators.group_coordinator",
+        "if request.roll_call or not member.assigned:",
+        "if not member.assigned:",
+        _SHARED_READS,
+    ),
+    Mutation(
+        "a bounded read takes a delayed heartbeat for a sign of life",
+        "raftlog.broker.coordinators.group_replica",
+        "self._coordinator.begins_roll_call(request)",
+        "False",
+        _FAULTS,
+        _SHARED_READS,
+        also=(("raftlog.broker.coordinators.group_coordinator", "if not is_delayed:", "if True:"),),
+    ),
+    _planted(
+        "a bounded read ends at its idle timeout without a warning",
+        "raftlog.client.consumer.iteration",
+        "if read is not None and not is_at_end:",
+        "if False:",
+        _SHARED_READS,
+    ),
+    _planted(
+        "a transaction commits after the deletion of its topic",
+        "raftlog.broker.coordinators.transaction_replica",
+        "self._check_topics_exist(known, request.partitions)",
+        "pass",
+        _AFTER_FAULTS | {"recreates_topic": True},
     ),
     _planted(
         "a commit behind an open transaction goes unnoticed",

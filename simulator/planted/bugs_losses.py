@@ -60,4 +60,12 @@ LOSSES: Final = (
         ("damaged last write",),
         _VOTES,
     ),
+    Mutation(
+        "damaged records need a consent after their deletion",
+        "raftlog.broker.partitions.other_copies",
+        "host.log_start_of(spec.replica_id)",
+        "0",
+        ("isolate",),
+        _SYNCED | {"values": 5, "fault_count": 0, "deleted_damage": "bad sector"},
+    ),
 )

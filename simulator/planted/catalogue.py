@@ -423,7 +423,7 @@ def check_applies(mutation: Mutation) -> None:
 def shaped(mutation: Mutation, profile: Profile) -> Profile:
     """Give a profile the faults and settings that reveal a rare bug.
 
-    Kafka clients, queues, lifecycle runs, ``log.process``, ``log.once``, bounded reads and the
+    Kafka clients, queues, lifecycle runs, ``log.process``, ``log.once``, bounded reads, deletions and the
     ``last_voters`` scenario are included only if the bug's own profile requests them, and so are passing read
     errors. A simulated year replaces the whole run.
     """
@@ -434,6 +434,9 @@ def shaped(mutation: Mutation, profile: Profile) -> Profile:
         processors=mutation.profile.get("processors"),
         once=mutation.profile.get("once"),
         reads=mutation.profile.get("reads"),
+        shared_reads=mutation.profile.get("shared_reads"),
+        deleted_damage=mutation.profile.get("deleted_damage"),
+        recreates_topic=mutation.profile.get("recreates_topic", False),
         year=mutation.profile.get("year"),
     )
     if not mutation.faults:

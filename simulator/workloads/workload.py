@@ -27,10 +27,12 @@ from raftlog.record.frame import FrameKind
 from raftlog.record.pipeline_layout import STAGE_PREFIX
 from simulator.checks.accepted_loss import AcceptedLoss
 from simulator.checks.checker import check
+from simulator.checks.deletions import DeletedDamage, RecreatedTopic
 from simulator.checks.history import History, Outcome, Place, Read, Send
 from simulator.checks.observed_state import Violation
 from simulator.checks.one_bad_replica import OneBadReplica
 from simulator.checks.passing_faults import PassingFaults
+from simulator.checks.shared_reads import SharedReads
 from simulator.environment.loop import NoProgress
 from simulator.environment.sim_cluster import KAFKA_PORT, SimCluster, broker_name
 from simulator.faults.archive import read_archived
@@ -230,6 +232,8 @@ class Workload:
         if self.restricted is not None:
             self.restricted.stop()
         self._finish()
+        if not profile.is_large:
+            self._check_reads_and_deletions()
         faults = [name for name in HALF_WORKING if name in profile.weights]
         if faults and profile.brokers >= 3:
             rng = random.Random(f"one bad replica of {profile.seed}")
@@ -248,6 +252,31 @@ class Workload:
         if anomalies:
             raise Violation("; ".join(str(anomaly) for anomaly in anomalies[:5]))
         return self.history
+
+    def _check_reads_and_deletions(self) -> None:
+        profile, cluster = self.profile, self.cluster
+        rng = random.Random(f"reads and deletions of {profile.seed}")
+        if profile.recreates_topic:
+            RecreatedTopic(cluster, rng, self._wait_until).run()
+        if profile.deleted_damage is not None:
+            self._check_deleted_damage(profile.deleted_damage, rng)
+        if profile.shared_reads is not None:
+            SharedReads(cluster, profile.shared_reads, rng, self._wait_until).run()
+            self._wait_until(self._is_settled)
+
+    def _check_deleted_damage(self, damage: str, rng: random.Random) -> None:
+        """Run this check on a separate cluster, because the invariants do not allow for lost entries."""
+        profile = self.profile
+        self.shown = SimCluster(
+            profile.seed, min(profile.brokers, 3), config=profile.config, storage=profile.storage
+        )
+        try:
+            DeletedDamage(self.shown, rng).run(damage)
+        finally:
+            self.cluster.loop.note(b"%d" % self.shown.loop.trace)
+            self.shown.close()
+        self.shown = self.cluster
+        self.cluster.invariants.counts["damaged records deleted"] += 1
 
     def _live(self, profile: LifeProfile) -> None:
         # Imported late, because lifecycle runs use the product's startup plan, which imports Ray.
@@ -566,7 +595,7 @@ class Workload:
         await consumer.start()
         consumer.assignment.begin_reading(None, await consumer.assignment.end_offsets())
         rows: dict[int, list[Read]] = {partition: [] for partition in range(self.profile.partitions)}
-        while not consumer.all_stopped():
+        while not consumer.assignment.all_stopped():
             for record in consumer.take(1000):
                 rows[record.partition].append((record.offset, bytes(record.value or b"")))
             await asyncio.sleep(0.01)
