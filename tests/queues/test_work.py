@@ -75,15 +75,15 @@ def test_work_handles_results_failures_and_concurrency(world: QueueWorld) -> Non
             raise asyncio.CancelledError
         if task.value == b"refused":
             task.fail("no")
-        return 7 if task.value == b"number" else task.value.upper()
+        return object() if task.value == b"odd" else task.value.upper()
 
     async def use() -> None:
         async with world.log("ann") as log, log.queue(TOPIC, retries=1) as queue:
             good = await queue.put_many([b"shaky", *[b"cat"] * 20])
-            bad = await queue.put_many([b"exits", b"refused", b"number"])
+            bad = await queue.put_many([b"exits", b"refused", b"odd"])
             working = asyncio.ensure_future(queue.work(render, threads=3))
             assert [await queue.result(each) for each in good] == [b"SHAKY", *[b"CAT"] * 20]
-            for task_id, why in zip(bad, ["SystemExit", "no", "must be bytes, .* got int"], strict=True):
+            for task_id, why in zip(bad, ["SystemExit", "no", "object"], strict=True):
                 with pytest.raises(TaskFailed, match=why):
                     await queue.result(task_id)
             queue.stop()
