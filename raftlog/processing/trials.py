@@ -12,7 +12,7 @@ from itertools import islice
 from typing import Any, Final
 
 from raftlog.processing.calling.calls import Calls
-from raftlog.processing.failures.failure_policy import PROBES_MAX
+from raftlog.processing.failures.pacer import PROBES_MAX
 from raftlog.processing.item import Item
 from raftlog.processing.source import WITNESS_RECORDS_MAX
 

@@ -37,7 +37,7 @@ def _in_outage(name: str, module: str, old: str, new: str, trouble: Trouble, **c
 PROCESSING: Final = (
     _in_outage(
         "the success that ends an outage condemns the records that failed in it",
-        "failures.failure_policy",
+        "failures.judges",
         "suspect.had_witness = suspect.witnessed.number",
         "return True",
         Trouble(outage_s=4.0),

@@ -12,7 +12,7 @@ from typing import Any, Final, Literal
 from raftlog.client.work.dead_letters import dead_letter_headers
 from raftlog.client.work.patience import LONE_RECORDS_MAX
 from raftlog.client.work.work import Output
-from raftlog.processing.failures.failure_policy import LONE_AT_END_S
+from raftlog.processing.failures.judges import LONE_AT_END_S
 from raftlog.record.types import Record
 
 TIME_LIMIT_S: Final = 1.0

@@ -11,6 +11,7 @@ from raftlog.client.work.dead_letters import format_error
 from raftlog.client.work.retry_later import RetryLater
 from raftlog.client.work.runner import Raised, release_frames
 from raftlog.client.work.work import ProcessStats, Work
+from raftlog.errors import ProcessingFailed
 from raftlog.processing.calling.batch_call import Reordered, Unpaired
 from raftlog.processing.calling.call_queue import CallQueue
 from raftlog.processing.calling.output import CallResult
@@ -22,14 +23,11 @@ from raftlog.processing.calling.output_check import (
     ReturnedError,
     UncheckedOutputs,
 )
+from raftlog.processing.failures.deadline import OUTAGE_AT_END_S, Ending
 from raftlog.processing.failures.evidence import Code, Failure, Success
-from raftlog.processing.failures.failure_policy import (
-    OUTAGE_AT_END_S,
-    FailurePolicy,
-    Ruling,
-    Ticket,
-)
+from raftlog.processing.failures.failure_policy import FailurePolicy, Ruling
 from raftlog.processing.failures.failure_report import FailureReport, reason_of
+from raftlog.processing.failures.suspects import Ticket
 from raftlog.processing.item import Item, place_of
 from raftlog.record.types import Record
 
@@ -100,8 +98,6 @@ class CallOutcomes:
         """
         self.trials: list[Item[Any]] = []
         """The trials for the records that are failing now."""
-        self._overtakers: list[Item[Any]] = []
-        """The records that have succeeded ahead of a suspect, although calls should be in order."""
         self.postponed: Record | None = None
         """The record for which the function has last raised RetryLater."""
         self._has_warned_of_order = False
@@ -116,7 +112,7 @@ class CallOutcomes:
         self._end_trials()
 
     def _end_trials(self) -> None:
-        if self.trials and all(item.is_trial for item in self._policy.suspects):
+        if self.trials and all(item.is_trial for item in self._policy.failing):
             trials, self.trials = self.trials, []
             self.discard(trials)
 
@@ -138,7 +134,7 @@ class CallOutcomes:
             self._check_threads(items[0].record)
             now = asyncio.get_running_loop().time()
             self._report.note_error(reason_of(error), now)
-            self._policy.note_cost(_failure_of(items[0], error)[1], ticket, now)
+            self._policy.pacer.note_cost(_failure_of(items[0], error)[1], ticket, now)
             release_frames(error)
             alive = [item for item in items if not item.is_discarded]
             self._queue.put_back(alive, (len(alive) + 1) // 2)
@@ -246,46 +242,15 @@ class CallOutcomes:
             item.is_done = True
         policy = self._policy
         if policy.rules.is_ordered and not self._config.is_stateful:
-            if policy.suspects or has_overtaken:
-                self._overtakers += items
-            elif self._overtakers:
-                self._overtakers = []
-        recovered = [item for item in items if item in policy.suspects] if policy.suspects else []
-        self.note_success(items, self.success_of(items, results), ticket, recovered)
+            policy.pacer.overtakers.note_success(items, has_overtaken=has_overtaken or bool(policy.failing))
+        self.note_success(items, self.success_of(items, results), ticket)
 
-    def note_success(
-        self, items: list[Item[Any]], success: Success, ticket: Ticket, recovered: Sequence[Item[Any]] = ()
-    ) -> None:
+    def note_success(self, items: list[Item[Any]], success: Success, ticket: Ticket) -> None:
         """Tell the failure policy that the function has worked."""
         ruling = self._policy.succeeded(items, success, ticket, asyncio.get_running_loop().time())
         if ruling is not None:
-            again = [item for item in ruling.cleared if not item.is_trial]
-            if recovered and self._overtakers:
-                again += self._take_back_overtakers([*recovered, *again])
-                again.sort(key=lambda item: item.record.offset)
-            self._queue.put_back(again)
+            self._queue.put_back(ruling.again)
             self._carry_out(ruling)
-
-    def _take_back_overtakers(self, overtaken: Sequence[Item[Any]]) -> list[Item[Any]]:
-        """Undo the results of the records that have succeeded before an earlier record with the same key.
-
-        Calling them again makes the side effects of each key end in the order of its records. They cannot
-        have been committed yet, because the earlier record was not done.
-        """
-        earliest: dict[tuple[Any, ...], int] = {}
-        for record in (item.record for item in overtaken if item.record.key is not None):
-            key = record.topic, record.partition, record.key
-            earliest[key] = min(record.offset, earliest.get(key, record.offset))
-        again = []
-        for item in self._overtakers:
-            record = item.record
-            is_later = record.offset > earliest.get(
-                (record.topic, record.partition, record.key), record.offset
-            )
-            if is_later and item.is_done and not (item.is_dead or item.is_discarded):
-                item.is_done, item.value, item.outputs = False, None, ()
-                again.append(item)
-        return again
 
     def _note_failure(self, item: Item[Any], error: BaseException, failure: Failure, ticket: Ticket) -> None:
         now = asyncio.get_running_loop().time()
@@ -299,16 +264,19 @@ class CallOutcomes:
     def _carry_out(self, ruling: Ruling) -> None:
         for suspect in ruling.bad:
             self._report.make_dead_letter(suspect.item, suspect.error, suspect.item.attempts)
-        if (first := ruling.misspelt_at) is not None:
-            why = "no record of that topic has been valid"
-            raise self._report.no_success_error(first.item.record, first.error, why) from first.error
-        if (last := ruling.never_worked_at) is not None:
-            why = f"the same code has failed for {self._policy.most_failing} records and succeeded for none"
-            raise self._report.no_success_error(last.item.record, last.error, why) from last.error
-        if (last := ruling.broken_at) is not None:
-            details = {"outage_s": OUTAGE_AT_END_S} if self._policy.has_given_up else {}
-            raise self._report.broken_function_error(last.item.record, last.error, **details) from last.error
+        if (last := ruling.stops_at) is not None:
+            raise self._stop_error(last.item.record, last.error, ruling.ending) from last.error
         self._end_trials()
+
+    def _stop_error(self, record: Record, error: BaseException, ending: Ending) -> ProcessingFailed:
+        deadline = self._policy.deadline
+        if ending is Ending.MISSPELT:
+            return self._report.no_success_error(record, error, "no record of that topic has been valid")
+        if ending is Ending.NEVER_WORKED:
+            why = f"the same code has failed for {deadline.most_failing} records and succeeded for none"
+            return self._report.no_success_error(record, error, why)
+        details = {} if deadline.given_up_on is None else {"outage_s": OUTAGE_AT_END_S}
+        return self._report.broken_function_error(record, error, **details)
 
     def _postpone(self, items: list[Item[Any]], signal: RetryLater) -> None:
         """Pause all calls, because the function has said that the failure is not the records' fault."""
@@ -321,7 +289,7 @@ class CallOutcomes:
                 self._report.make_dead_letter(item, signal, attempts=1)
         elif may_continue:
             self._queue.put_back(
-                [item for item in items if not (item.is_discarded or item in self._policy.suspects)]
+                [item for item in items if not (item.is_discarded or item in self._policy.failing)]
             )
         else:
             raise self._report.stop_error(

@@ -29,13 +29,11 @@ from raftlog.processing.calling.output_check import (
 from raftlog.processing.calling.rate_limit import RateLimit
 from raftlog.processing.calling.running_calls import RunningCalls, wait_for_calls
 from raftlog.processing.calling.sampling import Sampler
-from raftlog.processing.failures.failure_policy import (
-    FailurePolicy,
-    Next,
-    Rules,
-    Ticket,
-)
+from raftlog.processing.failures.failure_policy import FailurePolicy
 from raftlog.processing.failures.failure_report import WAITING_AFTER_S, FailureReport
+from raftlog.processing.failures.pacer import Next
+from raftlog.processing.failures.rules import Rules
+from raftlog.processing.failures.suspects import Ticket
 from raftlog.processing.item import Item
 from raftlog.record.types import Record
 
@@ -65,7 +63,7 @@ class Calls:
         self.report: Final = FailureReport(work)
         self.policy: Final = FailurePolicy(Rules.of(work, has_windows=has_windows), random)
         self.running: Final = RunningCalls(config, self._on_changed, self._stop_with)
-        self.policy.count_calls = partial(len, self.running)
+        self.policy.deadline.count_calls = partial(len, self.running)
         self.rate: Final = None if config.rate_limit is None else RateLimit(config.rate_limit)
         self.changed: Final = asyncio.Event()
         """Wakes the loop. It is set when items are done, and by the source when records arrive."""
@@ -92,7 +90,7 @@ class Calls:
     @property
     def is_idle(self) -> bool:
         """Whether no call is running or waiting."""
-        return not (self.running or self._queue or self.policy.suspects)
+        return not (self.running or self._queue or self.policy.failing)
 
     @property
     def is_starved(self) -> bool:
@@ -120,8 +118,10 @@ class Calls:
             records = argument if isinstance(argument, list) else [argument]
             self.report.note_stuck(records[0], len(records), since, now)
         elif (waiting_since := self.policy.waiting_since(now)) is not None and self.is_waiting:
-            oldest = next((item.record for item in self.policy.suspects), self.outcomes.postponed)
-            self.report.note_waiting(oldest, waiting_since, now, has_tried_all=self.policy.has_tried_all(now))
+            oldest = next((item.record for item in self.policy.failing), self.outcomes.postponed)
+            self.report.note_waiting(
+                oldest, waiting_since, now, has_tried_all=self.policy.pacer.has_tried_all(now)
+            )
         elif (down_at := self.report.mirror_failing_since) is not None and now - down_at >= WAITING_AFTER_S:
             self.report.note_waiting(None, down_at, now)
         else:
@@ -131,7 +131,7 @@ class Calls:
     def submit(self, items: Sequence[Item[Any]], *, may_wait: bool = True) -> None:
         """Queue these items. With ``may_wait``, they wait up to ``batch_ms`` for their batch to fill."""
         if items:
-            may_wait = may_wait and not self.policy.suspects
+            may_wait = may_wait and not self.policy.failing
             self._queue.add(items, asyncio.get_running_loop().time(), may_wait=may_wait)
             self._start_calls()
 
@@ -188,19 +188,17 @@ class Calls:
         now, wake_at = max(now, loop.time()), math.inf
         if self.is_winding_down and not self._finishes_sequence:
             queue.clear()
-            policy.forget(item for item, each in policy.suspects.items() if not each.is_running)
-        while (queue or policy.suspects) and len(self.running) < self._config.threads and self.error is None:
+            policy.forget_waiting()
+        while (queue or policy.failing) and len(self.running) < self._config.threads and self.error is None:
             if rate is not None and now < rate.next_at:
                 wake_at = rate.next_at
                 break
             ready_at = 0.0 if self.is_winding_down and queue else queue.ready_at()
             choice = policy.next_call(now, self.running.recent, has_new=ready_at <= now)
             if choice is Next.NOTHING:
-                wake_at = min(policy.wake_at, ready_at if ready_at > now else math.inf)
+                wake_at = min(policy.pacer.wake_at, ready_at if ready_at > now else math.inf)
                 break
-            items = (
-                queue.take(1 if policy.suspects else self.permits(now)) if choice is Next.NEW else [choice]
-            )
+            items = queue.take(1 if policy.failing else self.permits(now)) if choice is Next.NEW else [choice]
             if rate is not None:
                 rate.spend(len(items), now)
             call = self._call_in_sequence if self._config.batch_size is None else self._call_as_batch
@@ -216,7 +214,7 @@ class Calls:
         """Whether a worker that is stopping still makes the calls that are waiting."""
         if self._config.semantics == "at-most-once":
             return True
-        is_failing = self.policy.failing_since is not None or self.policy.suspects or self.is_waiting
+        is_failing = self.policy.is_failing or self.is_waiting
         return self.is_sequential and self.rate is None and not is_failing
 
     def _on_due(self, now: float) -> None:

@@ -23,7 +23,7 @@ from raftlog.client.producer.aio_producer import Producer
 from raftlog.client.work.work import Work
 from raftlog.errors import RaftlogError
 from raftlog.processing.calling.calls import Calls
-from raftlog.processing.failures.failure_policy import PROBES_MAX
+from raftlog.processing.failures.pacer import PROBES_MAX
 from raftlog.processing.group_reader import GroupReader
 from raftlog.processing.item import Item
 from raftlog.processing.source import POLL_S, WITNESS_BYTES_MAX, WITNESS_RECORDS_MAX, RejectedOutput

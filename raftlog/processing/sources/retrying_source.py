@@ -160,7 +160,7 @@ class RetryingSource:
             if self._submitted_at is None and self._is_drained and not is_stopping:
                 await self._submit()
             # The source's failing records need witnesses, and a hung call must not stop all partitions.
-            needs_witnesses = self._submitted_at is None and bool(calls.policy.suspects)
+            needs_witnesses = self._submitted_at is None and bool(calls.policy.failing)
             is_paused = not needs_witnesses and calls.running.stuck is None
         self._is_paused = is_paused
         await self._source.take(is_stopping=is_stopping or is_paused)

@@ -158,7 +158,7 @@ class TaskSource:
             return
         if not self._trials.current:
             self._peeked.clear()
-        failing = [item.record for item in self._pending if item in self._calls.policy.suspects]
+        failing = [item.record for item in self._pending if item in self._calls.policy.failing]
         for index in sorted({task.partition for task in failing}):
             first = {task.key: task.offset for task in failing if task.partition == index and task.key}
             if not first:
@@ -189,7 +189,7 @@ class TaskSource:
             for task in chunk:
                 task.done()
             await self._queue.flush()
-        elif calls.is_sequential and not (calls.policy.suspects or self._trials.verdicts()):
+        elif calls.is_sequential and not (calls.policy.failing or self._trials.verdicts()):
             # If one task is unusually slow, the worker takes back those behind it for other workers.
             unstarted = iter(chunk)
             calls.may_begin = lambda: next(unstarted, None) is not None
@@ -215,8 +215,8 @@ class TaskSource:
 
     def collect(self) -> list[Item[Task]] | None:
         """Remove and return all tasks whose calls have finished."""
-        if self._calls.policy.suspects:
-            self._calls.discard([item for item in self._calls.policy.suspects if item.record.is_lost])
+        if self._calls.policy.failing:
+            self._calls.discard([item for item in self._calls.policy.failing if item.record.is_lost])
         done = [item for item in self._pending if item.is_done]
         pending = [item for item in self._pending if not (item.is_done or item.is_discarded)]
         if len(pending) < len(self._pending):

@@ -27,7 +27,7 @@ from raftlog.processing.engine.early_results import early_items
 from raftlog.processing.engine.step import Step
 from raftlog.processing.event_time.forwarding import FORWARD_S, Forwarder
 from raftlog.processing.event_time.partition import PartitionState
-from raftlog.processing.failures.failure_policy import Ticket
+from raftlog.processing.failures.suspects import Ticket
 from raftlog.processing.item import Item
 from raftlog.processing.source import WITNESS_BYTES_MAX, WITNESS_RECORDS_MAX, RejectedOutput
 from raftlog.processing.state.layout import Forwarded, is_watermark

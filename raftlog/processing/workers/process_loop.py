@@ -171,11 +171,13 @@ class ProcessLoop:
 
     def findings(self) -> Findings:
         """Return what the worker has found out about the user's code. Must be called on the event loop."""
-        return self._calls.policy.findings(asyncio.get_running_loop().time(), is_idle=self._calls.is_idle)
+        return self._calls.policy.deadline.findings(
+            asyncio.get_running_loop().time(), is_idle=self._calls.is_idle
+        )
 
     def note_peers(self, peers: Findings) -> None:
         """Note what the other workers of the pool have found. Thread-safe."""
-        self._calls.policy.peers = peers
+        self._calls.policy.deadline.peers = peers
 
     def activity(self) -> WorkerReport:
         """Return what the worker is doing. Must be called on the event loop."""

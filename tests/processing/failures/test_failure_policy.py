@@ -10,7 +10,9 @@ from random import Random
 import pytest
 
 from raftlog.processing.failures.evidence import Failure, Success
-from raftlog.processing.failures.failure_policy import FailurePolicy, Next, Rules
+from raftlog.processing.failures.failure_policy import FailurePolicy
+from raftlog.processing.failures.pacer import Next
+from raftlog.processing.failures.rules import Rules
 from raftlog.processing.item import Item
 
 
@@ -23,13 +25,13 @@ def run(count, threads, call_s, fails, seed=0):
     random, order = Random(seed), itertools.count()
     policy = FailurePolicy(Rules(threads=threads, is_ordered=threads == 1), random)
     waiting, running, bad, now = deque(map(Item, range(count))), [], set(), 0.0
-    while waiting or running or policy.suspects:
+    while waiting or running or policy.failing:
         choice = policy.next_call(now, len(running), has_new=bool(waiting))
         if choice is not Next.NOTHING:
             item = waiting.popleft() if choice is Next.NEW else choice
             ends_at = now + call_s * random.uniform(0.5, 1.5)
             heapq.heappush(running, (ends_at, next(order), item, policy.ticket(now), fails(item.record, now)))
-        elif running and running[0][0] <= policy.wake_at:
+        elif running and running[0][0] <= policy.pacer.wake_at:
             now, _, item, ticket, has_failed = heapq.heappop(running)
             if has_failed:
                 ruling = policy.failed(item, OSError(), Failure(), ticket, now)
@@ -37,9 +39,9 @@ def run(count, threads, call_s, fails, seed=0):
                 ruling = policy.succeeded([item], Success(), ticket, now)
             if ruling is not None:
                 bad.update(each.item.record for each in ruling.bad)
-                waiting.extendleft(reversed(ruling.cleared))
+                waiting.extendleft(reversed(ruling.again))
         else:
-            now = policy.wake_at
+            now = policy.pacer.wake_at
             assert now < 1e6, "the policy is stuck: it has work left, but no call to make and no wake-up time"
     return bad, now
 

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from raftlog.processing.calling.call_outcomes import CallOutcomes
+from raftlog.processing.failures.overtakers import Overtakers
 from tests.processing.failures.transcript import Stage, play
 from tests.raft.transcript import parse
 
@@ -33,7 +33,7 @@ def test_a_script_prints_its_recorded_output(path):
 @pytest.mark.slow
 def test_a_script_notices_if_successes_are_no_longer_taken_back(monkeypatch):
     text = (GOLDEN / "overtaking.txt").read_text()
-    monkeypatch.setattr(CallOutcomes, "_take_back_overtakers", lambda *_: [])
+    monkeypatch.setattr(Overtakers, "take_back", lambda *_: [])
     assert play(text) != text
 
 

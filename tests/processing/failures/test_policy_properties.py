@@ -15,7 +15,7 @@ from random import Random
 import pytest
 
 from raftlog import EventTime, State, joins, windows
-from raftlog.processing.failures.failure_policy import PAUSE_MAX_S
+from raftlog.processing.failures.pacer import PAUSE_MAX_S
 from tests.processing.stateful.state_kit import StateWorld
 
 KINDS = ("plain", "batch", "filter", "webhooks", "state", "timers", "window", "join", "as of")

@@ -141,7 +141,9 @@ class Stage:
 
     def peers_(self, failing=0, working=False, searching=False):
         """Tell the worker what the other workers of its pool have found."""
-        self.calls.policy.peers = Findings(failing, frozenset(["function"] if working else []), searching)
+        self.calls.policy.deadline.peers = Findings(
+            failing, frozenset(["function"] if working else []), searching
+        )
 
     def run_(self, seconds):
         """Let time pass, and print the calls, the decisions and the worker's state."""

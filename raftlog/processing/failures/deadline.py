@@ -1,0 +1,132 @@
+"""Ends a run with ``until`` whose records keep failing, either with an error or by counting their retries.
+
+Without ``until``, a worker waits for as long as an outage lasts, and this module does nothing. These are its
+rules, each with its reason:
+
+- The worker counts retries after 60 s without a success. The run must end.
+- Code that has never succeeded in any worker of the stage gets no verdicts until all workers have ended their
+  search for a witness. If more than five records have failed by then, the worker stops instead of counting.
+  The code is probably being edited, and its corrected version needs those records.
+- The worker stops if no record of a topic has had the fields that the program reads. A name is probably
+  misspelt.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from enum import Enum, auto
+from typing import Final
+
+from raftlog.client.work.patience import LONE_RECORDS_MAX
+from raftlog.processing.failures.evidence import Failure, Findings, History, Success
+from raftlog.processing.failures.pacer import Pacer
+from raftlog.processing.failures.rules import Rules
+from raftlog.processing.failures.suspects import Suspects
+
+OUTAGE_AT_END_S: Final = 60.0
+"""A call with ``until`` waits out an outage for this long, and then counts retries."""
+
+
+class Ending(Enum):
+    """What a failure means for a run with ``until``."""
+
+    NONE = auto()
+    """The run continues, and the judge decides about the record."""
+    UNDECIDED = auto()
+    """The code has never worked, and no record may be judged before the search for a success has ended."""
+    GIVE_UP = auto()
+    """The run stops waiting, and counts retries from now on."""
+    MISSPELT = auto()
+    """The run stops, because no record has had the fields that the program reads."""
+    NEVER_WORKED = auto()
+    """The run stops, because the failing code has failed for many records and succeeded for none."""
+
+
+class Deadline:
+    """Decides when one worker stops waiting for its code to work again."""
+
+    def __init__(self, rules: Rules, suspects: Suspects, history: History, pacer: Pacer) -> None:
+        self.count_calls: Callable[[], int] = lambda: 0
+        """Returns the number of running calls, including slow ones and one that is reporting its outcome."""
+        self.peers = Findings()
+        """What the other workers of the stage have found, according to their supervisor."""
+        self.most_failing = 0
+        """The largest number of records that were failing at once in all workers, in code that had never
+        succeeded. A rebalance makes workers forget their suspects, which must not make the failures seem few.
+        """
+        self.given_up_on: Failure | None = None
+        """The failure at which the worker has stopped waiting, or None. The value returns to None when the
+        failing code succeeds again.
+        """
+        self._rules = rules
+        self._suspects = suspects
+        self._history = history
+        self._pacer = pacer
+
+    @property
+    def due_at(self) -> float:
+        """The time at which the worker stops waiting."""
+        if self._suspects.failing_since is None or not self._rules.has_end:
+            return math.inf
+        return self._suspects.failing_since + OUTAGE_AT_END_S
+
+    def waits_for_more_failures(self, now: float) -> bool:
+        """Return whether the run only waits to see whether more records fail.
+
+        If calls take longer than the backoff, a retry is always due, and would keep those records from being
+        tried.
+        """
+        is_overdue = now >= self.due_at and not self._pacer.is_counting
+        return is_overdue and 0 < self.most_failing <= LONE_RECORDS_MAX
+
+    def findings(self, now: float, *, is_idle: bool) -> Findings:
+        """Return what the other workers of the stage need to know about this one."""
+        is_searching = not (is_idle or self._has_searched(now, self.count_calls()))
+        return Findings(self._suspects.streak, self._history.working, is_searching)
+
+    def _has_searched(self, now: float, running: int) -> bool:
+        """Return whether a run with ``until`` has ended its search for a witness, given the number of calls
+        whose outcome is unknown.
+        """
+        if now >= self.due_at:
+            # A very slow function may have failed for only a few records so far. Counting would then make
+            # dead letters of all the others.
+            return self.most_failing > LONE_RECORDS_MAX or not self._pacer.has_new
+        if self._pacer.has_new or not self._pacer.has_tried_all(now):
+            return False
+        # Bad records often fail at once, while the calls for good ones take long.
+        are_all_retries = running <= sum(each.is_running for each in self._suspects)
+        return are_all_retries and not any(each.failure.is_network for each in self._suspects)
+
+    def note_success(self, success: Success) -> None:
+        """Wait out outages again if the code that the worker has given up on has succeeded."""
+        if self.given_up_on is not None and success.is_witness_for(self.given_up_on):
+            self.given_up_on = None
+
+    def check(self, failure: Failure, lone_at: float, now: float) -> Ending:
+        """Return what the failure that has just happened means for the run.
+
+        Args:
+            lone_at: the time from which the judge no longer waits for further records.
+        """
+        if self._pacer.is_counting or not self._rules.has_end:
+            return Ending.NONE
+        suspects, oldest = self._suspects, self._suspects.oldest
+        is_misspelt = self._history.may_be_misspelt(oldest.failure, oldest.item.record)
+        if not is_misspelt and oldest.failure.code not in self._history.working | self.peers.working:
+            self.most_failing = max(self.most_failing, suspects.streak + self.peers.failing)
+            is_due = now >= min(lone_at, self.due_at) and not self.peers.is_searching
+            if not (is_due and self._has_searched(now, self.count_calls() - 1)):
+                return Ending.UNDECIDED
+            if self.most_failing > LONE_RECORDS_MAX:
+                return Ending.NEVER_WORKED
+        # Waiting helps during an outage, but it cannot repair a missing or invalid field. Give up early if
+        # the program seems to have misspelt a field's name, or if many records have invalid fields.
+        is_hopeless = is_misspelt or (oldest.failure.is_invalid_field and len(suspects) > LONE_RECORDS_MAX)
+        if now < self.due_at and not (is_hopeless and now >= lone_at):
+            return Ending.NONE
+        if is_misspelt:
+            return Ending.MISSPELT
+        self.given_up_on = failure
+        return Ending.GIVE_UP

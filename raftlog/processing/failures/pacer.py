@@ -1,0 +1,375 @@
+"""Decides which call to make next, and when: backoffs, probing, concurrency and overtaking.
+
+The pacer passes no verdicts. It makes the calls that the judge needs, without flooding a failing service.
+These are its rules, each with its reason:
+
+- After several failures in a row, the worker *probes* in rounds: a backoff, the oldest suspect, and up to 32
+  later records. Calls that succeed, or that fail at once and not because of the network, are not counted.
+  Later records get past a run of bad ones. The oldest suspect goes first, so that calls stay in order when an
+  outage ends.
+- When a suspect succeeds, the others start afresh, and for 30 s a suspect must keep failing four times as
+  long as that recovery took, up to 4 s. Under a rate limit, good records fail between successes, just as bad
+  ones do.
+- After six or more failures in a row, the retries that follow the first witness wait twice as long as those
+  failures took, unless that exceeds 4 s. Without the wait, two calls that get past a rate limit would make
+  dead letters of all those records.
+- Each success allows one more simultaneous call, and each recovery four fewer. After an outage, the worker
+  starts with one. A rate-limited or recovering service is not flooded. Bad records cost no concurrency,
+  because they never recover.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Callable
+from dataclasses import dataclass
+from enum import Enum, auto
+from random import Random
+from typing import Final
+
+from raftlog.client.cluster.retry import BACKOFF, Backoff
+from raftlog.client.work.counted_retries import retry_delay_s
+from raftlog.client.work.patience import LONE_RECORDS_MAX
+from raftlog.processing.failures.evidence import Failure
+from raftlog.processing.failures.overtakers import Overtakers
+from raftlog.processing.failures.rules import Rules
+from raftlog.processing.failures.suspects import Suspect, Suspects, Ticket
+
+PAUSE_MAX_S: Final = 5.0
+"""The longest default backoff, and thus about the time in which a worker notices the end of an outage."""
+PROBES_MAX: Final = 32
+"""During a suspected outage, the worker tries later records to see whether any of them succeeds. This is the
+maximum number that it tries between two backoffs.
+
+Calls that succeed, or that fail quickly without a network error, do not count towards the limit.
+"""
+_QUICK_RETRIES: Final = 3
+_QUICK_BACKOFF_S: Final = 0.015, 0.02, 0.025
+"""The backoffs before the first three retries. They have no jitter, so that records which failed together are
+retried together.
+"""
+_CHEAP_CALL_S: Final = 0.02
+"""A record whose calls fail faster than this gets all its retries before a later record overtakes it. For
+slower calls, the last retry is saved for after the first witness, so that a bad record costs no extra call.
+"""
+_SLOW_BACKOFF: Final = Backoff(0.1, 2.0, PAUSE_MAX_S / 1.25)
+_STREAK_MIN: Final = 3
+_STREAK_MAX: Final = 16
+"""Probing begins when as many records have failed in a row as calls may overlap, within these bounds."""
+_LINGER_S: Final = 0.25
+"""How long a round of probing waits for the source to supply another record."""
+_STALE_S: Final = 0.5
+"""After a backoff of this length, a success says nothing about the failures before it."""
+_REFILL_MAX_S: Final = 4.0
+_PATIENCE_FACTOR: Final = 4
+_PATIENCE_MAX_S: Final = 4.0
+_PATIENCE_LASTS_S: Final = 30.0
+_CALLS_LOST_PER_RECOVERY: Final = 4
+"""Each success allows one more call at once, and each transient failure this many fewer. Under a rate limit,
+the number settles where about a fifth of the calls fail, and rare failures cost no throughput.
+"""
+
+
+class Next(Enum):
+    """What to call next, if it is not a suspect."""
+
+    NEW = auto()
+    NOTHING = auto()
+
+
+class Pacer:
+    """Chooses the calls of one worker.
+
+    Args:
+        random: the source of backoff jitter.
+        next_deadline: takes a time, and returns the next one from which a failure means something else. No
+            backoff extends beyond it.
+    """
+
+    def __init__(
+        self, rules: Rules, suspects: Suspects, random: Random, next_deadline: Callable[[float], float]
+    ) -> None:
+        self.is_counting = not rules.waits_out_outages
+        """Whether retries are counted, so that no witnesses are needed."""
+        self.has_new = False
+        """Whether new records were ready for a call when the pacer was last asked."""
+        self.wake_at = math.inf
+        """When to ask again, after :meth:`next_call` has named no call."""
+        self.overtakers: Final = Overtakers()
+        self._rules = rules
+        self._suspects = suspects
+        self._random = random
+        self._next_deadline = next_deadline
+        self._paused = 0.0, -math.inf
+        """Since when and until when the function has asked not to be called."""
+        self._limit = rules.threads
+        """The number of calls that may overlap at present."""
+        self._has_probed = False
+        self._out_of_records_at = math.inf
+        """The time at which the source ran out of new records to try, or infinity if it has some."""
+        self._patience = 0.0, 0.0
+        """For how long a suspect must keep failing after its first witness, and until when that applies."""
+        self._round = _Round()
+        self._due: deque[Suspect] = deque()
+        """The failed records that are due for the retry which decides whether they are bad. This cache avoids
+        scanning all failed records before every retry.
+        """
+
+    @property
+    def is_probing(self) -> bool:
+        """Whether so many records have failed in a row that the worker makes one call at a time."""
+        streak_min = max(_STREAK_MIN, min(self._limit, _STREAK_MAX))
+        return not self.is_counting and self._suspects.streak >= streak_min
+
+    def has_tried_all(self, now: float) -> bool:
+        """Return whether the worker has tried all available records without finding one that succeeds."""
+        return now >= self._out_of_records_at + _LINGER_S and not self.is_counting
+
+    def paused_since(self, now: float) -> float | None:
+        """Return since when the function has asked not to be called, or None if it may be called."""
+        since, until = self._paused
+        return since if now < until else None
+
+    # -- choosing calls --------------------------------------------------------------------------------------
+
+    def next_call(self, now: float, running: int, *, has_new: bool, prefers_new: bool) -> Suspect | Next:
+        """Return the suspect to retry now, or whether to call the function for new records.
+
+        Args:
+            running: the number of running calls, without those that seem to hang.
+            has_new: whether new records are ready for a call.
+            prefers_new: whether those go before all retries.
+        """
+        self.wake_at, self.has_new = math.inf, has_new
+        if now < self._paused[1]:
+            self.wake_at = self._paused[1]
+            return Next.NOTHING
+        if running >= self._limit:
+            return Next.NOTHING
+        if not self._suspects.by_item:
+            return Next.NEW if has_new else Next.NOTHING
+        if not (has_new or running):
+            self._out_of_records_at = min(self._out_of_records_at, now)
+        elif has_new and not self.has_tried_all(now):
+            self._out_of_records_at = math.inf
+        if has_new and prefers_new:
+            return Next.NEW
+        return self._next_probe(now, running) if self.is_probing else self._next_retry(now, running)
+
+    def _next_retry(self, now: float, running: int) -> Suspect | Next:
+        while self._due:
+            suspect = self._due.popleft()
+            if self._suspects.by_item.get(suspect.item) is suspect and suspect.is_ready_to_confirm(now):
+                return suspect
+        rules, undecided = self._rules, 0
+        for suspect in self._suspects:
+            if suspect.is_running:
+                continue
+            if self.has_new and suspect.needs_witness and not self.is_counting and suspect.due_at <= now:
+                # Only a new record can be the witness. If calls take longer than the backoff, some retry is
+                # always due, and would keep new records from ever being tried.
+                continue
+            if suspect.due_at <= now:
+                if suspect.is_ready_to_confirm(now):
+                    self._due.extend(each for each in self._suspects if each.is_ready_to_confirm(now))
+                return suspect
+            self.wake_at = min(self.wake_at, suspect.due_at)
+            if self.is_counting or not suspect.needs_witness:
+                undecided += 1
+                if rules.is_ordered and (self.is_counting or suspect.witnessed is None):
+                    break  # no later record may overtake this one
+        if rules.retry_delay is not None and not rules.is_ordered:
+            undecided = 0
+        # A suspect keeps its thread during a short backoff, so that a short outage affects few records.
+        return Next.NEW if self.has_new and running + undecided < self._limit else Next.NOTHING
+
+    def _next_probe(self, now: float, running: int) -> Suspect | Next:
+        if running:
+            return Next.NOTHING
+        self._has_probed = True
+        current = self._round
+        if current.backoff_s is None:
+            current.backoff_s = self.backoff_s(_QUICK_RETRIES + 1 + current.number)
+        if current.idle_since is None:
+            current.idle_since = now
+            if current.is_charged:
+                current.backs_off_since = now
+        # During a suspected outage, failed records are retried in rounds. The next round begins one backoff
+        # after the last call that put load on the failing service. Other calls do not restart the backoff, or
+        # a steady flow of new records could postpone the retries for ever.
+        begins_at = current.backs_off_since + current.backoff_s
+        begins_at = min(begins_at, self._next_deadline(current.backs_off_since))
+        may_probe = current.probes_left and now < min(current.idle_since + _LINGER_S, begins_at)
+        if may_probe and self.has_new:
+            return current.spend(Next.NEW)
+        idle = [each for each in self._suspects if not each.is_running]
+        # The oldest suspect may be a bad record, and would then never show that the outage is over.
+        if may_probe and not current.has_tried_new:
+            stalest = min(idle, key=lambda each: each.tried, default=None)
+            if stalest is not None and stalest.tried < current.began:
+                return current.spend(stalest)
+        if now < begins_at:
+            self.wake_at = begins_at
+            return Next.NOTHING
+        if current.backoff_s >= _STALE_S:
+            self._suspects.forget_witnesses()
+        number = current.number + 1
+        self._round = _Round(number, self._suspects.tickets + 1, min(2 ** min(number, 16), PROBES_MAX))
+        return idle[0] if idle else Next.NEW if self.has_new else Next.NOTHING
+
+    def backoff_s(self, failures: int) -> float:
+        """Return the backoff after this many failures of a record."""
+        if (first_s := self._rules.retry_delay) is not None:
+            doubled = retry_delay_s(first_s, failures)
+            if self.is_counting or failures <= _QUICK_RETRIES:
+                return doubled
+            # The retries are over, and the worker only needs to notice the end of an outage.
+            return max(first_s, _SLOW_BACKOFF.delay(failures - _QUICK_RETRIES, self._random))
+        if self.is_counting:
+            return BACKOFF.delay(failures, self._random)
+        if failures <= _QUICK_RETRIES:
+            return _QUICK_BACKOFF_S[failures - 1]
+        return _SLOW_BACKOFF.delay(failures - _QUICK_RETRIES, self._random)
+
+    # -- failures --------------------------------------------------------------------------------------------
+
+    def quick_tries(self, suspect: Suspect, ticket: Ticket, now: float) -> int:
+        """Return how often a new suspect may fail before the worker looks for a witness."""
+        if self.is_probing or (self._rules.is_ordered and self._suspects):
+            # Other records are already failing, and this one was tried to find out whether any record
+            # succeeds. Allow it only one try for now, so that the next record is tried sooner.
+            return 1
+        is_cheap = now - ticket.time < _CHEAP_CALL_S
+        has_all_at_once = suspect.failure.is_retried and self._rules.is_ordered and is_cheap
+        return suspect.needed_tries if has_all_at_once else suspect.needed_tries - 1
+
+    def note_cost(self, failure: Failure, ticket: Ticket, now: float) -> None:
+        """Decide whether a failed call counts towards the limit on calls during a suspected outage."""
+        # The limit on calls protects a service that is down. A call that fails quickly and without a network
+        # error probably just had a bad record, so it does not count towards the limit. The exception is when
+        # a retry has recently succeeded: quick failures may then come from the service's rate limit.
+        if now - ticket.time < _CHEAP_CALL_S and not failure.is_network and now >= self._patience[1]:
+            self._round.refund()
+
+    def skip_first_backoff(self) -> None:
+        """Try the next records without a backoff, because the failure does not indicate an overloaded
+        service.
+        """
+        if not self._round.number:
+            self._round.backoff_s = 0.0
+
+    def is_decisive(self, suspect: Suspect, ticket: Ticket, now: float) -> bool:
+        """Return whether a failed retry began long enough after the first witness to count against its
+        record.
+        """
+        witnessed = suspect.witnessed
+        if witnessed is None or suspect.confirmed is not None:
+            return False
+        return ticket.number > witnessed.number and ticket.time >= witnessed.time + self._patience_s(now)
+
+    def schedule_retry(self, suspect: Suspect, ticket: Ticket, now: float) -> None:
+        """Set the time of the next try, for a record that has just failed."""
+        suspect.due_at = now + self.backoff_s(suspect.tries)
+        if self.is_counting or self._rules.retry_delay is not None:
+            return
+        awaits_decision = suspect.witnessed is not None and suspect.confirmed is None
+        if awaits_decision and not self.is_decisive(suspect, ticket, now):
+            suspect.due_at = min(suspect.due_at, now + self._patience_s(now) / 8)
+        if not self.is_probing:
+            suspect.due_at = min(suspect.due_at, self._next_deadline(now))
+
+    def pause(self, delay_s: float, now: float) -> None:
+        """Make no call for this long, because the function has raised RetryLater."""
+        since, until = self._paused
+        self._paused = since if now < until else now, max(until, now + max(delay_s, BACKOFF.first_s))
+        self._limit = max(self._limit - _CALLS_LOST_PER_RECOVERY, 1)
+
+    # -- successes -------------------------------------------------------------------------------------------
+
+    def note_success(self) -> None:
+        """Allow one more simultaneous call."""
+        self._limit = min(self._limit + 1, self._rules.threads)
+        if not self._suspects.by_item:
+            self._has_probed = False
+
+    def note_first_witness(self, suspect: Suspect, now: float) -> None:
+        """Schedule the retry that decides about a suspect, now that another record has succeeded."""
+        if suspect.tries >= suspect.quick_tries and self._rules.retry_delay is None:
+            suspect.due_at = now + self._refill_s(now)
+
+    def _refill_s(self, now: float) -> float:
+        """Return how long the suspects wait for their retry, after the success that ends their streak."""
+        if self._suspects.streak <= LONE_RECORDS_MAX or self._suspects.failing_since is None:
+            return 0.0
+        # Under a rate limit, that success has used up the allowance, so immediate retries would all fail.
+        # The streak's duration shows roughly how long the limit takes to allow another call.
+        wait_s = 2 * (now - self._suspects.failing_since)
+        # A longer streak is probably a run of bad records, which has delayed the good ones enough.
+        return wait_s if wait_s <= _REFILL_MAX_S else 0.0
+
+    def note_recovery(self, recovered: Suspect, now: float) -> list[Suspect]:
+        """Become more careful, because a record that had failed has turned out to be good.
+
+        Return the suspects that start afresh, and are called again as if they were new.
+        """
+        patience_s = min(_PATIENCE_FACTOR * (now - recovered.opened.time), _PATIENCE_MAX_S)
+        if patience_s >= self._patience_s(now):
+            self._patience = patience_s, now + _PATIENCE_LASTS_S
+        has_probed, self._has_probed = self._has_probed, False
+        self._limit = 1 if has_probed else max(self._limit - _CALLS_LOST_PER_RECOVERY, 1)
+        if self.is_counting or not (has_probed or self._rules.is_ordered):
+            return []
+        return [each for each in self._suspects if not each.is_running]
+
+    def _patience_s(self, now: float) -> float:
+        patience_s, until = self._patience
+        return patience_s if now < until else 0.0
+
+    def refund_probe(self) -> None:
+        """Do not count the latest call against this round of probing, because it has succeeded."""
+        self._round.refund()
+
+    def end_streak(self) -> None:
+        """Start the next series of failures with the shortest backoff."""
+        self._out_of_records_at = math.inf
+        if not self._suspects.by_item:
+            self._due.clear()
+        if self._round.number or self._round.backoff_s is not None:
+            self._round = _Round()
+
+
+@dataclass(slots=True)
+class _Round:
+    """One round of probing."""
+
+    number: int = 0
+    began: int = 0
+    """The ticket number of the round's first call."""
+    probes_left: int = 0
+    has_tried_new: bool = False
+    idle_since: float | None = None
+    """Since when the worker could have made another call."""
+    backoff_s: float | None = None
+    """The backoff between this round's last counted call and the next round of retries."""
+    backs_off_since: float = 0.0
+    """When the backoff began. This is the end of the last call that was deducted from ``probes_left``."""
+    is_charged: bool = True
+    """Whether the latest call was deducted from ``probes_left``, this round's budget of calls."""
+    is_refundable: bool = False
+
+    def spend(self, choice: Suspect | Next) -> Suspect | Next:
+        """Count a call, and return it."""
+        self.probes_left -= 1
+        self.has_tried_new |= choice is Next.NEW
+        self.idle_since, self.is_charged, self.is_refundable = None, True, choice is Next.NEW
+        return choice
+
+    def refund(self) -> None:
+        """Stop counting the latest call against this round's budget of calls, unless that call was a retry.
+
+        Use this method when the call turns out to have put no load on a failing service.
+        """
+        if self.is_refundable:
+            self.probes_left += 1
+            self.is_charged = self.is_refundable = False
