@@ -37,6 +37,8 @@ class ReadNote:
     """The consumer group at whose committed offsets the read starts, if any."""
     columns: Columns | None = None
     id: str = field(default_factory=lambda: uuid4().hex)
+    dead_letters: int = 0
+    """The number of records that were left out of a batch, because they do not fit its schema."""
 
     def attach(self, ds: ray.data.Dataset) -> None:
         """Store this note in the Dataset's context."""

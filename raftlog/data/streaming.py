@@ -31,7 +31,9 @@ from raftlog.data.group_tables import GroupProgress, OpenBatch, nearest_table_ah
 from raftlog.data.groups import commit_offsets
 from raftlog.data.missed_tombstones import GroupTombstoneCheck
 from raftlog.data.planning import estimate_sizes, find_spans
+from raftlog.data.read_note import note_of
 from raftlog.data.reading import read_span, wait_for_records
+from raftlog.data.schema_trial import try_schema
 from raftlog.data.sink import check_group_position
 from raftlog.data.source import (
     Isolation,
@@ -91,6 +93,8 @@ class DatasetStream(Iterator[ray.data.Dataset]):
         self._rows_max, self._bytes_max, self._seconds_max = limits
         self._options = options
         self._resolver = typing
+        self._has_fitted = False
+        """Whether the schema has fitted any record since the stream was opened."""
         self._stopped = threading.Event()
         self._waiting: Future[None] | None = None
         """While the stream is idle, a future that completes when a record arrives. :meth:`stop` cancels
@@ -175,6 +179,8 @@ class DatasetStream(Iterator[ray.data.Dataset]):
         )
         spans = limit_spans(self._truncate_at_nearest_table(unread), self._rows_max, self._bytes_max)
         self._tombstones.before_read(offsets_of_spans(spans))
+        if typed is not None and not self._has_fitted:
+            self._has_fitted = try_schema(self._log, spans, self._isolation, typed, self._group)
         streams_in_batch.add(self)
         dead_letters = 0
         if typed is not None and typed.on_error == "dead-letters":
@@ -191,6 +197,7 @@ class DatasetStream(Iterator[ray.data.Dataset]):
         self._returned = OpenBatch(self._group, source.offsets, self._tombstones.watch)
         self._returned_at = monotonic()
         ds = dataset_of(source, self._options)
+        replace(note_of(ds), dead_letters=dead_letters).attach(ds)
         prepare_batch(ds)
         mark_as_batch(ds, source)
         return ds

@@ -217,12 +217,12 @@ class TypedValues:
         """
         columns, keys, invalid_rows = self.decode(table)
         if invalid_rows and self.on_error == "raise":
-            raise _error(table, *min(invalid_rows.items()))
+            raise unfit_error(table, *min(invalid_rows.items()))
         if invalid_rows and self.on_error == "column":
             logger.warning(
                 "%s. In this block, %d of %d records do not match the schema. Their fields are null, "
                 "and column %s has the reason",
-                _error(table, *min(invalid_rows.items())).message,
+                unfit_error(table, *min(invalid_rows.items())).message,
                 len(invalid_rows),
                 len(table),
                 ERROR,
@@ -296,7 +296,8 @@ def _error_columns(values: pa.ChunkedArray, invalid_rows: dict[int, str]) -> lis
     return [errors, pc.if_else(errors.is_valid(), values, pa.scalar(None, pa.binary()))]
 
 
-def _error(table: pa.Table, row: int, reason: str) -> DeserializationError:
+def unfit_error(table: pa.Table, row: int, reason: str) -> DeserializationError:
+    """Build the error for a row of raw records that does not match the schema."""
     topic, partition, offset = (table.column(name)[row].as_py() for name in _PLACE)
     return DeserializationError(
         f"{topic}[{partition}] offset {offset} does not match the schema: {reason}",

@@ -6,6 +6,7 @@ may be written twice if the program dies before it commits the batch.
 
 from __future__ import annotations
 
+import logging
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
@@ -33,6 +34,8 @@ from raftlog.schemas.json_rows import Unfit
 if TYPE_CHECKING:
     from raftlog.api.extension import Log
     from raftlog.data.spans import Span
+
+logger = logging.getLogger("raftlog.data")
 
 _COLUMNS: Final = ("key", "value", "headers", "timestamp")
 _HEADER_SOURCE_COLUMNS: Final = ("topic", "partition", "offset", "headers", ERROR)
@@ -88,6 +91,9 @@ def write_dead_letters(
                 timestamp="timestamp",
                 null_timestamp="none",
                 log=log,
+            )
+            logger.warning(
+                "group %r has written %d records of %s to %s as dead letters", group, count, topic, name
             )
     return total
 

@@ -49,6 +49,10 @@ class WriteResult:
     """The offsets that were not written again, because the table already has their records. This happens
     after a crash, and after a reset of the group.
     """
+    unfit_records: int = 0
+    """The number of records that do not fit the schema. They are either dead letters of the stream's batch,
+    or rows with null fields and a reason in ``_error``. Rows count only if they still have that column.
+    """
     long_history: bool = False
     """True if the table has so many versions that writes are slow. ``keep_history=`` deletes the old ones.
     Only a write with ``commit=`` checks this.

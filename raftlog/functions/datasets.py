@@ -319,6 +319,8 @@ def stream(
 
     Raises:
         StaleOffsets: raised by the iterator if another process has committed offsets for the group.
+        DeserializationError: raised by the iterator if the schema has never fitted a record, and fits none of
+            more than five in and around the next batch. That batch is not consumed.
         As :func:`read_topic`.
     """
     with importing("stream", "data"):

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from raftlog.data.naming import ERROR
 from raftlog.data.write_result import WriteResult
 from raftlog.schemas.fields import is_list
 from raftlog.schemas.siblings import base_of, field_paths
@@ -26,6 +27,12 @@ class Findings:
     dropped_siblings: set[str] = field(default_factory=set)
     possibly_erased: Counter[str] = field(default_factory=Counter)
     unmatched_keys: int = 0
+    unfit_records: int = 0
+
+    def note_unfit(self, given: pa.Table, origin: Origin) -> None:
+        """Count the rows of one block whose records did not fit the schema of the read."""
+        if origin.schema is not None and ERROR in origin.schema.names and ERROR in given.column_names:
+            self.unfit_records += len(given) - given.column(ERROR).null_count
 
     def note_siblings(self, given: pa.Table, stored: pa.Table, origin: Origin) -> None:
         """Examine one block, both as the Dataset has returned it and as the table stores it."""
@@ -48,6 +55,7 @@ class Findings:
         self.dropped_siblings |= other.dropped_siblings
         self.possibly_erased += other.possibly_erased
         self.unmatched_keys += other.unmatched_keys
+        self.unfit_records += other.unfit_records
 
     def result(self) -> WriteResult:
         """Return the part of the write's result that concerns its rows."""
@@ -56,6 +64,7 @@ class Findings:
             dropped_siblings=frozenset(self.dropped_siblings),
             possibly_erased=dict(self.possibly_erased),
             unmatched_keys=self.unmatched_keys,
+            unfit_records=self.unfit_records,
         )
 
 

@@ -70,6 +70,7 @@ class FilesOfTasks(Datasink[tuple[dict[str, pa.Schema], Findings]]):
         files, findings = {}, Findings()
         for block in tables_of(blocks):
             rows = adapt(self._origin.for_table(block, self._columns), self._columns, RULES, self._origin)
+            findings.note_unfit(block, self._origin)
             findings.note_siblings(block, rows, self._origin)
             if columns := extended(self._columns, rows.schema):
                 rows = with_columns(fit(rows, columns), columns, columns.names).select(columns.names)

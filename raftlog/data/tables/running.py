@@ -194,6 +194,7 @@ class _Sink(Datasink[_Result]):
         """
         result, files, columns = _Result(), self._files, self._columns
         for given in tables_of(blocks):
+            result.findings.note_unfit(given, self._origin)
             block = self._prepare(given, result.findings)
             result.rejected |= block.rejected
             rows, kept = block.rows, block.upserts

@@ -45,8 +45,10 @@ from raftlog.data.group_tables import (
     tables_written_from_read,
 )
 from raftlog.data.missed_tombstones import TombstoneCheck
+from raftlog.data.naming import ERROR
 from raftlog.data.planning import find_spans
 from raftlog.data.read_note import ReadNote, note_of
+from raftlog.data.schema_trial import try_schema
 from raftlog.data.sink import check_commit
 from raftlog.data.source import TopicDatasource, sources_of
 from raftlog.data.spans import Offsets, offsets_of_spans
@@ -126,10 +128,17 @@ def write_table(
             target.append(target.write(ds, None), None)
             if (group := note_of(ds).group) is not None:
                 _warn_of_missing_commit(str(target), group)
-            return replace(target.result, uncommitted_group=group)
-        write = _Write(log or connect.connect(), target, *check_commit(commit, ds), sources, note_of(ds))
-        write.run(ds)
-        return replace(target.result, skipped=write.skipped, already_written=write.already_written)
+            result = replace(target.result, uncommitted_group=group)
+        else:
+            write = _Write(log or connect.connect(), target, *check_commit(commit, ds), sources, note_of(ds))
+            write.run(ds)
+            result = replace(target.result, skipped=write.skipped, already_written=write.already_written)
+    if count := result.unfit_records:
+        logger.warning(
+            "%d records do not fit the schema, and went to %s with null fields. Column %s has the reason",
+            *(count, target, ERROR),
+        )
+    return replace(result, unfit_records=count + note_of(ds).dead_letters)
 
 
 @lru_cache(maxsize=1024)
@@ -403,6 +412,10 @@ class _Write:
                     starts,
                 )
                 source.begin_at(self._log, starts)
+            # A stream has tried the schema on its batch, but not on the records that the move has added.
+            if source.declared is not None and (starts or not source.is_batch):
+                try_schema(self._log, *source.place[1:], source.declared, self._group)
+            if starts:
                 dead_letter_rewound_records(self._log, source, read)
                 offsets = offsets | source.offsets
             for name, lost in source.lost.items():

@@ -1,0 +1,87 @@
+"""Stops a group whose schema has never fitted a record, before it consumes its input.
+
+A misspelt model would otherwise turn every record into a dead letter, or into a row of nulls that replaces a
+good row. A few records that do not fit say nothing about the schema, so the trial also covers the records
+around them. It stores nothing, and is repeated when the program starts again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from math import ceil
+from typing import TYPE_CHECKING, Final
+
+from raftlog.api.extension import LONE_RECORDS_MAX
+from raftlog.data.planning import find_spans
+from raftlog.data.reading import read_span
+from raftlog.data.typed import TypedValues, unfit_error
+from raftlog.errors import DeserializationError, OffsetOutOfRange
+from raftlog.record.arrow import pa
+from raftlog.util.commands import shell_command
+
+if TYPE_CHECKING:
+    from raftlog.api.extension import Log
+    from raftlog.data.source import Isolation
+    from raftlog.data.spans import Span
+
+NEIGHBOURS: Final = 100
+"""How many records before the batch are tried, and how many of the newest records after it."""
+_OFFSETS_PER_RECORD: Final = 4
+"""Transaction markers and aborted records have offsets too."""
+
+
+def try_schema(log: Log, spans: Sequence[Span], isolation: Isolation, typed: TypedValues, group: str) -> bool:
+    """Return whether the schema fits any record in ``spans``, or one of their neighbours.
+
+    Raises:
+        DeserializationError: It fits none of them, and they are more than five.
+    """
+    if typed.on_error == "raise":  # the Dataset fails at the first record that does not fit
+        return True
+    tried, first = 0, None
+    for table in _candidates(log, spans, isolation, typed.wanted):
+        reasons = typed.decode(table)[2]
+        if len(reasons) < len(table):
+            return True
+        tried, first = tried + len(table), first or unfit_error(table, *min(reasons.items()))
+    if first is None or tried <= LONE_RECORDS_MAX:
+        return False
+    reset = shell_command("raftlog groups reset", group, first.topic, to="latest", cluster=log.name)
+    raise DeserializationError(
+        f"group {group!r} has stopped, because its schema fits none of {tried} records: {first.message}",
+        hint="no record is consumed: correct the schema and start again. If the records really are bad, "
+        f"start again once a record that fits has been written to the topic, or skip them with {reset}",
+        topic=first.topic,
+        partition=first.partition,
+        offset=first.offset,
+    )
+
+
+def _candidates(
+    log: Log, spans: Sequence[Span], isolation: Isolation, columns: Sequence[str]
+) -> Iterator[pa.Table]:
+    """Yield the records of the batch that have a value, and then, if there were any, their neighbours."""
+    failing = {}
+    for span in spans:
+        for table in _with_values(log, span, isolation, columns):
+            failing[span.name] = span
+            yield table
+    if not failing:
+        return
+    share, topics = ceil(NEIGHBOURS / len(failing)), sorted({each.topic for each in failing.values()})
+    wholes = {each.name: each for each in find_spans(log, topics, "earliest", "latest", None, isolation)}
+    for name, span in failing.items():
+        # The newest records are the way past a run of bad ones that is longer than a batch.
+        for start, end in ((wholes[name].start, span.start), (span.end, wholes[name].end)):
+            near = wholes[name].between(max(start, end - _OFFSETS_PER_RECORD * share), end)
+            with suppress(OffsetOutOfRange):  # retention has just deleted these records
+                if tables := list(_with_values(log, near, isolation, columns)):
+                    yield (found := pa.concat_tables(tables)).slice(max(len(found) - share, 0))
+
+
+def _with_values(log: Log, span: Span, isolation: Isolation, columns: Sequence[str]) -> Iterator[pa.Table]:
+    """Yield the records of a span without its tombstones, which fit every schema."""
+    for table in read_span(log, span, columns, isolation) if span.start < span.end else ():
+        if len(table := table.filter(table.column("value").is_valid())):
+            yield table
