@@ -151,7 +151,10 @@ class RunningTasks:
         self._failed: FailureHandler = failed or _raised
         context = core.context
         self.judge: Final = TaskJudge(
-            context.topic, context.cluster.runtime.clock_s, context.counts_every_failure
+            context.topic,
+            context.cluster.runtime.clock_s,
+            context.cluster.runtime.random,
+            context.counts_every_failure,
         )
         """Receives the outcomes of tasks only within :meth:`judging`."""
         self.longest_running_s = 0.0

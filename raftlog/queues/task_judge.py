@@ -4,7 +4,8 @@ A worker is *stalled* once more than five new tasks have failed since its last s
 the network or because it has never completed a task. A stalled worker takes new tasks slowly. Two kinds of
 failure are *excused*, which means that the task is released with a delay, and the attempt is not counted:
 
-- a refused call, for three minutes (:class:`~raftlog.client.work.patience.RefusalGrace`);
+- a refused call, for three minutes (:class:`~raftlog.client.work.patience.RefusalGrace`), which start again
+  whenever a task succeeds that has been refused for over a minute;
 - during the first ten minutes of a stall, a refused call, and any failure of code that has never worked.
 
 Unlike ``log.process``, a queue holds no failed task, so the judge knows only what this worker has seen.
@@ -17,6 +18,7 @@ import math
 import threading
 from collections import OrderedDict
 from collections.abc import Callable
+from random import Random
 from typing import Final
 
 from raftlog.client.work.dead_letters import format_error
@@ -40,6 +42,10 @@ _PACE_GROWTH: Final = 0.02
 """The share of a stall's duration that is added to the interval. The worker tries about 50 tasks in the first
 ten seconds, which gets it past a short run of bad ones.
 """
+_LONG_WAIT_S: Final = 60.0
+"""If a task succeeds after it has been refused for this long, a backlog is probably passing through a rate
+limit. The tasks that are still waiting for their turn must then not be taken for those of dead hosts.
+"""
 _REMEMBERED_S: Final = 3600.0
 """A failed task is forgotten after this long, because another worker has probably finished it."""
 
@@ -50,10 +56,13 @@ class TaskJudge:
     Args:
         topic: the queue's topic.
         clock_s: returns the monotonic time.
+        random: the source of backoff jitter.
         is_counting: returns whether the user has asked for every failure to be counted.
     """
 
-    def __init__(self, topic: str, clock_s: Callable[[], float], is_counting: Callable[[], bool]) -> None:
+    def __init__(
+        self, topic: str, clock_s: Callable[[], float], random: Random, is_counting: Callable[[], bool]
+    ) -> None:
         self.is_watching = True
         """False while nothing is failing. Successes then need not be reported, which keeps them cheap."""
         self.stalled_at: float | None = None
@@ -61,6 +70,7 @@ class TaskJudge:
         """The error with which the worker must stop."""
         self._topic = topic
         self._clock_s = clock_s
+        self._random = random
         self._is_counting = is_counting
         self._lock = threading.Lock()
         self._grace = RefusalGrace(f"queue {topic}")
@@ -70,6 +80,7 @@ class TaskJudge:
         """The number of tasks that have failed for the first time since the last success."""
         self._newest_done: dict[tuple[int, int], int] = {}
         """The highest offset of a completed task, for each partition and priority."""
+        self._long_wait_ended_at = -math.inf
         self._unwritable_results = 0
         self._owed_pauses = 0
         """The number of new tasks that have failed in this stall, and for which no thread has paused yet."""
@@ -87,14 +98,16 @@ class TaskJudge:
         """Note that the worker has completed a task."""
         key, line = (task.partition, task.offset), (task.partition, task.priority)
         with self._lock:
-            if self.stalled_at is not None and self._clock_s() - self.stalled_at >= DELAY_MAX_S:
+            now = self._clock_s()
+            if self.stalled_at is not None and now - self.stalled_at >= DELAY_MAX_S:
                 log.warning("queue %s: a task has succeeded, so the worker continues as usual", self._topic)
             self._has_succeeded, self.stalled_at, self._streak, self._owed_pauses = True, None, 0, 0
-            self._failing_since.pop(key, None)
+            if now - self._failing_since.pop(key, now) >= _LONG_WAIT_S:
+                self._long_wait_ended_at = now
             self._newest_done[line] = max(task.offset, self._newest_done.get(line, -1))
             if key == self._grace.outlasted_by:
                 self._grace.resume()
-            self._forget_old_failures(self._clock_s())
+            self._forget_old_failures(now)
             self.is_watching = bool(self._failing_since)
 
     def _forget_old_failures(self, now: float) -> None:
@@ -111,21 +124,22 @@ class TaskJudge:
         key, asked_s = (task.partition, task.offset), refusal_delay_s(error)
         with self._lock:
             now = self._clock_s()
-            since, self._last_failure = (
-                self._note_failure(task, error, now),
-                (format_error(error), is_network),
-            )
+            since = self._note_failure(task, error, now)
+            self._last_failure = format_error(error), is_network
+            grace_since = max(since, self._long_wait_ended_at)
             stalled_at = -math.inf if self.stalled_at is None else self.stalled_at
             if is_network and self.stalled_at is not None and now >= stalled_at + NETWORK_WAIT_S:
                 self._advise_to_reconnect(now - stalled_at)
             if now < stalled_at + STALL_S and (asked_s is not None or not self._has_succeeded):
                 waited_s, ends_at = now - min(since, stalled_at), stalled_at + STALL_S
-            elif asked_s is not None and self._grace.covers(key, repr(task), since, now):
-                waited_s, ends_at = now - since, since + NETWORK_WAIT_S
+            elif asked_s is not None and self._grace.covers(key, repr(task), grace_since, now):
+                waited_s, ends_at = now - since, grace_since + NETWORK_WAIT_S
             else:
                 return None
-        # Waiting for as long as the task has already been failing doubles the delay each time.
-        delay_s = max(asked_s or 0.0, retry_delay_s, _PACE_MIN_S, min(waited_s, DELAY_MAX_S))
+        # The delay grows with the time for which the task has already been failing. Without the
+        # jitter, the tasks of a backlog would all return at once, and few would get past a rate limit.
+        backoff_s = min(waited_s, DELAY_MAX_S) * self._random.uniform(0.3, 1.0)
+        delay_s = max(asked_s or 0.0, retry_delay_s, _PACE_MIN_S, backoff_s)
         return min(delay_s, ends_at - now)
 
     def _note_failure(self, task: Task, error: BaseException, now: float) -> float:

@@ -16,6 +16,8 @@ from raftlog import serde
 from raftlog.client.work.patience import NETWORK_WAIT_S
 from raftlog.errors import ProcessingFailed
 from raftlog.queues.task_judge import STALL_S
+from tests.processing.failures.situations import Service
+from tests.processing.failures.transcript import HTTPError
 from tests.queues.queue_world import TOPIC, QueueWorld
 
 
@@ -149,6 +151,19 @@ def test_a_crawler_with_many_dead_hosts_keeps_its_speed_and_finishes():
         assert NETWORK_WAIT_S < world.work(fetch, 700) < NETWORK_WAIT_S + 40
         assert max(done_at) - began < 5
         assert world.dead() == list(range(3, 610, 4))
+
+
+@pytest.mark.slow
+def test_a_backlog_that_takes_longer_than_three_minutes_gets_through_a_rate_limit():
+    with World(250) as world:
+        service = Service(world.loop.time)
+
+        def call(*_):
+            if service.lacks_tokens(0.5):
+                raise HTTPError(429)
+
+        assert world.work(call, 700) < 560
+        assert world.dead() == []
 
 
 @pytest.mark.slow

@@ -45,6 +45,7 @@ class Queues(Workload):
         self._unread: dict[bytes, str] = {}
         """The ids of the tasks whose result or dead letter has not been checked yet, by value."""
         self._scheduled: set[str] = set()
+        self._refused: set[str] = set()
         schedule = site.connect(OPERATOR).set_schedule(
             _TOPIC, "daily", _DAILY, cron="@daily", missed="all", missed_max=31
         )
@@ -56,6 +57,10 @@ class Queues(Workload):
             workers.create_task(log.queue(_TOPIC, group="second", results="none").work(self._copy))
 
     async def _copy(self, task: Task[bytes]) -> None:
+        if task.id not in self._refused:  # the worker must excuse this, and later forget the task
+            self._refused.add(task.id)
+            raise ConnectionRefusedError
+        self._refused.remove(task.id)
         if task.value != _DAILY:
             self._copies.arrive(task.value)
 
