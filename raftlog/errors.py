@@ -188,8 +188,9 @@ class ProcessingFailed(RaftlogError):
     exception, which is this error's cause, or an output was rejected. The error is also raised when
     ``failures_max`` consecutive records have failed, when workers keep dying without a successful record, or
     when too many calls hang beyond their ``time_limit``. A call with ``until`` also raises it if more than
-    five records have failed and none has succeeded, or if Ctrl-C has stopped it. ``queue.work`` raises it if
-    none of its results can be written. Details: topic, partition, offset.
+    five records have failed and none has succeeded, if an outage lasts three minutes, or if Ctrl-C has
+    stopped it. ``queue.work`` raises it if none of its results can be written. Details: topic, partition,
+    offset.
     """
 
     hint = "fix the function and start it again: it resumes from the group's committed offsets"

@@ -180,7 +180,10 @@ class ProcessSettings(TypedDict, total=False):
       outage. If you omit it, the worker waits out outages, and retries a bad record at least three times.
       With "at-most-once", omitting it means no retries, because each call may have side effects.
     - retry_delay = None: The delay in seconds before a failed record is retried. It doubles with each retry,
-      but does not grow beyond an hour. By default, the first retries take a tenth of a second in all.
+      but does not grow beyond an hour. By default, the first retries take a tenth of a second in all, and
+      those in an outage are up to 5 s apart. After the third retry, this setting is the interval of the
+      attempts in an outage. With one thread and the default order, no other record is processed during the
+      delay.
     - rate_limit = None: The maximum number of records per second for which the function is called, across all
       workers. With ``order="partition"``, each worker gets the share of the partitions that it owns.
     - time_limit = None: The number of seconds after which a call counts as failed. An ``async`` function is
@@ -194,6 +197,11 @@ class ProcessSettings(TypedDict, total=False):
       in order.
     - dead_letters = None: The dead-letter topic, for records on which the function still raises after all
       retries. Defaults to the source's name with ".dead" appended. The topic is created if it does not exist.
+      The headers ``dead.topic``, ``dead.partition``, ``dead.offset``, ``dead.group``, ``dead.attempts``,
+      ``dead.error`` and ``dead.kind`` give the origin and the reason. The worker raises the topic's
+      ``max_message_bytes`` if necessary. If a record is still too large, it omits the key and the value, and
+      adds ``dead.left_out``. Stored and logged errors lose the credentials, queries and token-like paths of
+      URLs, but no other secrets.
     - batch_records = ...: If you set this, each transaction has at most this many input records. If you omit
       it, a worker takes batches of up to 500 records, and an exactly-once worker with a backlog commits
       several of them together, which is faster. A batch then has ``2 * batch_size * threads`` records if that

@@ -42,12 +42,15 @@ class RefusalGrace:
         """The record that has suspended the rule, or None."""
         self._owner = owner
 
+    def is_suspended(self, now: float) -> bool:
+        """Return whether refusals are ordinary failures at present."""
+        return now < self.suspended_at + SUSPENSION_S
+
     def covers(self, record: object, place: str, refused_since: float, now: float) -> bool:
         """Return whether the latest refusal of a record is excused. ``place`` names the record in the log."""
-        if now < self.suspended_at + SUSPENSION_S:
+        if self.is_suspended(now):
             return False
         if now < refused_since + NETWORK_WAIT_S:
-            self.outlasted_by = None
             return True
         self.suspended_at, self.outlasted_by = now, record
         log.warning(

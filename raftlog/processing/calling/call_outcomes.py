@@ -25,7 +25,7 @@ from raftlog.processing.calling.output_check import (
 )
 from raftlog.processing.failures.deadline import OUTAGE_AT_END_S, Ending
 from raftlog.processing.failures.evidence import Code, Failure, Success
-from raftlog.processing.failures.failure_policy import FailurePolicy, Ruling
+from raftlog.processing.failures.failure_policy import FailedItem, FailurePolicy, Ruling
 from raftlog.processing.failures.failure_report import FailureReport, reason_of
 from raftlog.processing.failures.suspects import Ticket
 from raftlog.processing.item import Item, place_of
@@ -108,6 +108,7 @@ class CallOutcomes:
         for item in items:
             item.is_discarded = True
         self._queue.drop_discarded()
+        self._policy.pacer.refusals.drop_discarded()
         self._policy.forget(items)
         self._end_trials()
 
@@ -132,12 +133,18 @@ class CallOutcomes:
                 self._report.make_dead_letter(item, error, attempts=1)
         else:
             self._check_threads(items[0].record)
-            now = asyncio.get_running_loop().time()
-            self._report.note_error(reason_of(error), now)
-            self._policy.pacer.note_cost(_failure_of(items[0], error)[1], ticket, now)
+            if alive := [item for item in items if not item.is_discarded]:
+                self._repeat_batch(alive, error, ticket)
             release_frames(error)
-            alive = [item for item in items if not item.is_discarded]
-            self._queue.put_back(alive, (len(alive) + 1) // 2)
+
+    def _repeat_batch(self, items: list[Item[Any]], error: BaseException, ticket: Ticket) -> None:
+        now, (cause, failure) = asyncio.get_running_loop().time(), _failure_of(items[0], error)
+        self._report.note_error(reason_of(error), now)
+        if self._policy.excuses(items[0], cause, failure, now):
+            self._policy.refused([(items[0], cause, failure)], ticket, now, batch=items)
+        else:
+            self._policy.pacer.note_cost(failure, ticket, now)
+            self._queue.put_back(items, (len(items) + 1) // 2)
 
     @property
     def _may_repeat(self) -> bool:
@@ -201,7 +208,8 @@ class CallOutcomes:
         if good:
             self.accept(good, accepted, ticket, has_overtaken=bool(failed))
         are_few = len(failed) <= max(1, _FEW_FAILED_SHARE * len(items))
-        postponed, signal = [], None
+        postponed, signal, now = [], None, asyncio.get_running_loop().time()
+        refused: list[FailedItem] = []
         for item, raised in failed:
             cause, failure = _failure_of(item, raised)
             if item.is_discarded:
@@ -209,10 +217,15 @@ class CallOutcomes:
             if isinstance(cause, RetryLater):
                 postponed.append(item)
                 signal = cause if signal is None or cause.delay > signal.delay else signal
+            elif self._policy.excuses(item, cause, failure, now):
+                refused.append((item, cause, failure))
             elif good and not failure.is_retried and self._is_decided(failure, good, accepted, are_few):
                 self._report.make_dead_letter(item, cause, item.attempts + 1)
             else:
                 self._note_failure(item, cause, failure, ticket)
+        if refused:
+            self._report.note_error(reason_of(refused[0][1]), now)
+            self._policy.refused(refused, ticket, now, is_partial=bool(good))
         if signal is not None:
             self._postpone(postponed, signal)
         for _, raised in failed:
@@ -275,6 +288,8 @@ class CallOutcomes:
         if ending is Ending.NEVER_WORKED:
             why = f"the same code has failed for {deadline.most_failing} records and succeeded for none"
             return self._report.no_success_error(record, error, why)
+        if ending is Ending.OUTAGE:
+            return self._report.outage_error(record, error, deadline.most_failing)
         details = {} if deadline.given_up_on is None else {"outage_s": OUTAGE_AT_END_S}
         return self._report.broken_function_error(record, error, **details)
 

@@ -32,6 +32,7 @@ from raftlog.processing.calling.sampling import Sampler
 from raftlog.processing.failures.failure_policy import FailurePolicy
 from raftlog.processing.failures.failure_report import WAITING_AFTER_S, FailureReport
 from raftlog.processing.failures.pacer import Next
+from raftlog.processing.failures.refusals import RefusedCall
 from raftlog.processing.failures.rules import Rules
 from raftlog.processing.failures.suspects import Ticket
 from raftlog.processing.item import Item
@@ -90,7 +91,7 @@ class Calls:
     @property
     def is_idle(self) -> bool:
         """Whether no call is running or waiting."""
-        return not (self.running or self._queue or self.policy.failing)
+        return not (self.running or self._queue or self.policy.has_retries)
 
     @property
     def is_starved(self) -> bool:
@@ -120,7 +121,11 @@ class Calls:
         elif (waiting_since := self.policy.waiting_since(now)) is not None and self.is_waiting:
             oldest = next((item.record for item in self.policy.failing), self.outcomes.postponed)
             self.report.note_waiting(
-                oldest, waiting_since, now, has_tried_all=self.policy.pacer.has_tried_all(now)
+                oldest,
+                waiting_since,
+                now,
+                has_tried_all=self.policy.pacer.has_tried_all(now),
+                is_network=self.policy.deadline.has_network_failed,
             )
         elif (down_at := self.report.mirror_failing_since) is not None and now - down_at >= WAITING_AFTER_S:
             self.report.note_waiting(None, down_at, now)
@@ -188,8 +193,10 @@ class Calls:
         now, wake_at = max(now, loop.time()), math.inf
         if self.is_winding_down and not self._finishes_sequence:
             queue.clear()
-            policy.forget_waiting()
-        while (queue or policy.failing) and len(self.running) < self._config.threads and self.error is None:
+            policy.drop_retries(has_running_calls=bool(self.running))
+        while (
+            (queue or policy.has_retries) and len(self.running) < self._config.threads and self.error is None
+        ):
             if rate is not None and now < rate.next_at:
                 wake_at = rate.next_at
                 break
@@ -198,7 +205,7 @@ class Calls:
             if choice is Next.NOTHING:
                 wake_at = min(policy.pacer.wake_at, ready_at if ready_at > now else math.inf)
                 break
-            items = queue.take(1 if policy.failing else self.permits(now)) if choice is Next.NEW else [choice]
+            items = self._items_for(choice, now)
             if rate is not None:
                 rate.spend(len(items), now)
             call = self._call_in_sequence if self._config.batch_size is None else self._call_as_batch
@@ -208,6 +215,16 @@ class Calls:
             self._timer = None
         if self._timer is None and wake_at < math.inf:
             self._timer, self._wake_at = loop.call_at(wake_at, self._on_due, wake_at), wake_at
+
+    def _items_for(self, choice: Item[Any] | RefusedCall | Next, now: float) -> list[Item[Any]]:
+        if isinstance(choice, Next):
+            return self._queue.take(1 if self.policy.failing else self.permits(now))
+        if not isinstance(choice, RefusedCall):
+            return [choice]
+        items = choice.items[: choice.size]
+        self._queue.put_back(choice.items[choice.size :])
+        self._stats.retries += sum(not item.attempts for item in items)  # the call counts the others
+        return items
 
     @property
     def _finishes_sequence(self) -> bool:

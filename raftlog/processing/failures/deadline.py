@@ -3,12 +3,17 @@
 Without ``until``, a worker waits for as long as an outage lasts, and this module does nothing. These are its
 rules, each with its reason:
 
-- The worker counts retries after 60 s without a success. The run must end.
+- The worker stops if more than five records have failed because of the network, and none has succeeded for
+  three minutes. An outage does not make the remaining records bad. Fewer records are left to the judge.
+- After other failures, the worker counts retries after 60 s without a success. The run must end.
 - Code that has never succeeded in any worker of the stage gets no verdicts until all workers have ended their
   search for a witness. If more than five records have failed by then, the worker stops instead of counting.
   The code is probably being edited, and its corrected version needs those records.
 - The worker stops if no record of a topic has had the fields that the program reads. A name is probably
   misspelt.
+
+Only a result that can be committed counts as a success here. A trial, or a result that may be taken back,
+could be repeated for ever.
 """
 
 from __future__ import annotations
@@ -18,14 +23,18 @@ from collections.abc import Callable
 from enum import Enum, auto
 from typing import Final
 
-from raftlog.client.work.patience import LONE_RECORDS_MAX
+from raftlog.client.work.patience import LONE_RECORDS_MAX, NETWORK_WAIT_S
 from raftlog.processing.failures.evidence import Failure, Findings, History, Success
 from raftlog.processing.failures.pacer import Pacer
 from raftlog.processing.failures.rules import Rules
 from raftlog.processing.failures.suspects import Suspects
 
 OUTAGE_AT_END_S: Final = 60.0
-"""A call with ``until`` waits out an outage for this long, and then counts retries."""
+"""A run with ``until`` waits this long for failures that are not the network's, and then counts retries."""
+_SEARCH_S: Final = 10.0
+"""While refused calls hold all threads, no later record is tried. Once one of them has outlasted its grace
+period, the worker therefore gets this long to find a record that succeeds.
+"""
 
 
 class Ending(Enum):
@@ -41,6 +50,8 @@ class Ending(Enum):
     """The run stops, because no record has had the fields that the program reads."""
     NEVER_WORKED = auto()
     """The run stops, because the failing code has failed for many records and succeeded for none."""
+    OUTAGE = auto()
+    """The run stops, because many records have failed because of the network."""
 
 
 class Deadline:
@@ -59,6 +70,10 @@ class Deadline:
         """The failure at which the worker has stopped waiting, or None. The value returns to None when the
         failing code succeeds again.
         """
+        self._since: float | None = None
+        """The time of the first failure since the last result that can be committed."""
+        self.has_network_failed = False
+        """Whether the network has caused any failure since then."""
         self._rules = rules
         self._suspects = suspects
         self._history = history
@@ -67,9 +82,11 @@ class Deadline:
     @property
     def due_at(self) -> float:
         """The time at which the worker stops waiting."""
-        if self._suspects.failing_since is None or not self._rules.has_end:
+        if self._since is None or not self._rules.has_end:
             return math.inf
-        return self._suspects.failing_since + OUTAGE_AT_END_S
+        if not self.has_network_failed:
+            return self._since + OUTAGE_AT_END_S
+        return max(self._since + NETWORK_WAIT_S, self._pacer.refusals.grace.suspended_at + _SEARCH_S)
 
     def waits_for_more_failures(self, now: float) -> bool:
         """Return whether the run only waits to see whether more records fail.
@@ -97,7 +114,20 @@ class Deadline:
             return False
         # Bad records often fail at once, while the calls for good ones take long.
         are_all_retries = running <= sum(each.is_running for each in self._suspects)
-        return are_all_retries and not any(each.failure.is_network for each in self._suspects)
+        return are_all_retries and not self.has_network_failed
+
+    def note_failure(self, failure: Failure, now: float, *, is_new: bool) -> None:
+        """Start the clock, unless it is running. ``is_new`` means that the record has not failed before."""
+        if failure.is_network and is_new and self.given_up_on is not None:
+            # An outage may have begun while the worker was counting, and would consume all further records.
+            self.given_up_on = self._since = None
+        self._since = now if self._since is None else self._since
+        self.has_network_failed |= failure.is_network
+
+    def note_progress(self) -> None:
+        """Reset the clock, except for the parts of the user's code that are still failing."""
+        self._since = self._suspects.failing_since
+        self.has_network_failed &= self._since is not None
 
     def note_success(self, success: Success) -> None:
         """Wait out outages again if the code that the worker has given up on has succeeded."""
@@ -113,6 +143,9 @@ class Deadline:
         if self._pacer.is_counting or not self._rules.has_end:
             return Ending.NONE
         suspects, oldest = self._suspects, self._suspects.oldest
+        has_waited_for_network = self.has_network_failed and now >= self.due_at
+        if has_waited_for_network and self._has_outage():
+            return Ending.OUTAGE
         is_misspelt = self._history.may_be_misspelt(oldest.failure, oldest.item.record)
         if not is_misspelt and oldest.failure.code not in self._history.working | self.peers.working:
             self.most_failing = max(self.most_failing, suspects.streak + self.peers.failing)
@@ -128,5 +161,20 @@ class Deadline:
             return Ending.NONE
         if is_misspelt:
             return Ending.MISSPELT
+        if has_waited_for_network and self._history.are_few(
+            failure.code, sum(not each.had_witness for each in suspects)
+        ):
+            # The worker may not have tried the later records yet, and counting would consume them one by one.
+            # If there are none, the judge gives up on these few.
+            return Ending.NONE
         self.given_up_on = failure
         return Ending.GIVE_UP
+
+    def _has_outage(self) -> bool:
+        """Return whether too many records fail because of the network for all of them to be bad."""
+        failing = [each for each in self._suspects if each.failure.is_network and not each.had_witness]
+        count = len(failing) + self.peers.failing
+        if not failing or self._history.are_few(failing[0].failure.code, count):
+            return False
+        self.most_failing = count
+        return True

@@ -2,8 +2,7 @@
 
 The policy has three parts, and each part's docstring lists its rules. A *judge* (``judges``) says whether a
 record is bad. The *pacer* (``pacer``) says what to call, and when. The *deadline* (``deadline``) ends a run
-with ``until``. This module passes the outcome of each call to them, in that order of authority: the deadline
-can stop the judge, and the pacer only serves it.
+with ``until``. This module passes the outcome of each call to them.
 """
 
 from __future__ import annotations
@@ -12,15 +11,19 @@ import math
 from collections.abc import Iterable, KeysView, Sequence
 from dataclasses import dataclass, field
 from random import Random
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 
+from raftlog.client.work.network_errors import refusal_delay_s
 from raftlog.processing.failures.deadline import Deadline, Ending
 from raftlog.processing.failures.evidence import Failure, History, Success
 from raftlog.processing.failures.judges import CountingJudge, WitnessJudge
 from raftlog.processing.failures.pacer import Next, Pacer
+from raftlog.processing.failures.refusals import RefusedCall
 from raftlog.processing.failures.rules import Rules
 from raftlog.processing.failures.suspects import Suspect, Suspects, Ticket
 from raftlog.processing.item import Item
+
+FailedItem: TypeAlias = tuple[Item[Any], BaseException, Failure]
 
 
 @dataclass(slots=True)
@@ -67,6 +70,11 @@ class FailurePolicy:
         return bool(self.failing) or self._suspects.failing_since is not None
 
     @property
+    def has_retries(self) -> bool:
+        """Whether any record is to be called again. A refused batch may have lost its only suspect."""
+        return bool(self.failing or self.pacer.refusals.waiting)
+
+    @property
     def needs_witness(self) -> bool:
         """Whether only the call of another record can decide about the suspects."""
         if self.is_counting or not self.failing:
@@ -79,7 +87,9 @@ class FailurePolicy:
         if self.is_counting:
             return False
         return any(
-            (each.witnessed is None or each.confirmed is not None) and not each.item.was_judged
+            (each.witnessed is None or each.confirmed is not None)
+            and not each.item.was_judged
+            and each.refused_at is None
             for each in self._suspects
         )
 
@@ -99,17 +109,20 @@ class FailurePolicy:
         for item in list(items):
             self._suspects.by_item.pop(item, None)
         if not self.failing:
-            self._update_streak()
+            self._update_streak(has_progressed=True)
 
-    def forget_waiting(self) -> None:
-        """Drop the suspects for which no call is running, because the worker is stopping."""
-        self.forget(each.item for each in self._suspects if not each.is_running)
+    def drop_retries(self, *, has_running_calls: bool) -> None:
+        """Drop the records that are to be called again, because the worker is stopping."""
+        self.pacer.refusals.waiting.clear()
+        self.forget(each.item for each in self._suspects if not (each.is_running and has_running_calls))
 
-    def _update_streak(self) -> None:
+    def _update_streak(self, *, has_progressed: bool) -> None:
         if self._suspects.recount_streak():
             self.pacer.refund_probe()
         else:
-            self.pacer.end_streak()
+            self.pacer.end_streak(has_progressed=has_progressed)
+        if has_progressed:
+            self.deadline.note_progress()
 
     def _next_deadline(self, after: float) -> float:
         if self.rules.retry_delay is not None:
@@ -118,8 +131,9 @@ class FailurePolicy:
         deadlines = lone_at(is_network=False), lone_at(is_network=True), self.deadline.due_at
         return min((each for each in deadlines if each > after), default=math.inf)
 
-    def next_call(self, now: float, running: int, *, has_new: bool) -> Item[Any] | Next:
-        """Return the suspect to retry now, or whether to call the function for new records.
+    def next_call(self, now: float, running: int, *, has_new: bool) -> Item[Any] | RefusedCall | Next:
+        """Return the record or the refused call to retry now, or whether to call the function for new
+        records.
 
         Args:
             running: the number of running calls, without those that seem to hang.
@@ -127,7 +141,7 @@ class FailurePolicy:
         """
         prefers_new = bool(self.failing) and self.deadline.waits_for_more_failures(now)
         choice = self.pacer.next_call(now, running, has_new=has_new, prefers_new=prefers_new)
-        if isinstance(choice, Next):
+        if not isinstance(choice, Suspect):
             return choice
         choice.is_running = True
         return choice.item
@@ -146,11 +160,11 @@ class FailurePolicy:
         deadline.note_success(success)
         if deadline.given_up_on is None:
             self._counter.note_success()
-            self.pacer.is_counting = not self.rules.waits_out_outages
+            self._choose_judge()
         self.pacer.note_success()
         if not self.failing:
             if suspects.failing_since is not None:
-                self._update_streak()
+                self._update_streak(has_progressed=True)
             return None
         ruling = Ruling()
         if recovered := [suspects.by_item.pop(item) for item in items if item in self.failing]:
@@ -160,8 +174,17 @@ class FailurePolicy:
                 suspect.is_in_streak, suspect.failing_since = False, None
                 if not self.is_counting and self._note_witness(suspect, ticket, now):
                     ruling.bad.append(suspects.by_item.pop(suspect.item))
-        self._update_streak()
+        self._update_streak(has_progressed=bool(ruling.bad or not suspects) or self._can_commit_any(items))
         return ruling
+
+    def _can_commit_any(self, items: Sequence[Item[Any]]) -> bool:
+        """Return whether any of these results is final, because it is neither a trial's nor may be taken
+        back.
+        """
+        if not items:  # the calls of a step with state
+            return True
+        ahead_of = self._suspects if self.rules.is_ordered else ()
+        return any(not (item.is_trial or any(each.precedes(item) for each in ahead_of)) for item in items)
 
     def _note_witness(self, suspect: Suspect, ticket: Ticket, now: float) -> bool:
         was_witnessed = suspect.witnessed is not None
@@ -174,12 +197,51 @@ class FailurePolicy:
         """Return the records to call again, now that these suspects have turned out to be good."""
         cleared = [each.item for each in self.pacer.note_recovery(recovered[0], now)]
         self.forget(cleared)
-        self._witnesses.note_recovery()
+        if recovered[0].tries:
+            self._witnesses.note_recovery()
+        grace = self.pacer.refusals.grace
+        if any(each.item is grace.outlasted_by for each in recovered):
+            grace.resume()
         again = [item for item in cleared if not item.is_trial]
         if self.pacer.overtakers:
             again += self.pacer.overtakers.take_back([*(each.item for each in recovered), *again])
             again.sort(key=lambda item: item.record.offset)
         return again
+
+    def excuses(self, item: Item[Any], error: BaseException, failure: Failure, now: float) -> bool:
+        """Return whether a failure is a refusal that uses up no attempt. If so, call :meth:`refused`."""
+        if not (self.rules.waits_out_outages and failure.is_network) or refusal_delay_s(error) is None:
+            return False
+        return self.pacer.refusals.excuses(self._suspects.by_item.get(item), now)
+
+    def refused(
+        self,
+        failed: Sequence[FailedItem],
+        ticket: Ticket,
+        now: float,
+        *,
+        batch: Sequence[Item[Any]] = (),
+        is_partial: bool = False,
+    ) -> None:
+        """Record that a call was refused, and hold it for another try.
+
+        Args:
+            failed: the records that were refused.
+            batch: all records of the call if it has raised, so that only the first is in ``failed``.
+            is_partial: whether other records of the call have succeeded. The backoff and the grace period
+                then start again, because a large batch may take minutes to get through a rate limit.
+        """
+        suspects = [self._note_failure(*each, ticket, now) for each in failed]
+        for suspect in suspects:
+            if suspect.refused_at is None or is_partial:
+                suspect.refused_at, suspect.refusals = now, 0
+            suspect.is_running, suspect.refusals = True, suspect.refusals + 1
+            self._suspects.note_failure(suspect, now)
+        first = suspects[0]
+        asked_s = max(refusal_delay_s(each.error) or 0.0 for each in suspects)
+        delay_s = max(asked_s, self.pacer.backoff_s(first.refusals))
+        items = batch or [each.item for each in suspects]
+        self.pacer.refusals.hold(items, first, delay_s, now, has_raised=bool(batch))
 
     def failed(
         self, item: Item[Any], error: BaseException, failure: Failure, ticket: Ticket, now: float
@@ -188,8 +250,9 @@ class FailurePolicy:
 
         The result says which records to dead-letter, and whether the worker must stop.
         """
-        suspect = self._suspects.by_item.get(item) or self._open(item, error, failure, ticket, now)
-        suspect.error, suspect.failure = error, failure
+        suspect = self._note_failure(item, error, failure, ticket, now)
+        if suspect.refused_at is not None:  # the wait for a witness begins only now
+            suspect.refused_at, self._suspects.newest_at = None, now
         suspect.is_running, suspect.tried = False, ticket.number
         suspect.tries += 1
         self.pacer.note_cost(failure, ticket, now)
@@ -214,6 +277,21 @@ class FailurePolicy:
         is_lone = ending is Ending.NONE and not self.pacer.has_new
         return self._condemn(self._witnesses.judge_lone(now)) if is_lone else Ruling()
 
+    def _note_failure(
+        self, item: Item[Any], error: BaseException, failure: Failure, ticket: Ticket, now: float
+    ) -> Suspect:
+        """Return the suspect for a record that has just failed, and create it after the first failure."""
+        suspect = self._suspects.by_item.get(item)
+        if not self._witnesses.needs_no_witness(item, failure):
+            self.deadline.note_failure(failure, now, is_new=suspect is None)
+            self._choose_judge()
+        suspect = suspect or self._open(item, error, failure, ticket, now)
+        suspect.error, suspect.failure = error, failure
+        return suspect
+
+    def _choose_judge(self) -> None:
+        self.pacer.is_counting = self.deadline.given_up_on is not None or not self.rules.waits_out_outages
+
     def _open(
         self, item: Item[Any], error: BaseException, failure: Failure, ticket: Ticket, now: float
     ) -> Suspect:
@@ -231,9 +309,9 @@ class FailurePolicy:
 
     def _end(self, ending: Ending, suspect: Suspect, now: float) -> Ruling:
         if ending is not Ending.GIVE_UP:
-            at = suspect if ending is Ending.NEVER_WORKED else self._suspects.oldest
+            at = self._suspects.oldest if ending is Ending.MISSPELT else suspect
             return Ruling(stops_at=at, ending=ending)
-        self.pacer.is_counting = True
+        self._choose_judge()
         for each in self._suspects:
             each.due_at = now
         return Ruling()  # the verdicts must begin with the oldest suspect, which is due now
@@ -248,5 +326,6 @@ class FailurePolicy:
                 suspect.is_running = False
         if self._suspects.failing_since is None:
             self._suspects.failing_since = now
+        self.deadline.note_failure(Failure(), now, is_new=False)
         self.pacer.pause(delay_s, now)
         return now < self.deadline.due_at

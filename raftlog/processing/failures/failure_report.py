@@ -10,6 +10,7 @@ from functools import lru_cache
 from typing import Any, Final
 
 from raftlog.client.work.dead_letters import dead_letter, dead_letter_topic_for, format_error
+from raftlog.client.work.patience import NETWORK_WAIT_S, RECONNECT_ADVICE
 from raftlog.client.work.work import ProcessStats, Work
 from raftlog.errors import InvalidField, InvalidRecord, ProcessingFailed
 from raftlog.processing.item import Item, place_of, stored_record
@@ -53,10 +54,13 @@ def warn_of_dead_letters(work: Work, stats: ProcessStats) -> None:
         return
     source = "" if work.config.dead_letters is None else f", source={work.config.dead_letters!r}"
     calls = [f"log.retry_dead_letters({name!r}, 'all', group={work.group!r}{source})" for name in work.source]
+    blame = f" That is most of its {stats.records_in} records, so the code is the likely cause."
     log.warning(
-        "group %s: this run has written %d dead letter%s. To retry, fix the cause, call %s, and start the "
+        "group %s: this run has written %d dead letter%s.%s To retry, fix the cause, call %s, and start the "
         "processor again",
-        *(work.group, count, "" if count == 1 else "s", " and ".join(calls)),
+        *(work.group, count, "" if count == 1 else "s"),
+        blame if 2 * count > stats.records_in > 1 else "",
+        " and ".join(calls),
     )
 
 
@@ -153,6 +157,17 @@ class FailureReport:
             "failures_max=1_000_000 once to make dead letters of these records",
         )
 
+    def outage_error(self, record: Record, error: BaseException, count: int) -> ProcessingFailed:
+        """Build the error that ends ``log.process(until=…)`` when a service stays unreachable."""
+        return self.stop_error(
+            record,
+            f"at {place_of(record)}, because the calls for {count} records have failed because of the "
+            f"network, and none has succeeded for {NETWORK_WAIT_S:.0f} s: {format_error(error)}",
+            hint="the failed records are not consumed: start it again when the service is back, or pass "
+            "failures_max=1_000_000 once to make dead letters of them, if their hosts no longer exist",
+            outage_s=NETWORK_WAIT_S,
+        )
+
     def invalid_return_error(self, record: Record, returned: BaseException) -> InvalidRecord:
         """Build the error that stops the worker when the function returns an invalid value."""
         return InvalidRecord(
@@ -181,7 +196,13 @@ class FailureReport:
             self._current, self._since = WorkerReport(), now
 
     def note_waiting(
-        self, record: Record | None, since: float, now: float, *, has_tried_all: bool = False
+        self,
+        record: Record | None,
+        since: float,
+        now: float,
+        *,
+        has_tried_all: bool = False,
+        is_network: bool = False,
     ) -> None:
         """Note that every attempt has failed since this time. Without a record, it is writing that fails."""
         place = None if record is None else place_of(record)
@@ -191,11 +212,12 @@ class FailureReport:
             doubt = f" The records themselves may be bad: in that case, {PASS_BAD_RECORDS}."
             log.warning(
                 "group %s: the worker is waiting, because %s has been failing for %.0f s. It keeps "
-                "retrying, and continues when the cause is fixed.%s The last error: %s%s",
+                "retrying, and continues when the cause is fixed.%s%s The last error: %s%s",
                 self._group,
                 work if place is None else f"the call for {place}",
                 now - since,
                 doubt if has_tried_all else "",
+                f" {RECONNECT_ADVICE}" if is_network and now - since >= NETWORK_WAIT_S else "",
                 message,
                 frames if now - since < REMINDER_S else "",
             )

@@ -3,6 +3,9 @@
 The pacer passes no verdicts. It makes the calls that the judge needs, without flooding a failing service.
 These are its rules, each with its reason:
 
+- A refused call keeps its thread, and is repeated after a backoff or its ``Retry-After`` (``refusals``). The
+  service has done nothing, so no witness is needed. The other threads continue, and a service that refuses
+  everything gets only as many records as there are threads.
 - After several failures in a row, the worker *probes* in rounds: a backoff, the oldest suspect, and up to 32
   later records. Calls that succeed, or that fail at once and not because of the network, are not counted.
   Later records get past a run of bad ones. The oldest suspect goes first, so that calls stay in order when an
@@ -33,6 +36,7 @@ from raftlog.client.work.counted_retries import retry_delay_s
 from raftlog.client.work.patience import LONE_RECORDS_MAX
 from raftlog.processing.failures.evidence import Failure
 from raftlog.processing.failures.overtakers import Overtakers
+from raftlog.processing.failures.refusals import Refusals, RefusedCall
 from raftlog.processing.failures.rules import Rules
 from raftlog.processing.failures.suspects import Suspect, Suspects, Ticket
 
@@ -97,6 +101,7 @@ class Pacer:
         self.wake_at = math.inf
         """When to ask again, after :meth:`next_call` has named no call."""
         self.overtakers: Final = Overtakers()
+        self.refusals: Final = Refusals(rules)
         self._rules = rules
         self._suspects = suspects
         self._random = random
@@ -133,8 +138,11 @@ class Pacer:
 
     # -- choosing calls --------------------------------------------------------------------------------------
 
-    def next_call(self, now: float, running: int, *, has_new: bool, prefers_new: bool) -> Suspect | Next:
-        """Return the suspect to retry now, or whether to call the function for new records.
+    def next_call(
+        self, now: float, running: int, *, has_new: bool, prefers_new: bool
+    ) -> Suspect | RefusedCall | Next:
+        """Return the suspect or the refused call to retry now, or whether to call the function for new
+        records.
 
         Args:
             running: the number of running calls, without those that seem to hang.
@@ -147,6 +155,12 @@ class Pacer:
             return Next.NOTHING
         if running >= self._limit:
             return Next.NOTHING
+        if self.refusals.waiting:
+            if (refused := self.refusals.take_due(now)) is not None:
+                return refused
+            self.wake_at = self.refusals.wake_at
+            if running + len(self.refusals.waiting) >= self._limit:
+                return Next.NOTHING
         if not self._suspects.by_item:
             return Next.NEW if has_new else Next.NOTHING
         if not (has_new or running):
@@ -182,7 +196,8 @@ class Pacer:
         if rules.retry_delay is not None and not rules.is_ordered:
             undecided = 0
         # A suspect keeps its thread during a short backoff, so that a short outage affects few records.
-        return Next.NEW if self.has_new and running + undecided < self._limit else Next.NOTHING
+        busy = running + undecided + len(self.refusals.waiting)
+        return Next.NEW if self.has_new and busy < self._limit else Next.NOTHING
 
     def _next_probe(self, now: float, running: int) -> Suspect | Next:
         if running:
@@ -210,7 +225,7 @@ class Pacer:
             if stalest is not None and stalest.tried < current.began:
                 return current.spend(stalest)
         if now < begins_at:
-            self.wake_at = begins_at
+            self.wake_at = min(self.wake_at, begins_at)
             return Next.NOTHING
         if current.backoff_s >= _STALE_S:
             self._suspects.forget_witnesses()
@@ -313,6 +328,12 @@ class Pacer:
 
         Return the suspects that start afresh, and are called again as if they were new.
         """
+        if not recovered.tries:
+            # The record was only refused, which endangers no verdict. A single refusal may be random, whereas
+            # a second one suggests that the service is overloaded.
+            if recovered.refusals > 1:
+                self._limit = max(self._limit - _CALLS_LOST_PER_RECOVERY, 1)
+            return []
         patience_s = min(_PATIENCE_FACTOR * (now - recovered.opened.time), _PATIENCE_MAX_S)
         if patience_s >= self._patience_s(now):
             self._patience = patience_s, now + _PATIENCE_LASTS_S
@@ -320,7 +341,11 @@ class Pacer:
         self._limit = 1 if has_probed else max(self._limit - _CALLS_LOST_PER_RECOVERY, 1)
         if self.is_counting or not (has_probed or self._rules.is_ordered):
             return []
-        return [each for each in self._suspects if not each.is_running]
+        # If calls are in order, an earlier suspect keeps its backoff. If it started afresh, this success
+        # would be taken back to keep the order of its key, and the same two records could take turns for
+        # ever.
+        first = recovered.opened.number if self._rules.is_ordered else 0
+        return [each for each in self._suspects if each.opened.number > first and not each.is_running]
 
     def _patience_s(self, now: float) -> float:
         patience_s, until = self._patience
@@ -330,13 +355,12 @@ class Pacer:
         """Do not count the latest call against this round of probing, because it has succeeded."""
         self._round.refund()
 
-    def end_streak(self) -> None:
-        """Start the next series of failures with the shortest backoff."""
+    def end_streak(self, *, has_progressed: bool) -> None:
+        """End the probing. After progress, the next series of failures starts with the shortest backoff."""
         self._out_of_records_at = math.inf
         if not self._suspects.by_item:
             self._due.clear()
-        if self._round.number or self._round.backoff_s is not None:
-            self._round = _Round()
+        self._round = _Round(0 if has_progressed else self._round.number)
 
 
 @dataclass(slots=True)

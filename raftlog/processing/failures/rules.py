@@ -22,6 +22,8 @@ class Rules:
     has_end: bool = False
     has_sink: bool = True
     has_windows: bool = False
+    group: str = ""
+    batch_size: int | None = None
 
     @classmethod
     def of(cls, work: Work, *, has_windows: bool) -> Rules:
@@ -37,4 +39,6 @@ class Rules:
             has_end=work.until_end,
             has_sink=work.sink is not None,
             has_windows=has_windows,
+            group=work.group,
+            batch_size=config.batch_size,
         )

@@ -38,6 +38,11 @@ class Suspect:
     """The ticket number of the latest try."""
     due_at: float = 0.0
     is_running: bool = False
+    """Whether a call for this record is running, or was refused and waits to be repeated."""
+    refused_at: float | None = None
+    """When the current series of excused refusals began, or None if the latest failure was not one."""
+    refusals: int = 0
+    """The number of refusals in that series. They do not count as tries."""
     witnessed: Ticket | None = None
     """The moment at which the first witness succeeded."""
     confirmed: int | None = None
@@ -72,6 +77,16 @@ class Suspect:
             if not any(each.record.topic == topic and each.record.value is not None for each in items):
                 return False
         return success.is_witness_for(self.failure)
+
+    def precedes(self, item: Item[Any]) -> bool:
+        """Return whether ``item`` is a later record with the same key."""
+        own, other = self.item.record, item.record
+        is_same_key = own.key is not None and own.key == other.key
+        return (
+            is_same_key
+            and (own.topic, own.partition) == (other.topic, other.partition)
+            and own.offset < other.offset
+        )
 
     def is_ready_to_confirm(self, now: float) -> bool:
         """Return whether it is time for the retry that decides if this failed record is bad.

@@ -135,7 +135,7 @@ class ProcessLoop:
         """The number of consecutive failures, for backoff. A written batch or an empty poll resets it."""
         self._failing_since: float | None = None
         """The time of the first failure to write a batch since one was written."""
-        self._warned_at_count = 0
+        self._has_warned_of_failures = False
         self._may_overlap = False
         """Whether calls may start during a commit. The first commit after a start or a failure runs alone, so
         a record that kills or stalls the process cannot keep the batch before it from ever committing.
@@ -230,7 +230,6 @@ class ProcessLoop:
                 stack.callback(warn_of_dead_letters, self._work, self.stats)
                 stack.callback(asyncio.create_task(self.meter.run()).cancel)
             await self._run_when_reachable()
-        self._warn_if_all_failed()
         await self.meter.finish(has_reached_end=not (self._is_in_pool or self._stopping.is_set()))
         return self.stats
 
@@ -281,13 +280,13 @@ class ProcessLoop:
         """Warn if every record so far was dead-lettered, which suggests a bug in the function rather than bad
         records.
         """
-        if self.stats.dead_letters == self.stats.records_in > self._warned_at_count:
-            self._warned_at_count = self.stats.records_in
+        if self.stats.dead_letters == self.stats.records_in >= LOGGED_DEAD_LETTERS_MAX:
+            self._has_warned_of_failures = True
             log.warning(
                 "group %s: all %d records so far have become dead letters and count as processed: fix the "
                 "function and retry them, or use on_error='raise' to stop at the first failure",
                 self._work.group,
-                self._warned_at_count,
+                self.stats.records_in,
             )
 
     async def _run(self) -> None:
@@ -426,7 +425,7 @@ class ProcessLoop:
                 stats.records_out += len(item.outputs)
                 stats.succeeded += item.size if item.kind == "record" else 0
                 stats.timers_fired += item.size if item.kind == "timer" else 0
-        if stats.records_in >= LOGGED_DEAD_LETTERS_MAX and not self._warned_at_count:
+        if not self._has_warned_of_failures:
             self._warn_if_all_failed()
 
     # -- from outputs to the log -----------------------------------------------------------------------------

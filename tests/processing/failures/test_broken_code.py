@@ -93,14 +93,38 @@ def refuse_connection():
 
 @pytest.mark.slow
 @cases()
-def test_network_failures_are_waited_out_for_a_minute_and_consume_nothing(mode, kind):
+def test_network_failures_are_waited_out_for_three_minutes_and_consume_nothing(mode, kind):
     with broken(mode, kind) as pipeline:
         pipeline.fail = refuse_connection
-        assert 60 < fail_to_end(pipeline)[0] < 70
+        assert 180 < fail_to_end(pipeline, "none has succeeded for 180 s")[0] < 195
         up_at = pipeline.loop.time() + 40
         pipeline.is_down = lambda: pipeline.loop.time() < up_at
         pipeline.to_end()
         pipeline.check()
+
+
+@pytest.mark.slow
+def test_the_setting_that_the_outage_error_names_gets_past_dead_hosts(caplog):
+    with Pipeline("plain") as pipeline:
+        pipeline.fail, pipeline.bad = refuse_connection, set(range(1, 12))
+        pipeline.feed(12)
+        fail_to_end(pipeline, "because of the network.*pass failures_max=1_000_000")
+        assert "reconnect in the call" in caplog.text
+        pipeline.to_end(failures_max=1_000_000)
+        pipeline.check()
+    assert "That is most of its 11 records, so the code is the likely cause" in caplog.text
+
+
+@pytest.mark.slow
+@cases()
+def test_a_worker_stops_at_once_while_its_calls_are_refused(mode, kind):
+    with broken(mode, kind) as pipeline:
+        pipeline.fail = refuse_connection
+        pipeline.begin()
+        pipeline.loop.run_for(20)
+        assert pipeline.activity().state == "waiting"
+        pipeline.run(pipeline.processing.stop(), "worker", seconds=2)
+        correct_and_check(pipeline)
 
 
 def test_retry_later_is_not_taken_for_broken_code():

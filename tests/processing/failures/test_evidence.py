@@ -218,13 +218,14 @@ def calls_url(dead, output):
     "settings", [{}, {"state": State()}, {"order": "key"}], ids=["plain", "state", "key"]
 )
 @pytest.mark.parametrize("sink", ["out", None])
-def test_dead_urls_do_not_hold_up_other_records(world, sink, settings):
+def test_dead_urls_hold_up_other_records_only_once(world, sink, settings):
     dead = range(3, 150, 10)
     world.numbers(range(200))
-    began = world.loop.time()
-    world.process(calls_url(dead, sink and b""), names=("in", sink, "g"), **settings)
+    world.start(calls_url(dead, sink and b""), names=("in", sink, "g"), until="end", **settings)
+    world.loop.run_for(NETWORK_WAIT_S - 5)
+    assert world.keys("in.dead") == []
+    world.loop.run_for(20)
     assert world.keys("in.dead") == list(dead)
-    assert world.loop.time() - began < 15
 
 
 @pytest.mark.slow
@@ -242,7 +243,9 @@ def test_a_function_that_never_uses_its_sink_gets_past_dead_urls(world):
 def test_a_lone_dead_url_becomes_a_dead_letter_after_minutes(world):
     world.numbers([0])
     world.start(calls_url([0], b""))
-    world.loop.run_for(NETWORK_WAIT_S - 5)
+    world.loop.run_for(
+        2 * NETWORK_WAIT_S - 5
+    )  # the grace period of refusals, and then the wait for a witness
     assert world.keys("in.dead") == []
     world.loop.run_for(10)
     assert world.keys("in.dead") == [0]

@@ -9,6 +9,7 @@ from random import Random
 
 import pytest
 
+from raftlog import Record
 from raftlog.processing.failures.evidence import Failure, Success
 from raftlog.processing.failures.failure_policy import FailurePolicy
 from raftlog.processing.failures.pacer import Next
@@ -24,13 +25,20 @@ def run(count, threads, call_s, fails, seed=0):
     """
     random, order = Random(seed), itertools.count()
     policy = FailurePolicy(Rules(threads=threads, is_ordered=threads == 1), random)
-    waiting, running, bad, now = deque(map(Item, range(count))), [], set(), 0.0
+    waiting, running, bad, now = (
+        deque(Item(Record("in", 0, n, 0, None, None, ())) for n in range(count)),
+        [],
+        set(),
+        0.0,
+    )
     while waiting or running or policy.failing:
         choice = policy.next_call(now, len(running), has_new=bool(waiting))
         if choice is not Next.NOTHING:
             item = waiting.popleft() if choice is Next.NEW else choice
             ends_at = now + call_s * random.uniform(0.5, 1.5)
-            heapq.heappush(running, (ends_at, next(order), item, policy.ticket(now), fails(item.record, now)))
+            heapq.heappush(
+                running, (ends_at, next(order), item, policy.ticket(now), fails(item.record.offset, now))
+            )
         elif running and running[0][0] <= policy.pacer.wake_at:
             now, _, item, ticket, has_failed = heapq.heappop(running)
             if has_failed:
@@ -38,7 +46,7 @@ def run(count, threads, call_s, fails, seed=0):
             else:
                 ruling = policy.succeeded([item], Success(), ticket, now)
             if ruling is not None:
-                bad.update(each.item.record for each in ruling.bad)
+                bad.update(each.item.record.offset for each in ruling.bad)
                 waiting.extendleft(reversed(ruling.again))
         else:
             now = policy.pacer.wake_at

@@ -224,8 +224,8 @@ def test_time_limit_turns_a_hung_call_into_a_failure(mode):
         pipeline.bad = {5}
         pipeline.feed(20)
         # With threads, all other records end before the limit does. A timeout without a witness looks like an
-        # outage, which a call with ``until`` waits out for a minute.
-        wait_s = 60 if "threads" in mode else 0
+        # outage, which a call with ``until`` waits out for three minutes.
+        wait_s = 180 if "threads" in mode else 0
         assert pipeline.to_end(time_limit="1s") < wait_s + 20
         pipeline.check()
         (letter,) = pipeline.records("in.dead")

@@ -44,12 +44,13 @@ def test_on_error_raise_stops_at_the_record_and_a_fixed_function_resumes_there(o
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("good", "is_told"), [(None, True), (b"1", False)])
-def test_a_warning_is_logged_if_every_record_has_failed(caplog, good, is_told):
+@pytest.mark.parametrize("good", [0, 5, 6])
+def test_a_warning_blames_the_code_if_most_records_have_failed(caplog, good):
     with ProcessWorld() as world:
-        world.fill(3)
-        world.process(lambda record: None if record.value == good else broken(record), retries=0)
-    assert ("all 3 records so far have become dead letters" in caplog.text) == is_told
+        world.fill(12)
+        world.process(lambda record: None if int(record.value) < good else broken(record), retries=0)
+    assert ("records so far have become dead letters" in caplog.text) == (good == 0)
+    assert ("most of its 12 records, so the code is the likely cause" in caplog.text) == (good < 6)
     assert caplog.text.count("in broken") == 1, "only the first failure should be logged with a traceback"
 
 
