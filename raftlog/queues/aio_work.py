@@ -94,7 +94,6 @@ class AioWork:
         if self._error is not None:
             raise self._error
         if is_at_end:
-            queue._core.resume()
             await log_what_is_left(queue._core)
         return cut_off
 
@@ -177,8 +176,7 @@ class AioWork:
         if logs_start:
             running.log_started(self._count)
         tasks, receiver = iteration
-        running.receivers.add(receiver)
-        try:
+        with running.iterating(receiver):
             async for task in tasks:
                 if not running.admit(task):
                     break
@@ -190,8 +188,6 @@ class AioWork:
                     return True
                 if pause_s := running.pause_s():
                     await self._wait(running.may_hurry, pause_s)
-        finally:
-            running.receivers.discard(receiver)
         return False
 
     async def _run_task(self, task: Task) -> None:

@@ -112,6 +112,8 @@ class QueueContext:
         self.counts: Final = TaskCounts()
         self.judge: TaskJudge | None = None
         """Excuses failures while ``queue.work`` runs. Without a judge, every failure counts."""
+        self.judges: Final[list[TaskJudge]] = []
+        """The judges of all running calls of ``queue.work`` on this handle. The last one is in charge."""
         self.is_closed = False
         self.is_inherited = False
         """True in a forked child process, where the queue still belongs to the parent."""

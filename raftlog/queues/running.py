@@ -191,26 +191,44 @@ class RunningTasks:
             self.has_returned = True
             self._changed.wake()
 
-    def end(self) -> None:
-        """End this call of ``work``, and stop the queue until the next one."""
+    def end(self, *, stops_queue: bool = True) -> None:
+        """End this call of ``work``, and by default stop the queue until the next one."""
         if not self._has_ended:
             self._has_ended = True
-            self._core.stop(is_final=False)
+            if stops_queue:
+                self._core.stop(is_final=False)
             # A thread that notices the stop only after the queue has been resumed would take another task.
-            if not self._core.context.is_closed:
-                self._call_soon(_end_iterators, list(self.receivers))
+            self._end_iterators(list(self.receivers))
         self._changed.wake()
+
+    @contextmanager
+    def iterating(self, receiver: TaskReceiver) -> Iterator[None]:
+        """List the receiver during the block, and afterwards stop prefetching tasks for it."""
+        self.receivers.add(receiver)
+        try:
+            if self._has_ended:  # end() came too early to see this receiver
+                self._end_iterators([receiver])
+            yield
+        finally:
+            self._end_iterators([receiver])
+            self.receivers.discard(receiver)
+
+    def _end_iterators(self, receivers: list[TaskReceiver]) -> None:
+        if not self._core.context.is_closed:
+            with suppress(RuntimeError):  # the event loop is closed
+                self._call_soon(_end_iterators, receivers)
 
     @contextmanager
     def judging(self) -> Iterator[None]:
         """Let the judge excuse failures during the block. Afterwards, the handle counts every failure."""
         context = self._core.context
+        context.judges.append(self.judge)
         context.judge = self.judge
         try:
             yield
         finally:
-            if context.judge is self.judge:  # another thread may have called work() on the same handle
-                context.judge = None
+            context.judges.remove(self.judge)
+            context.judge = next(reversed(context.judges), None)
 
     def pause_s(self) -> float:
         """Return how long to wait for :meth:`may_hurry` before taking the next task. Call it after each task.
@@ -320,7 +338,7 @@ class RunningTasks:
                 if task._lost_workers >= RUN_ALONE_AFTER_LOST_WORKERS:
                     self._task_running_alone = task
                     self.has_paused = True
-                    self._call_soon(_end_iterators, list(self.receivers))
+                    self._end_iterators(list(self.receivers))
         if not is_admitted:
             _release(task)
         return is_admitted
@@ -494,7 +512,7 @@ def _end_iterators(receivers: list[TaskReceiver]) -> None:
     """
     for receiver in receivers:
         receiver.error = Closed("the iterator has ended")
-        receiver._worker.cancel_wait(receiver)
+        receiver._worker.forget(receiver)
     for receiver in receivers:
         receiver._worker.put_back(receiver.chunk)
         receiver.wake()

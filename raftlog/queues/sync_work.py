@@ -133,7 +133,6 @@ class WorkThreads:
         if self._error is not None:
             raise self._error
         if is_at_end:
-            queue._core.resume()
             queue._io.call(log_what_is_left(queue._core))
         return cut_off
 
@@ -248,8 +247,7 @@ class WorkThreads:
         if logs_start:
             running.log_started(self._count)
         tasks, receiver = iteration
-        running.receivers.add(receiver)
-        try:
+        with running.iterating(receiver):
             for task in tasks:
                 if not running.admit(task):
                     break
@@ -261,8 +259,6 @@ class WorkThreads:
                     return True
                 if pause_s := running.pause_s():
                     self._wait(running.may_hurry, pause_s)
-        finally:
-            running.receivers.discard(receiver)
         return False
 
     def _run_task(self, task: Task) -> None:

@@ -41,6 +41,7 @@ async def wait_for_end(core: QueueCore, running: RunningTasks) -> bool:
         if waiting.done() and not waiting.cancelled():
             with suppress(Closed):
                 waiting.result()
+                running.end(stops_queue=False)  # other threads may be taking tasks from the same handle
                 return True
         return False
     finally:

@@ -169,6 +169,11 @@ class Worker:
         self._waiting.pop(receiver, None)
         self._fetcher.update()
 
+    def forget(self, receiver: TaskReceiver) -> None:
+        """Stop prefetching for a receiver that has ended. It may not be garbage-collected for a long time."""
+        self._receivers.pop(ref(receiver), None)
+        self.cancel_wait(receiver)
+
     @property
     def chunk_max(self) -> int:
         """The maximum number of tasks that a receiver gets at once (a chunk).

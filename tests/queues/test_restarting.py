@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 from contextlib import suppress
 
 import pytest
@@ -120,6 +121,25 @@ def test_until_end_gets_past_tasks_that_really_are_bad(how):
             await queue.work(picky, until="end")
         assert len(await log.dead_letters(TOPIC)) == 8
 
+    simulated(use)
+
+
+def test_until_end_does_not_stop_another_call_on_the_same_handle():
+    async def refused_at_first(task):
+        if task.value == b"b" and next(calls) < 5:
+            raise ConnectionRefusedError
+        return task.value
+
+    async def use(log):
+        async with log.queue(TOPIC) as queue:
+            background = asyncio.ensure_future(queue.work(refused_at_first))
+            await queue.put(b"a")
+            await queue.work(refused_at_first, until="end")
+            assert await queue.result(await queue.put(b"b"), 100) == b"b"
+            queue.stop()
+            await background
+
+    calls = itertools.count()
     simulated(use)
 
 

@@ -160,6 +160,19 @@ def test_a_handle_works_again_after_ctrl_c_but_not_after_sigterm(log: Log, topic
         signal.signal(signal.SIGINT, before)
 
 
+def test_nothing_is_prefetched_for_the_threads_of_a_call_that_has_returned(log: Log, topic: str) -> None:
+    receivers, iterating = [], RunningTasks.iterating
+
+    def keeping(self, receiver):
+        receivers.append(receiver)  # as a reference cycle does until the next garbage collection
+        return iterating(self, receiver)
+
+    with log.queue(topic) as queue, patch.object(RunningTasks, "iterating", keeping):
+        queue.put_many([b"a"] * 500)
+        queue.work(lambda _: None, until="end")
+        assert queue._worker.demand() == (0, 0, False)
+
+
 @pytest.mark.slow
 def test_a_thread_that_outlives_its_call_takes_no_task_of_the_next_call(log: Log, topic: str) -> None:
     began, go_on = threading.Event(), threading.Event()
