@@ -130,8 +130,9 @@ def work(
     the queue. If you pass any of them, they and the defaults of the rest replace the stored settings, except
     that the order changes only with --order.
 
-    The exit code is 1 if no broker has confirmed the outcomes of the last tasks, which may then run again, if
-    too many threads are hanging, or with --until if the function has never worked.
+    The exit code is 1 if no broker has confirmed the outcomes of the last tasks, which may then run again, or
+    if too many threads are hanging. With --until, it is also 1 if a signal stops the worker before the end,
+    or if more than five tasks fail and none succeeds.
     """
     stop_watching_signals()
     from raftlog.config import QueueConfig
@@ -140,7 +141,7 @@ def work(
     given = {name: ctx.params.get(name) for name in QueueConfig.model_fields}
     settings = {name: value for name, value in given.items() if value is not None}
     with contextlib.ExitStack() as stack:
-        with _ended_by_sigterm():
+        with _ended_by_sigterm(1 if until else 0):
             for name, path in (("serde", serde), ("result_serde", result_serde)):
                 if path is not None:
                     settings[name] = _load(f"raftlog.serde:{path}" if path in ("json", "string") else path)
@@ -153,7 +154,10 @@ def work(
         # Let the user's function print to the real stdout.
         stack.enter_context(contextlib.redirect_stdout(stdout()))
         try:
-            if tasks.work(fn, threads, stop_timeout, until="end" if until else None):
+            cut_off = tasks.work(fn, threads, stop_timeout, until="end" if until else None)
+            if until and tasks.is_stopped:  # a script or a scheduler must not take the batch for complete
+                _exit_immediately(tasks, 1)
+            if cut_off:
                 _exit_immediately(tasks, 0)
         except KeyboardInterrupt:
             _exit_immediately(tasks, _INTERRUPTED)
@@ -166,14 +170,14 @@ def work(
 
 
 @contextlib.contextmanager
-def _ended_by_sigterm() -> Iterator[None]:
-    """Exit the process on SIGTERM while the block runs.
+def _ended_by_sigterm(code: int) -> Iterator[None]:
+    """Exit the process with ``code`` on SIGTERM while the block runs.
 
     The first process of a container ignores SIGTERM unless it has a handler. Without a handler, a worker
     would miss a SIGTERM that arrives during start-up. It would then start tasks, and be killed in the middle
     of them.
     """
-    former = signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
+    former = signal.signal(signal.SIGTERM, lambda *_: sys.exit(code))
     try:
         yield
     finally:

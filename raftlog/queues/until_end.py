@@ -43,6 +43,7 @@ async def wait_for_end(core: QueueCore, running: RunningTasks) -> bool:
                 waiting.result()
                 running.end(stops_queue=False)  # other threads may be taking tasks from the same handle
                 return True
+        log.warning("queue %s: the worker is stopping before the due tasks have ended", core.context.topic)
         return False
     finally:
         waiting.cancel()

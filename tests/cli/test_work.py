@@ -194,6 +194,20 @@ def render(task):
 
 
 @pytest.mark.slow
+def test_a_batch_job_that_is_stopped_before_its_end_does_not_report_success(cluster, start) -> None:
+    cluster.log.create_topic("evicted", partitions=1)
+    with cluster.log.queue("evicted") as queue:
+        queue.put_many(["short", "short"])
+        worker = start(
+            "jobs:render --queue evicted --until end --threads 1 --serde string --result-serde json"
+        )
+        read_until(worker.stdout, "begun short")
+        worker.terminate()
+        assert "stopping before the due tasks have ended" in worker.communicate()[1]
+        assert worker.returncode == 1
+
+
+@pytest.mark.slow
 def test_a_class_works_until_the_end_at_a_rate_in_celerys_notation(cluster, start, tmp_path: Path) -> None:
     program = "class Model:\n  def __init__(self): print('loaded')\n  def __call__(self, task): return 'ok'\n"
     (tmp_path / "models.py").write_text(program)
