@@ -109,7 +109,9 @@ SITUATIONS = {
     "random 503": Situation(REFUSALS, lambda s, _, size: s.random.random() < 0.3 / size and HTTPError(503)),
     "one shard down": Situation(REFUSALS, down(10, lambda n: n % 4 == 0)),
     "five minutes down": Situation("A database is down for five minutes.", down(300), until=None),
-    "five minutes down with until": Situation("The same, with `until`.", down(300), Result.RAISES),
+    "five minutes down with until": Situation(
+        "The same, with `until`.", down(300), Result.RAISES, Result.RAISES
+    ),
     "five minutes down on a quiet topic": Situation(
         "The same, on a quiet topic.",
         down(300, lambda n: n >= OUTAGE_BEGINS_AT),
@@ -168,7 +170,7 @@ SITUATIONS = {
         "The same code, with `until`.",
         lambda *_: KeyError(),
         Result.RAISES,
-        Result.WAITS,
+        Result.RAISES,
     ),
     "hang": Situation("A call hangs.", hang_at_50, Result.HANGS, Result.HANGS),
     "hang with time_limit": Situation(

@@ -123,7 +123,7 @@ class Trial(StateWorld):
         async with self.log("worker") as log:
             if self.way == "queue":
                 async with log.queue("in", group="g", **self.settings) as queue:
-                    await queue.work(self.one)
+                    await queue.work(self.one, until=until)
             elif self.way == "pool":
                 await self.run_pool(log._connected(), until)
             else:
@@ -155,12 +155,11 @@ class Trial(StateWorld):
             return True
 
         running, began = self.loop.run_as("worker", catching()), self.loop.time()
-        ends_by_itself = self.situation.until and self.way != "queue"
         while not running.done() and self.loop.time() < began + seconds:
             self.loop.run_for(5)
             if dead := self.dead():
                 self.first_dead_after_s = min(self.first_dead_after_s, self.loop.time() - began)
-            if not ends_by_itself and len({*+self.service.successes, *dead}) == self.situation.count:
+            if not self.situation.until and len({*+self.service.successes, *dead}) == self.situation.count:
                 self.loop.run_for(10)
                 return True
         return running.done() and running.result()
