@@ -69,12 +69,15 @@ def _candidates(
             yield table
     if not failing:
         return
-    share, topics = ceil(NEIGHBOURS / len(failing)), sorted({each.topic for each in failing.values()})
-    wholes = {each.name: each for each in find_spans(log, topics, "earliest", "latest", None, isolation)}
-    for name, span in failing.items():
+    # The batch's own partitions may have few records, or only those of one faulty producer.
+    topics = sorted({each.topic for each in failing.values()})
+    wholes = find_spans(log, topics, "earliest", "latest", None, isolation)
+    share = ceil(NEIGHBOURS / max(1, sum(whole.start < whole.end for whole in wholes)))
+    for whole in wholes:
+        span = failing.get(whole.name, whole.between(whole.end, whole.end))
         # The newest records are the way past a run of bad ones that is longer than a batch.
-        for start, end in ((wholes[name].start, span.start), (span.end, wholes[name].end)):
-            near = wholes[name].between(max(start, end - _OFFSETS_PER_RECORD * share), end)
+        for start, end in ((whole.start, span.start), (span.end, whole.end)):
+            near = whole.between(max(start, end - _OFFSETS_PER_RECORD * share), end)
             with suppress(OffsetOutOfRange):  # retention has just deleted these records
                 if tables := list(_with_values(log, near, isolation, columns)):
                     yield (found := pa.concat_tables(tables)).slice(max(len(found) - share, 0))

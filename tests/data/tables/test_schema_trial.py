@@ -107,3 +107,32 @@ def test_the_result_counts_unfit_records_and_the_driver_logs_them(feed, letters,
     assert result == raftlog.WriteResult(unfit_records=2)
     assert ("2 records do not fit" if on_error == "column" else "has written 2 records") in caplog.text
     assert feed.step({"price": 2}) == raftlog.WriteResult()
+
+
+def send_to(feed, partition, count, price):
+    with feed.log.producer() as producer:
+        for number in range(count):
+            producer.send(feed.name, {"price": price}, key=f"{partition}-{number}", partition=partition)
+
+
+@pytest.mark.slow
+@kinds("parquet")
+def test_a_partition_with_only_bad_records_does_not_stop_a_schema_that_fits_the_others(feed):
+    feed.log.add_partitions(feed.name, 1, allow_key_reorder=True)
+    send_to(feed, 0, 20, 1.5)
+    load(feed)
+    send_to(feed, 1, 6, "free")
+    load(feed)
+    assert prices(feed).count(None) == 6
+
+
+@pytest.mark.slow
+@kinds("delta")
+def test_a_misspelt_model_is_noticed_although_the_batchs_partition_has_few_records(feed):
+    feed.log.add_partitions(feed.name, 1, allow_key_reorder=True)
+    send_to(feed, 0, 20, 1.5)
+    load(feed, key="_key")
+    send_to(feed, 1, 2, 2.5)
+    with pytest.raises(DeserializationError, match="fits none of 22 records"):
+        load(feed, Misspelt, key="_key")
+    assert prices(feed) == [1.5] * 20
