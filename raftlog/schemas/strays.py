@@ -6,6 +6,8 @@ strings. The records around that batch then decide between three cases:
 - The second type is rare. Its records are *strays*, which do not match the schema.
 - Several records in a row have it. The data has changed, so the field's type is inferred again.
 - The types keep alternating. The field is *mixed*, and becomes a column of strings.
+
+An object with so many keys that it would turn a struct into a map also counts as a second type.
 """
 
 from __future__ import annotations
@@ -18,7 +20,7 @@ from itertools import groupby, takewhile
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from raftlog.schemas.json_rows import EXACT_MAX, Unfit, load
-from raftlog.schemas.shapes import INT64_MAX, NON_FINITE_TEXTS, NonFinite, Objects, Shape
+from raftlog.schemas.shapes import INT64_MAX, NAMES_MAX, NON_FINITE_TEXTS, NonFinite, Objects, Shape
 
 logger = logging.getLogger("raftlog.data")
 
@@ -62,13 +64,17 @@ class LiveInference:
         if not batch:  # The records are all tombstones.
             return Admission(self._seen, {})
         trial = _extended(self._seen, batch.values())
-        if not self._count or _mixed_paths(trial).keys() - self._settled_paths():
+        if not self._count or _mixed_paths(trial).keys() - self._settled_paths() or self._new_maps(trial):
             return None
         return self._adopt(trial, batch, {}, None)
 
     def _settled_paths(self) -> Iterable[_Path]:
         # The first few records of a topic may look mixed by chance, so these paths are judged again.
         return _mixed_paths(self._seen) if self._count >= HISTORY_RECORDS else ()
+
+    def _new_maps(self, seen: Objects) -> list[_Path]:
+        known = _map_paths(self._seen)
+        return [path for path in _map_paths(seen) if path not in known]
 
     def judge(self, batch: Values, before: Values, after: Values) -> Admission:
         """Choose the columns for a batch from the records around it, including those of earlier batches."""
@@ -81,6 +87,13 @@ class LiveInference:
         strays: dict[Place, str] = {}
         misfits: set[Place] = set()
         judged: set[tuple[_Path, int | None]] = set()
+        for path in self._new_maps(_extended(self._seen, window.values())):
+            widths = {place: _width_at(each, path) for place, each in objects.items()}
+            some_misfits, reasons = _judge_field(path, widths, places)
+            # If the other records need a map too, the keys are data, and a wide object is nothing unusual.
+            others = [value for place, value in window.items() if place not in some_misfits]
+            if path not in _map_paths(_extended(self._seen, others)):
+                misfits, strays = misfits | some_misfits, strays | reasons
         # Leaving out the misfits of one field can reveal a conflict in a field that is nested in it.
         while True:
             fitting = [value for place, value in window.items() if place not in misfits]
@@ -108,6 +121,8 @@ class LiveInference:
             )
         for path in _mixed_paths(seen).keys() - _mixed_paths(self._seen):
             logger.warning("field %s has values of several types, so its column holds strings", _name(path))
+        for path in self._new_maps(seen) if self._count else ():
+            logger.warning("field %s has over %d different keys, so it becomes a map", _name(path), NAMES_MAX)
 
     def _adopt(
         self, seen: Objects, values: Values, strays: Mapping[Place, str], end: Place | None
@@ -151,6 +166,21 @@ def _mixed_paths(seen: Objects) -> dict[_Path, int | None]:
             left += [((*path, name), each) for name, each in shape.names.items()]
             left.append(((*path, None), shape.any_name or shape.items))
     return found
+
+
+def _map_paths(seen: Objects) -> list[_Path]:
+    """Find the objects that have too many different keys for a struct."""
+    shapes: list[tuple[_Path, Shape]] = [((name,), shape) for name, shape in seen.fields.items()]
+    for path, shape in shapes:  # The list grows until it has all nested shapes.
+        shapes += [((*path, name), each) for name, each in shape.names.items()]
+        shapes += [((*path, None), each) for each in (shape.any_name, shape.items) if each is not None]
+    return [path for path, shape in shapes if shape.any_name is not None]
+
+
+def _width_at(value: Any, path: _Path) -> str:
+    """Say whether a record's objects at a path fit a struct. Return "" if it has none."""
+    names = {name for each in _values_at(value, path) if isinstance(each, dict) for name in each}
+    return f"an object with {'over' if len(names) > NAMES_MAX else 'up to'} {NAMES_MAX} keys" if names else ""
 
 
 def _values_at(value: Any, path: _Path) -> Iterator[Any]:

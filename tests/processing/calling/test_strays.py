@@ -16,6 +16,7 @@ from tests.processing.calling.column_kit import DEAD, ColumnWorld
 pytestmark = pytest.mark.filterwarnings("ignore:::ray")
 
 NUMBERS = list(range(20))
+WIDE = {f"name{number}": number for number in range(201)}
 
 
 def types_of(amounts, batch_size, has_backlog):
@@ -46,11 +47,27 @@ def types_of(amounts, batch_size, has_backlog):
         ({"cents": 1}, {"cents": "n/a"}, "struct<cents: int64>"),
         ({"cents": 1}, [1], "struct<cents: int64>"),
         ([1], [1, "n/a"], "list<item: int64>"),
+        ({"cents": 1}, WIDE, "struct<cents: int64>"),
+        ([{"cents": 1}], [WIDE], "list<item: struct<cents: int64>>"),
     ],
 )
 def test_a_rare_type_does_not_change_the_column(usual, stray, kind, batch_size, has_backlog):
     amounts = [usual] * 5 + [stray] + [usual] * 20 + [stray] * 2 + [usual] * 3
     assert types_of(amounts, batch_size, has_backlog) == [kind if each is usual else None for each in amounts]
+
+
+@pytest.mark.parametrize("batch_size", [1, 7, 64])
+def test_objects_whose_keys_are_data_become_a_map_without_strays(batch_size, caplog):
+    counts = [{f"word{at}-{number}": 1 for number in range(30)} for at in range(20)]
+    kinds = types_of([*counts[:12], WIDE, *counts[12:]], batch_size, has_backlog=True)
+    assert None not in kinds
+    assert kinds[-1].startswith("map<")
+    assert sum("becomes a map" in each for each in caplog.messages) <= 1
+
+
+def test_several_wide_objects_in_a_row_change_the_column_to_a_map():
+    kinds = types_of([{"cents": 1}] * 10 + [WIDE] * 6, 7, has_backlog=True)
+    assert [kind.partition("<")[0] for kind in kinds] == ["struct"] * 10 + ["map"] * 6
 
 
 def test_a_stray_that_arrives_first_does_not_decide_for_later_records():
