@@ -4,18 +4,20 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, TypeAlias
 
 import pyarrow.compute as pc
 
 from raftlog.data.cells import cells_of
 from raftlog.errors import ConfigError, InvalidRecord
 from raftlog.record.arrow import pa
+from raftlog.record.columns import SCHEMA
 from raftlog.record.encoding import is_data_frame
 
 if TYPE_CHECKING:
     from raftlog.record.types import Record
 
+_KEY_TYPE: Final = SCHEMA.field("key").type
 Unclear: TypeAlias = Literal["reordered", "unpaired"]
 """Why rows cannot be paired: they are in another order, or some records have no row or several."""
 
@@ -119,5 +121,9 @@ def _evidence_against_positions(parts: Sequence[Part], given: pa.Table) -> Uncle
             elif after.sort().equals(before.sort()):
                 return "reordered"
             elif is_unique or name.removeprefix("_") in ("key", "partition", "offset"):
-                has_repeats |= pc.all(pc.is_in(after, before.combine_chunks())).as_py()
+                is_repeated = pc.all(pc.is_in(after, before.combine_chunks())).as_py()
+                # A record's own key or offset outweighs another column, which may match by chance.
+                if is_repeated and (name in ("_key", "_offset") or (name, before.type) == ("key", _KEY_TYPE)):
+                    return "unpaired"
+                has_repeats |= is_repeated
     return "unpaired" if has_repeats and not is_confirmed else None

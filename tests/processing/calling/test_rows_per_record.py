@@ -183,3 +183,11 @@ def test_an_async_generator_that_fails_writes_nothing_for_that_record(world):
 
     world.call(echo)
     assert sorted(json.loads(each)["n"] for each in world.read(OTHER)) == [*range(5), *range(6, 12)]
+
+
+def test_a_result_that_happens_to_equal_the_offsets_does_not_hide_repeated_keys(world):
+    def split(rows):
+        return split_pandas(rows).reset_index(drop=True).assign(offset=lambda words: words.index)
+
+    world.call(split, batch_format="pandas", batch_size=3)
+    assert {at: [{"word": row["word"]} for row in rows] for at, rows in world.rows().items()} == WORDS
