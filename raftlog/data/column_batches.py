@@ -7,7 +7,7 @@ needs no running Ray. A function therefore sees the same columns in both places.
 from __future__ import annotations
 
 import logging
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
@@ -93,10 +93,16 @@ class DecodedBatch:
         values = _values_of(self.records)
         return [unchanged.fields_of(values.get(_place_of(record))) for record in self.records]
 
+    @cached_property
+    def _inputs(self) -> dict[str, list[Any]]:
+        """The cells of the input columns that :meth:`_compare` has needed so far."""
+        return {}
+
     def encode(self, encoder: CellEncoder, column: Any, owners: Sequence[int]) -> list[msgspec.Raw]:
         """Encode a returned column. An unchanged cell of a field gets the value that its record has."""
-        name, field = encoder.name, self.fields.get(encoder.name)
-        given = self.rows[name].type if name in self.rows.column_names else pa.null()
+        given = self.rows[encoder.name].type if encoder.name in self.rows.column_names else pa.null()
+        name = self._former_name(encoder.name, column, owners)
+        field = self.fields.get(name)
         if name not in self.naming.fields or unchanged.is_exact(self.rows[name], field):
             return encoder.encode(column, given)
         if field is not None and unchanged.needs_source(field):
@@ -108,18 +114,46 @@ class DecodedBatch:
             texts = encoder.encode(column, given)
         if texts == originals:
             return originals
-        # Convert the input again, because the function may have changed its dicts in place.
-        inputs = cells_of(_in_format(self.rows.select([name]), self.batch_format)[name])
-        are_same = [
-            unchanged.is_same_cell(cell, inputs[at])
-            for cell, at in zip(cells_of(column), owners, strict=True)
-        ]
+        are_same = list(self._compare(name, column, owners))
         if texts is None:
             return originals if all(are_same) else encoder.encode(column, given)
-        return [
-            original if is_same and not unchanged.is_same_json(text, original) else text
-            for text, original, is_same in zip(texts, originals, are_same, strict=True)
-        ]
+        for at, (text, original) in enumerate(zip(texts, originals, strict=True)):
+            if are_same[at] and not unchanged.is_same_json(text, original):
+                texts[at] = original
+            elif not are_same[at] and field is not None:
+                texts[at] = unchanged.without_padding(text, original, field)
+        return texts
+
+    def _former_name(self, name: str, column: Any, owners: Sequence[int]) -> str:
+        """Return the nested field that the function has renamed to ``name``, or else ``name``."""
+        if name in self.naming.fields:
+            return name
+        for former, field in self.fields.items():
+            if field.children and column is self.arrays.get(former):
+                return former
+        # Only objects are recognized by their values, because a result may equal a simpler value by chance.
+        structs = [former for former, field in self.fields.items() if unchanged.has_struct(field)]
+        return next((former for former in structs if all(self._compare(former, column, owners))), name)
+
+    def _compare(self, name: str, column: Any, owners: Sequence[int]) -> Iterator[bool]:
+        """Yield for each returned cell whether it equals its record's cell in the input column ``name``."""
+        if name not in self._inputs:
+            # Convert the input again, because the function may have changed its dicts in place.
+            self._inputs[name] = cells_of(_in_format(self.rows.select([name]), self.batch_format)[name])
+        cells = (
+            (each.as_py() for each in column) if isinstance(column, pa.Array | pa.ChunkedArray) else column
+        )
+        return map(unchanged.is_same_cell, cells, (self._inputs[name][at] for at in owners))
+
+    def has_replaced_only(self, name: str, own: Mapping[str, Any]) -> bool:
+        """Return whether ``name`` is the only one of these returned columns that is not the given array."""
+        if self.batch_format == "numpy":
+            return [each for each in own if own[each] is not self.arrays[each]] == [name]
+        if [each for each in own if _addresses(own[each]) != _addresses(self.rows[each])] != [name]:
+            return False
+        # Older versions of Ray copy the columns into a DataFrame, and their addresses then say nothing.
+        converted = _in_format(self.rows.select([name]), self.batch_format)
+        return _addresses(converted[name]) == _addresses(self.rows[name])
 
 
 class ColumnBatches:
@@ -263,11 +297,15 @@ class ColumnBatches:
         Raises:
             ConfigError: Such a name is reserved.
         """
-        own = [name for name in part.columns if name in batch.naming.record and name != TOMBSTONE_COLUMN]
-        new = [name for name in own if part.columns[name] is not batch.arrays.get(name)]
-        # A predicted topic may equal the source's name by chance, but it is then the only new array.
-        is_replaced = batch.arrays and part.labels is None and new in (["topic"], ["partition"], ["offset"])
-        found = new if is_replaced else []
+        own = {
+            name: column
+            for name, column in part.columns.items()
+            if name in batch.naming.record and name != TOMBSTONE_COLUMN
+        }
+        # A predicted topic may equal the source's name by chance, but it is then the only new array. A
+        # DataFrame that was built from NumPy's arrays has only new ones.
+        names = () if batch.arrays and part.labels is not None else ("topic", "partition", "offset")
+        found = [name for name in names if name in own and batch.has_replaced_only(name, own)]
         for name in own:
             given = batch.rows[name].take(owners).combine_chunks()
             if (column := part.cast(name, given.type)) is not None and column.equals(given):
@@ -279,6 +317,15 @@ class ColumnBatches:
                 )
             found.append(name)
         return found
+
+
+def _addresses(column: Any) -> list[int]:
+    """Return the addresses of a column's Arrow buffers, if it has any."""
+    if hasattr(getattr(column, "array", None), "__arrow_array__"):  # a Series that pandas stores in Arrow
+        column = column.array.__arrow_array__()
+    chunks = column.chunks if isinstance(column, pa.ChunkedArray) else [column]
+    arrays = [each for each in chunks if isinstance(each, pa.Array)]
+    return [buffer.address for each in arrays for buffer in each.buffers() if buffer is not None]
 
 
 def _tombstones(part: Part) -> list[bool | None]:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 from contextlib import suppress
 from dataclasses import replace
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 
 import msgspec
 import pyarrow.compute as pc
@@ -23,6 +23,9 @@ from raftlog.util import json_values
 
 NULL: Final = msgspec.Raw(b"null")
 _split: Final = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
+_split_list: Final = msgspec.json.Decoder(list[msgspec.Raw]).decode
+_Padding: TypeAlias = "dict[str, _Padding | None]"
+"""Maps each key that a record lacks to None, and each of its other keys to the padding of their values."""
 
 
 def fields_of(value: bytes | None) -> dict[str, msgspec.Raw]:
@@ -73,6 +76,44 @@ def declared_texts(column: pa.ChunkedArray, field: Field | None) -> list[msgspec
 def _by_name(field: Field) -> Field:
     """Make a field write its parts as the function sees them: under their names, and even if null."""
     return replace(field, key=field.name, omits_null=False, children=tuple(map(_by_name, field.children)))
+
+
+def has_struct(field: Field) -> bool:
+    """Return whether a field is a struct, or contains one."""
+    return pa.types.is_struct(field.type) or any(map(has_struct, field.children))
+
+
+def without_padding(text: msgspec.Raw, original: msgspec.Raw, field: Field) -> msgspec.Raw:
+    """Remove from a changed cell the nulls that its column has added for the keys of other records."""
+    if not (field.is_inferred and has_struct(field) and b"null" in bytes(text)):
+        return text
+    return _stripped(text, _padding_of(field, [json.loads(bytes(original))]))
+
+
+def _padding_of(field: Field, values: list[Any]) -> _Padding:
+    """Find the keys of a field's column that none of these values has."""
+    if pa.types.is_list(field.type):  # The function may reorder the items, so they count as one object.
+        items = [item for each in values if isinstance(each, list) for item in each]
+        return _padding_of(field.children[0], items)
+    objects = [each for each in values if isinstance(each, dict)]
+    padding: _Padding = {}
+    for child in field.children if objects and pa.types.is_struct(field.type) else ():
+        found = [each[child.key] for each in objects if child.key in each]
+        padding[child.name] = _padding_of(child, found) if found else None
+    return padding
+
+
+def _stripped(text: msgspec.Raw, padding: _Padding | None) -> msgspec.Raw:
+    if not padding or (first := bytes(text)[:1]) not in (b"[", b"{"):
+        return text
+    if first == b"[":
+        return msgspec.Raw(msgspec.json.encode([_stripped(each, padding) for each in _split_list(text)]))
+    kept = {
+        name: _stripped(each, padding.get(name))
+        for name, each in _split(text).items()
+        if each != NULL or padding.get(name, {}) is not None
+    }
+    return msgspec.Raw(msgspec.json.encode(kept))
 
 
 def is_same_cell(one: Any, other: Any) -> bool:

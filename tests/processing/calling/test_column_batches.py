@@ -13,6 +13,7 @@ from pydantic import Base64Bytes, BaseModel
 from ray.data.block import BlockAccessor
 
 from raftlog import regroup
+from raftlog.data.cells import cells_of
 from raftlog.errors import ConfigError, InvalidRecord, ProcessingFailed
 from raftlog.serde import json as json_serde
 from tests.client.transaction_kit import TOPIC
@@ -243,6 +244,80 @@ def test_a_result_named_topic_is_written(world, label, keeps_batch):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(
+    ("batch_format", "classify"),
+    [
+        ("pandas", lambda rows: rows.assign(topic=TOPIC)),
+        ("pandas", lambda rows: rows.assign(topic=rows["text"])),
+        ("pyarrow", lambda rows: pa.table({"topic": rows["text"]})),
+        ("pyarrow", lambda rows: rows.drop_columns("topic").append_column("topic", rows["text"])),
+    ],
+)
+def test_a_result_named_topic_that_equals_the_sources_name_is_written(world, batch_format, classify):
+    world.send([{"text": TOPIC}] * 2)
+    world.call(classify, batch_format=batch_format)
+    assert [row["topic"] for row in world.results().values()] == [TOPIC] * 2
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("batch_format", "keep"),
+    [
+        ("pandas", lambda rows: rows[["topic", "text"]]),
+        ("pandas", lambda rows: rows[rows["text"] == "a"]),
+        ("pyarrow", lambda rows: rows.select(["topic", "text"])),
+        ("pyarrow", lambda rows: rows.take([0])),
+    ],
+)
+def test_the_records_own_topic_is_not_written(world, batch_format, keep):
+    world.send([{"text": "a"}])
+    world.call(keep, schema="json", batch_format=batch_format)
+    assert world.results() == {0: {"text": "a"}}
+
+
+NESTED = [
+    {"meta": {"page": 1, "note": None, "tags": [{"a": 1}]}},
+    {"meta": {"lang": "en", "tags": [{"b": None}, {"b": 2}]}},
+]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("batch_format", FORMATS)
+def test_a_changed_object_does_not_get_the_keys_of_other_records(world, batch_format):
+    def stamp(batch):
+        return {"meta": [cell | {"lang": "de", "seen": None} for cell in cells_of(batch["meta"])]}
+
+    world.send(NESTED)
+    world.call(stamp, schema="json", batch_format=batch_format)
+    changed = [{"meta": each["meta"] | {"lang": "de", "seen": None}} for each in NESTED]
+    assert list(world.results().values()) == changed
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("batch_format", FORMATS)
+def test_an_object_comes_out_unchanged_under_another_name(world, batch_format):
+    world.send(NESTED)
+    world.call(lambda batch: {"about": batch["meta"]}, schema="json", batch_format=batch_format)
+    assert list(world.results().values()) == [{"about": each["meta"]} for each in NESTED]
+
+
+@pytest.mark.slow
+def test_a_declared_dict_under_another_name_does_not_become_a_list_of_pairs(world):
+    world.send([{"counts": {"a": 1}}, {"counts": {}}])
+    schema = pa.schema({"counts": pa.map_(pa.string(), pa.int64())})
+    world.call(lambda batch: {"tally": batch["counts"]}, schema=schema)
+    assert world.results() == {0: {"tally": {"a": 1}}, 1: {"tally": {}}}
+
+
+@pytest.mark.slow
+def test_the_items_of_an_exploded_list_do_not_get_the_keys_of_other_records(world):
+    world.send([{"items": [{"a": 1}, {"a": 2}]}, {"items": [{"b": 3}]}])
+    settings = {"schema": "json", "batch_format": "pandas", "record_columns": ["partition", "offset"]}
+    world.call(lambda rows: rows.explode("items"), **settings)
+    assert world.rows() == {0: [{"items": {"a": 1}}, {"items": {"a": 2}}], 1: [{"items": {"b": 3}}]}
+
+
+@pytest.mark.slow
 def test_a_result_does_not_replace_a_renamed_field(world):
     world.send([{"topic": "given"}])
     world.call(lambda rows: rows.assign(topic="found"), schema="json", batch_format="pandas")
@@ -259,8 +334,7 @@ def test_a_dict_that_the_function_changes_in_place_is_written_with_the_change(wo
 
     world.send([{"meta": {"page": 1}}, {"meta": {"lang": "en"}}])
     world.call(stamp, schema="json", batch_format=batch_format)
-    first, second = world.results().values()
-    assert (first["meta"]["page"], second) == (9, {"meta": {"lang": "en"}})
+    assert world.results() == {0: {"meta": {"page": 9}}, 1: {"meta": {"lang": "en"}}}
 
 
 @pytest.mark.slow
