@@ -35,7 +35,7 @@ class MayGrow(NamedTuple):
 
 
 MAY_GROW: Final = (
-    MayGrow("DefaultPartitioner._hashes", "A cache, which is emptied at 65,536 keys.", limit=65_536),
+    MayGrow("DefaultPartitioner.hashes", "A cache, which is emptied at 65,536 keys.", limit=65_536),
     MayGrow("_Reader._cache", "A process keeps the newest 32 MiB of the task results that it has read."),
     MayGrow("_Reader._offsets", "A process remembers where 100,000 task results are.", limit=100_000),
     MayGrow("TaskIds._valid*", "A queue handle remembers up to 40,000 valid ids in each set.", limit=40_000),

@@ -14,9 +14,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections import defaultdict
 from collections.abc import Callable, Sequence
 from functools import partial
+from itertools import islice
 from typing import Any, Final
+
+import msgspec
 
 from raftlog.client.cluster.inbox import Inbox
 from raftlog.client.cluster.waiting import Call, Waiters
@@ -35,6 +39,23 @@ ARRIVALS_MAX: Final = 10_000
 """The maximum number of records moved into batches per event loop iteration, so that other tasks are not
 starved.
 """
+
+
+class _Arrival(msgspec.Struct, gc=False):
+    """A record in the inbox. :meth:`Accumulator.append` describes the fields.
+
+    Unlike a tuple, it is not tracked by the garbage collector, whose runs would add a tenth to ``send``.
+    """
+
+    delivery: Delivery
+    gate: Gate
+    where: Any
+    partitions: int
+    timestamp_ms: int
+    key: Any
+    value: bytes | None
+    headers: Pairs
+    size: int
 
 
 class Accumulator:
@@ -92,6 +113,7 @@ class Accumulator:
     def append(
         self,
         where: PartitionQueue | Route,
+        partitions: int,
         timestamp_ms: int,
         key: bytes | None,
         value: bytes | None,
@@ -101,7 +123,9 @@ class Accumulator:
         """Add one validated record to the inbox.
 
         Args:
-            where: The partition's queue, or the topic's route if any partition will do.
+            where: The partition's queue, or the topic's route if the loop is to choose the partition.
+            partitions: If the key determines the partition, the topic's current number of partitions, and
+                otherwise 0. The topic may grow before the loop hashes the key.
             size: The number of bytes that the record takes in the buffer.
 
         Returns:
@@ -119,7 +143,7 @@ class Accumulator:
             return None
         inbox = self.inbox
         delivery = Delivery(inbox, 0, timestamp_ms)
-        arrival = (delivery, gate, where, timestamp_ms, key, value, headers, size)
+        arrival = _Arrival(delivery, gate, where, partitions, timestamp_ms, key, value, headers, size)
         try:
             self._inbox_bytes += size
             self._append_to_inbox(arrival)
@@ -247,7 +271,7 @@ class Accumulator:
         for arrival in self.inbox.arrivals:
             if isinstance(arrival, ProducerBatch):
                 count += arrival.count
-            elif type(arrival) is tuple:
+            elif type(arrival) is _Arrival:
                 count += 1
         for batch in self._unresolved:
             count += batch.count if batch.builder is None else batch.builder.count
@@ -332,78 +356,87 @@ class Accumulator:
         """Move ``count`` items from the inbox into batches, rejecting those that were added under a different
         gate.
 
-        For speed, the counts and sizes of consecutive records with the same destination are updated once, at
-        the end of their run. Keys spread records over all partitions, so most runs may consist of a single
-        record.
+        The loop runs once for each record, so it calls no Python function while a record fits into an open
+        batch.
         """
-        arrivals = self.inbox.arrivals
-        current_gate = self._gate
-        destination: PartitionQueue | Route | None = None
+        arrivals, current_gate = self.inbox.arrivals, self._gate
+        # ``batch`` and its ``builder`` belong to ``previous``, which is the destination of the previous
+        # record.
+        previous = None
         batch: Any = None
-        append: Any = None
-        index = taken = 0
+        builder: Any = None
+        taken = 0
         for _ in range(count):
             try:
                 arrival = arrivals.popleft()
             except IndexError:  # a function called below may have drained the inbox re-entrantly
                 break
-            if type(arrival) is tuple:
-                delivery, record_gate, where, timestamp_ms, key, value, headers, size = arrival
-                if record_gate is gate:
-                    if where is not destination:
-                        if destination is not None:
-                            self._end_run(batch, index, taken)
-                            destination = None
-                        if type(where) is PartitionQueue and where.open is not None:
-                            builder: Any = where.open.builder
-                            if builder.direct is not None:
-                                destination, batch, append = where, where.open, builder.direct
-                                index, taken = builder.count, 0
-                    if (
-                        destination is not None
-                        and append(index, timestamp_ms, key, value, headers) is not None
-                    ):
-                        delivery._index = index
-                        delivery._batch = batch  # set last: other threads read the index once they see this
-                        index += 1
-                        taken += size
-                        continue
-            if destination is not None:
-                self._end_run(batch, index, taken)
-                destination = None
-            if type(arrival) is tuple:
-                if record_gate is not gate:
-                    self._refuse_record(delivery, size)
-                    continue
-                batch, index = self._place(where, timestamp_ms, key, value, headers)
-                delivery._index = index
-                delivery._batch = batch
-                destination, append = where, batch.builder.direct
-                index += 1
-                taken = size
-                if append is None:
-                    self._end_run(batch, index, taken)
-                    destination = None
-            elif isinstance(arrival, ProducerBatch):
-                self._take_batch(arrival, gate)
-            else:
-                arrival()
+            if type(arrival) is not _Arrival or arrival.gate is not gate:
+                self._count_taken(taken)
+                taken, previous = 0, None
+                self._take_other(arrival, gate)
                 if self._gate is not current_gate:
                     gate = current_gate = self._gate
-        if destination is not None:
-            self._end_run(batch, index, taken)
+                continue
+            where = arrival.where
+            if arrival.partitions:
+                try:
+                    where = where.queues[where.partitioner.hashes[arrival.key] % arrival.partitions]
+                except KeyError:
+                    where = self._queue_for_key(where, arrival.key, arrival.partitions)
+            if where is not previous:
+                previous = where
+                batch = where.open if type(where) is PartitionQueue else None
+                builder = None if batch is None else batch.builder
+                append = None if builder is None else builder.direct
+            if append and append(
+                index := builder.count, arrival.timestamp_ms, arrival.key, arrival.value, arrival.headers
+            ):
+                builder.count = index + 1
+            else:
+                batch, index = self._place(
+                    where, arrival.timestamp_ms, arrival.key, arrival.value, arrival.headers
+                )
+                builder, append = batch.builder, batch.builder.direct
+            batch.bytes += arrival.size
+            taken += arrival.size
+            arrival.delivery._index = index
+            arrival.delivery._batch = batch  # set last: other threads read the index once they see this
+        self._count_taken(taken)
         if not arrivals:
             self._inbox_bytes = 0
 
-    def _end_run(self, batch: ProducerBatch, count: int, taken: int) -> None:
-        """Update the counters after a run of appends: the batch now holds ``count`` records and grew by
-        ``taken`` bytes.
+    def _take_other(self, arrival: _Arrival | ProducerBatch | Callable[[], None], gate: Gate) -> None:
+        """Take a batch, a function to call, or a record that has arrived too late."""
+        if isinstance(arrival, _Arrival):
+            self._refuse_record(arrival.delivery, arrival.size)
+        elif isinstance(arrival, ProducerBatch):
+            self._take_batch(arrival, gate)
+        else:
+            arrival()
+
+    def _count_taken(self, size: int) -> None:
+        """Note that records of this total size have moved from the inbox into batches."""
+        self._batched_bytes += size
+        self._inbox_bytes -= size
+
+    def _queue_for_key(self, route: Route, key: bytes, partitions: int) -> PartitionQueue:
+        """Return the queue for a key, if its hash is not cached or its partition has no queue yet."""
+        if key not in route.partitioner.hashes:
+            self._hash_keys(route, key)
+        return route.queue(route.partitioner.partition(key, partitions))
+
+    def _hash_keys(self, route: Route, key: bytes) -> None:
+        """Cache the hash of a key, and those of the keys in the inbox. That is several times cheaper than
+        hashing them one by one.
         """
-        assert batch.builder is not None, "an open batch is not encoded"
-        batch.builder.count = count
-        batch.bytes += taken
-        self._batched_bytes += taken
-        self._inbox_bytes -= taken
+        keys: defaultdict[Route, list[bytes]] = defaultdict(list, {route: [key]})
+        # Iterate over a copy, because other threads keep appending.
+        for arrival in islice(self.inbox.arrivals.copy(), ARRIVALS_MAX):
+            if type(arrival) is _Arrival and arrival.partitions:
+                keys[arrival.where].append(arrival.key)
+        for each, some in keys.items():
+            each.partitioner.cache_hashes(some)
 
     def _place(
         self,
