@@ -27,7 +27,8 @@ def encode_value(given: Any, what: str = "a record's value") -> bytes:
         InvalidRecord: the value has another type.
         SerializationError: the value contains something that JSON or UTF-8 cannot represent.
     """
-    if not isinstance(given, (dict, str, list)):
+    is_dict = type(given) is dict  # The usual case skips all further checks of the type.
+    if not (is_dict or isinstance(given, (dict, str, list))):
         if isinstance(given, _BYTES):
             return bytes(given)
         if not has_fields(given):
@@ -37,7 +38,7 @@ def encode_value(given: Any, what: str = "a record's value") -> bytes:
                 hint="convert it, or pass a serializer such as raftlog.serde.json",
             )
     try:
-        return given.encode() if isinstance(given, str) else json_values.encode(given)
+        return json_values.encode(given) if is_dict or not isinstance(given, str) else given.encode()
     except Exception as error:  # a model's serializers are user code, and may raise anything
         raise SerializationError(f"cannot serialise {what}: {error!r}") from error
 
@@ -64,6 +65,8 @@ def encode_key(given: Any, what: str = "a record's key") -> bytes:
         InvalidRecord: the key has another type.
         SerializationError: the string contains an unpaired surrogate.
     """
+    if type(given) is str and given.isascii():  # The usual case cannot fail.
+        return given.encode()
     if isinstance(given, _BYTES):
         return bytes(given)
     if not isinstance(given, (str, int, Integral)):

@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterable
 from datetime import datetime
 from functools import cache
 from math import isfinite
+from types import NoneType
 from typing import Any, Final
 from weakref import WeakKeyDictionary
 
@@ -28,6 +29,7 @@ BYTES_ADVICE: Final = (
 )
 _NON_FINITE: Final = re.compile(rb"\xcb[\x7f\xff][\xf0-\xff]")
 """Matches NaN and infinity in MessagePack, which keeps them. It also matches other bytes by chance."""
+_find_null: Final = re.compile(b"null").search  # This is faster than the methods of bytes.
 _CHECKED_VALUES: Final = 100
 """How many values of each model are read back. Checking all of them would make writing several times slower.
 """
@@ -94,6 +96,9 @@ def _from_tensor(value: Any) -> Any:
     return f"{'-' if nanoseconds < 0 else ''}PT{seconds}.{rest:09}S"
 
 
+_encode_plain: Final = msgspec.json.Encoder(enc_hook=to_plain).encode
+
+
 def encode(value: Any) -> bytes:
     """Encode a value as JSON.
 
@@ -104,20 +109,24 @@ def encode(value: Any) -> bytes:
     kind = type(value)
     if kind is not dict and is_model(value):
         return encode_model(kind, value)
+    kinds = [*map(type, value.values() if kind is dict else value[:1] if kind is list else (value,))]
     # Look only where bytes usually end up by mistake, because a full search would take longer than encoding.
-    for each in value.values() if kind is dict else value[:1] if kind is list else (value,):
-        if type(each) is bytes:
-            _warn_of_base64()
+    if bytes in kinds:
+        _warn_of_base64()
     try:
-        return encode_finite(value)
+        data = _encode_plain(value)
+        # msgspec writes NaN as null. If the Nones at the top level explain every null, there is no NaN.
+        if _find_null(data) and data.count(b"null") != kinds.count(NoneType):
+            _check_finite(value, to_plain)
     except (TypeError, ValueError) as error:
         raise _naming_field(error, value, encode_finite) from error
+    return data
 
 
 def encode_finite(value: Any, convert: Callable[[Any], Any] = to_plain) -> bytes:
     """Encode a value as JSON, and reject NaN and infinity. ``convert`` is called for unknown types."""
     data = msgspec.json.encode(value, enc_hook=convert)
-    if data.find(b"null") >= 0:  # msgspec writes NaN as null. `in` would be slower than find().
+    if _find_null(data):  # msgspec writes NaN as null.
         _check_finite(value, convert)
     return data
 

@@ -142,6 +142,14 @@ def test_values_that_only_resemble_nan_are_written():
     assert encode_value({"n": 0xCB7FF800, "none": None}) == b'{"n":3414161408,"none":null}'
 
 
+@pytest.mark.parametrize(
+    "value", [{"a": None, "b": math.nan}, {"a": None, "b": [math.inf]}, [None, math.nan]]
+)
+def test_a_none_does_not_hide_a_nan(value):
+    with pytest.raises(SerializationError, match="JSON cannot represent"):
+        encode_value(value)
+
+
 def test_the_advice_for_a_data_frame_works():
     frame = pd.DataFrame(
         {
