@@ -60,7 +60,8 @@ class ProducerSettings(TypedDict, total=False):
       determines the value, it is 262144.
     - buffer_bytes = 67108864: The maximum total size of unacknowledged records, across all partitions.
       ``send`` blocks when the limit is reached.
-    - compression = 'lz4': How batches are compressed: lz4, zstd or none.
+    - compression = 'lz4': How batches are compressed: lz4, zstd or none. A large batch stays uncompressed if
+      samples of it do not shrink, as with images.
     - delivery_timeout_ms = 120000: A record is either acknowledged or fails within this time after ``send``.
       A producer's first batch for a partition is retried for at most an hour, including any time in which its
       machine is suspended.

@@ -9,6 +9,7 @@ import tomllib
 from collections.abc import Sequence
 from importlib import metadata
 from pathlib import Path
+from random import Random
 
 import lz4.frame
 import pytest
@@ -18,6 +19,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftlog.errors import CorruptBatch, InvalidRecord
+from raftlog.record import codec
 from raftlog.record.batch import BATCH_HEADER_BYTES, BatchHeader, Compression, check_batch, stamped
 from raftlog.record.codec import (
     NO_TIMESTAMP,
@@ -558,3 +560,25 @@ import raftlog.record.codec
     assert f"pip install '{allowed}'" in ended.stderr
     assert "install a wheel" in ended.stderr
     assert f"the installed aiokafka {metadata.version('aiokafka')} does not provide it" in ended.stderr
+
+
+NOISE, TEXT = Random(0).randbytes(300_000), b"the same words again " * 15_000
+
+
+@pytest.mark.parametrize(
+    ("pieces", "shrinks"),
+    [
+        ([NOISE], False),
+        ([b"prefix", NOISE, b"\0"], False),
+        ([TEXT], True),
+        ([NOISE, TEXT[:150_000]], True),
+        ([TEXT[:150_000] + NOISE], True),
+    ],
+    ids=["noise", "noise in pieces", "text", "text at the end", "text at the start"],
+)
+def test_a_large_batch_is_compressed_only_if_its_samples_shrink(monkeypatch, pieces, shrinks):
+    sizes = []
+    monkeypatch.setattr(codec, "compress", lambda kind, data: sizes.append(len(data)) or compress(kind, data))
+    batch = b"".join(codec.compressed(Compression.LZ4, tuple(pieces), 1, 0, 0).seal())
+    assert (len(batch) < sum(map(len, pieces))) == shrinks
+    assert (max(sizes) > 10_000) == shrinks, "incompressible bytes must not be compressed and then discarded"
