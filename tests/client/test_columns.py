@@ -129,6 +129,17 @@ def test_wrong_counts_of_joined_batches_do_not_cancel_out(world: SimWorld) -> No
     run(world, work)
 
 
+def test_full_batches_are_joined_too(world: SimWorld) -> None:
+    (partition,) = world.cluster.create(TOPIC)
+    fill(partition, 0, 2400, 1200)
+
+    async def work(consumer: aio.Consumer) -> None:
+        column = (await consumer.poll_arrow(timeout=60)).column("value")
+        assert (column.to_pylist(), column.num_chunks) == (numbered(0, 2400), 1)
+
+    run(world, work)
+
+
 def test_joined_batches_are_limited_by_their_uncompressed_size(
     world: SimWorld, monkeypatch: pytest.MonkeyPatch
 ) -> None:
