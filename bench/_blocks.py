@@ -69,6 +69,15 @@ def ratio(ours: Sequence[float], theirs: Sequence[float]) -> float:
     return median(ours) / median(theirs)
 
 
+def ratio_with_range(ours: Sequence[float], theirs: Sequence[float]) -> str:
+    """Format the ratio of two medians, and the lowest and highest ratio within one round."""
+    text = f"{ratio(ours, theirs):.2f}"
+    if len(ours) != len(theirs) or len(ours) == 1:
+        return text
+    rounds = [one / other for one, other in zip(ours, theirs, strict=True)]
+    return f"{text} ({min(rounds):.2f}-{max(rounds):.2f})"
+
+
 def table(columns: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
     """Return a Markdown table whose first column is text, and whose other columns are numbers."""
     lines = [columns, ["---", *["---:"] * (len(columns) - 1)], *rows]
@@ -105,7 +114,7 @@ def section(part: str, content: Callable[[Figures], str]) -> Block:
 
 
 def headline(results: Results) -> str:
-    """Return a table of the main figures, each beside the last release's, and with its machine."""
+    """Return a table of the main figures, each with its machine."""
     value_bytes = number(results["throughput"]["figures"]["value_bytes"], 1)
     kafka_version = results["kafka"]["conditions"]["versions"]["Kafka"]
     titles = {
@@ -115,21 +124,10 @@ def headline(results: Results) -> str:
         "kafka": f"throughput beside Kafka {kafka_version} with the same client, if both sync, or neither",
         "pipeline": "the pipeline above, for each core, counting one broker's time; one worker uses one core",
     }
-    earlier = {part: results[part]["last_release"] for part in titles if "last_release" in results[part]}
     figures = {part: main_figure(part, results[part]["figures"]) for part in titles}
     figures["pipeline"] += f", {lead_over_peers(results['peers']['figures'])}"
-    rows = [
-        [
-            title,
-            figures[part],
-            main_figure(part, earlier[part]["figures"]) if part in earlier else "not measured",
-            machine(results[part]["conditions"]),
-        ]
-        for part, title in titles.items()
-    ]
-    now = " and ".join(sorted({results[part]["conditions"]["versions"]["raftlog"] for part in titles}))
-    before = " and ".join(sorted({each["version"] for each in earlier.values()})) or "the release before"
-    return table(["medians", f"raftlog {now}", f"{before}, in the same run", "machine"], rows)
+    rows = [[title, figures[part], machine(results[part]["conditions"])] for part, title in titles.items()]
+    return table(["medians", "raftlog", "machine"], rows)
 
 
 def main_figure(part: str, figures: Figures) -> str:
@@ -147,7 +145,7 @@ def main_figure(part: str, figures: Figures) -> str:
             return f"{kafka_ratios(figures, 'synced')}, or {kafka_ratios(figures, 'unsynced')} times"
         case _:
             ours, theirs = (with_costs(figures["backlog"][name]) for name in ("raftlog", "flink"))
-            return f"{ratio(ours['per_core_s'], theirs['per_core_s']):.2f} times Apache Flink"
+            return f"{ratio_with_range(ours['per_core_s'], theirs['per_core_s'])} times Apache Flink"
 
 
 def with_costs(rounds: Figures) -> Figures:
@@ -234,10 +232,38 @@ def throughput(figures: Figures) -> str:
     return table(["", "records/s", "MB/s", "records/s through actor calls"], rows)
 
 
+def clients(figures: Figures) -> str:
+    """Show the processor time of raftlog's client beside confluent-kafka's."""
+    titles = {
+        "keys": "`send`, bytes, 5,000 keys",
+        "unique": "`send`, bytes, unique keys",
+        "dicts": "`send`, dicts, string keys",
+        "none": "the same with one `None`",
+        "no-keys": "`send`, bytes, no keys",
+        "large": "`send`, 1 MB",
+        "batch": "`send_batch`",
+        "poll": "`poll`",
+        "json": "`poll` and `json()`",
+        "poll-large": "`poll`, 1 MB",
+    }
+    times = {
+        name: (each["raftlog"]["cpu_us"], each["confluent"]["cpu_us"])
+        for name, each in figures["rows"].items()
+    }
+    rows = []
+    for name, title in titles.items():
+        lingering = times.get(f"{name}, default linger")
+        cells = mid(times[name][0], 2), mid(times[name][1], 2), ratio_with_range(*times[name])
+        rows.append([title, *cells, "" if lingering is None else ratio_with_range(*lingering)])
+    return table(
+        ["µs for each record", "raftlog", "confluent-kafka", "ratio", "with the default linger"], rows
+    )
+
+
 def load_cells(load: Figures, ours: str, theirs: str) -> list[str]:
     """Return the throughput of raftlog and of Kafka under one load, and their ratio."""
     rates = load[ours]["mb_per_s"], load[theirs]["mb_per_s"]
-    return [*map(mid, rates), f"{ratio(*rates):.2f}"]
+    return [*map(mid, rates), ratio_with_range(*rates)]
 
 
 def kafka(figures: Figures) -> str:
@@ -304,7 +330,7 @@ def producers(figures: Figures) -> str:
     sending, empty = (figures["tasks"][name]["per_s"] for name in ("one-record", "empty"))
     tasks = paragraph(
         f"Ray runs {mid(sending)} tasks a second that each open a producer, send one record and close the "
-        f"producer. That is {ratio(sending, empty):.2f} times Ray's rate for empty tasks."
+        f"producer. That is {ratio_with_range(sending, empty)} times Ray's rate for empty tasks."
     )
     return "\n\n".join([table(columns, rows), producers_evidence(figures), tasks])
 
@@ -351,7 +377,7 @@ def process(figures: Figures) -> str:
     small, large = figures["sizes"]
     rows = [["plain loop, without transactions", mid(rates["plain"]), "", "", ""]]
     if default := rates.get("process-default"):
-        share = f"{ratio(default, rates['plain']):.2f}"
+        share = ratio_with_range(default, rates["plain"])
         rows.append(["`log.process`, default settings", mid(default), share, "", ""])
     for title, ours, theirs in (
         (f"`log.process`, `batch_records={small:_}`", rates["process"], rates["kafka"]),
@@ -361,9 +387,9 @@ def process(figures: Figures) -> str:
             [
                 title,
                 mid(ours),
-                f"{ratio(ours, rates['plain']):.2f}",
+                ratio_with_range(ours, rates["plain"]),
                 mid(theirs),
-                f"{ratio(ours, theirs):.2f}",
+                ratio_with_range(ours, theirs),
             ]
         )
     return table(
@@ -401,7 +427,7 @@ def windows(figures: Figures) -> str:
         for metric, title in titles.items():
             ours, theirs = rounds["raftlog"][metric], rounds["flink"][metric]
             rows.append(
-                [f"{int(keys):,} keys, {title}", mid(ours), mid(theirs), f"{ratio(ours, theirs):.2f}"]
+                [f"{int(keys):,} keys, {title}", mid(ours), mid(theirs), ratio_with_range(ours, theirs)]
             )
     heading = f"`agg.sum` over {figures['records']:,} records"
     return table([heading, "raftlog", f"Apache Flink {figures['flink_version']}", "ratio"], rows)
@@ -414,7 +440,7 @@ def pipeline(figures: Figures) -> str:
         rows = []
         for metric, title in titles.items():
             ours, theirs = rounds["raftlog"][metric], rounds["flink"][metric]
-            rows.append([title, mid(ours, digits), mid(theirs, digits), f"{ratio(ours, theirs):.2f}"])
+            rows.append([title, mid(ours, digits), mid(theirs, digits), ratio_with_range(ours, theirs)])
         return table([heading, "raftlog", f"Apache Flink {figures['flink_version']}", "ratio"], rows)
 
     rates = {
@@ -707,6 +733,7 @@ BLOCKS: Final = {
     "request-sizing": Block(("producers",), request_sizing),
     "latency": section("latency", latency),
     "throughput": section("throughput", throughput),
+    "clients": section("clients", clients),
     "kafka": section("kafka", kafka),
     "producers": section("producers", producers),
     "network": section("network", network),

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import json
 import logging
 import pickle
 import random
@@ -84,6 +85,19 @@ def send(run: Run) -> None:
     with run.producer() as producer, run.measure(count):
         for _ in range(count):
             producer.send(run.topic, SMALL)
+        producer.flush(TIMEOUT_S)
+
+
+def send_keyed(run: Run, *, has_none: bool = False, has_unique_keys: bool = False) -> None:
+    """Call ``send`` with a string key for each record, and with a dict unless the keys are unique."""
+    count, topic = 5_000, run.create_topic("keyed", 6)
+    dicts = [json.loads(each) | ({"coupon": None} if has_none else {}) for each in orders(count).values]
+    pairs = [(each, each["customer"]) for each in dicts]
+    if has_unique_keys:
+        pairs = [(SMALL, f"{number:036}") for number in range(count)]
+    with run.producer() as producer, run.measure(count):
+        for value, key in pairs:
+            producer.send(topic, value, key=key)
         producer.flush(TIMEOUT_S)
 
 
@@ -390,6 +404,9 @@ def queue_work(run: Run) -> None:
 WORKLOADS: Final[dict[str, Callable[[Run], None]]] = {
     "latency": one_record_at_a_time,
     "send": send,
+    "send-dicts": send_keyed,
+    "send-none": partial(send_keyed, has_none=True),
+    "send-unique": partial(send_keyed, has_unique_keys=True),
     "send-batch": send_batch,
     "small-batches": small_batches,
     "large-values": large_values,

@@ -28,7 +28,6 @@ from typing import Any, Final, NamedTuple
 
 import page
 from _conditions import ROOT, conditions
-from _releases import LAST_COMMIT, LAST_VERSION, unpack
 from _report import console, write
 from contenders.base import running
 from contenders.on_kafka import SHARED, KafkaBrokers, SharedBrokers
@@ -53,7 +52,6 @@ class Part(NamedTuple):
         limit_s: The time after which it counts as failed.
         libraries: Folders that precede the environment's own packages.
         shares_kafka: Whether it uses the same Kafka brokers as the part before, which are warm already.
-        with_last_release: Whether it is run again at once with the code of the last release.
     """
 
     command: str
@@ -62,7 +60,6 @@ class Part(NamedTuple):
     limit_s: float = 900
     libraries: tuple[str, ...] = ()
     shares_kafka: bool = False
-    with_last_release: bool = False
 
 
 # Of the parts that share Kafka, `producers` is first and `process` is last. Consumers and transactions leave
@@ -81,7 +78,6 @@ PARTS: Final = {
         ("ray", "NATS", "nats-py", *_KAFKA),
         _WARM_LIMIT_S,
         shares_kafka=True,
-        with_last_release=True,
     ),
     "kafka": Part(
         "kafka_clients.py",
@@ -89,7 +85,6 @@ PARTS: Final = {
         ("ray", *_KAFKA),
         _WARM_LIMIT_S,
         shares_kafka=True,
-        with_last_release=True,
     ),
     "process": Part(
         "process.py",
@@ -98,8 +93,9 @@ PARTS: Final = {
         _WARM_LIMIT_S,
         shares_kafka=True,
     ),
-    "throughput": Part("throughput.py", "--rounds 1 --seconds 0.1", ("ray",), with_last_release=True),
-    "failover": Part("failover.py", "--rounds 1", ("ray",), with_last_release=True),
+    "throughput": Part("throughput.py", "--rounds 1 --seconds 0.1", ("ray",)),
+    "clients": Part("clients.py", "--rounds 1 --records 2000", ("confluent-kafka",)),
+    "failover": Part("failover.py", "--rounds 1", ("ray",)),
     "network": Part("network.py", "--rounds 1 --calls 20 --seconds 0.02 --warm-up 0", _KAFKA, _WARM_LIMIT_S),
     "models": Part("models.py", "--scale 0.125", ("ray", "onnxruntime")),
     # With fewer records, Flink would finish before its first checkpoint.
@@ -110,7 +106,6 @@ PARTS: Final = {
         "pipeline.py",
         "--rounds 1 --records 20000 --warm-ups 0 --windows 1",
         ("Java",),
-        with_last_release=True,
     ),
     "peers": Part("peers.py", "--rounds 1 --records 10000", ("quixstreams", "bytewax"), libraries=(QUIX,)),
     "operators": Part("operators.py", "--rounds 1 --records 2000 --seconds 0.5"),
@@ -145,17 +140,12 @@ def run_part(part: Part, *, is_quick: bool, variables: Mapping[str, str]) -> dic
     found = conditions(part.uses, part.libraries)
     command = f"{part.command} {part.quick}" if is_quick else part.command
     began = time.monotonic()
-    result = {"command": command, "conditions": found, "figures": run_script(part, command, ROOT, variables)}
-    if part.with_last_release:
-        console.rule(f"the same with raftlog {LAST_VERSION}")
-        with tempfile.TemporaryDirectory(prefix="raftlog-release-") as folder:
-            figures = run_script(part, command, unpack(LAST_COMMIT, Path(folder) / "code"), variables)
-        result["last_release"] = {"version": LAST_VERSION, "figures": figures}
-    return result | {"seconds": time.monotonic() - began}
+    figures = run_script(part, command, variables)
+    return {"command": command, "conditions": found, "figures": figures, "seconds": time.monotonic() - began}
 
 
-def run_script(part: Part, command: str, code: Path, variables: Mapping[str, str]) -> Any:
-    """Run a script with the package ``raftlog`` in the folder ``code``, and return its figures."""
+def run_script(part: Part, command: str, variables: Mapping[str, str]) -> Any:
+    """Run a script with the working tree's package ``raftlog``, and return its figures."""
     script, *options = shlex.split(command)
     # The folder takes all that the script leaves if it is killed. Ray's sockets need its name to be short.
     with tempfile.TemporaryDirectory(prefix="bench", ignore_cleanup_errors=True) as folder:
@@ -163,11 +153,11 @@ def run_script(part: Part, command: str, code: Path, variables: Mapping[str, str
         environment = os.environ | {
             **variables,
             "TMPDIR": folder,
-            "PYTHONPATH": os.pathsep.join([str(code), *part.libraries]),
+            "PYTHONPATH": os.pathsep.join([str(ROOT), *part.libraries]),
         }
         process = subprocess.Popen(
             [sys.executable, Path(__file__).resolve().parent / script, *options, "--json", output],
-            cwd=code,  # Ray's workers import from the driver's working directory first.
+            cwd=ROOT,  # Ray's workers import from the driver's working directory first.
             env=environment,
             start_new_session=True,
         )

@@ -2,18 +2,14 @@
 
 from __future__ import annotations
 
-import copy
 import shlex
-from pathlib import Path
 
 import _charts
 import page
 import pytest
 import run
-from _blocks import BLOCKS, LATENCY_ROWS, LOAD_ROWS, kafka_ratios, lead_over_peers, number
+from _blocks import BLOCKS, LATENCY_ROWS, LOAD_ROWS, kafka_ratios, lead_over_peers, number, ratio_with_range
 from _conditions import ROOT
-from _releases import LAST_COMMIT
-from earlier_code import require_commit
 
 TABLE = {"keys": 1000, "load": {"raftlog": {"keys_per_s": [412_345], "extra_bytes_per_key": [111]}}}
 
@@ -83,31 +79,9 @@ def test_a_failing_part_keeps_its_earlier_result_and_the_next_part_runs(
     assert "410,000 keys a second" in (root / "docs/reference/performance.md").read_text()
 
 
-@pytest.mark.slow
-def test_the_second_run_of_a_part_and_its_children_import_the_last_release(part):
-    require_commit(LAST_COMMIT)
-    child = "import raftlog; print(raftlog.__file__)"
-    source = (
-        "import json, pathlib, subprocess, sys, raftlog\n"
-        f"child = subprocess.check_output([sys.executable, '-c', {child!r}], text=True).strip()\n"
-        "pathlib.Path(sys.argv[-1]).write_text(json.dumps([raftlog.__file__, child]))"
-    )
-    found = run.run_part(part("where", source, with_last_release=True), is_quick=False, variables={})
-    assert [Path(each).is_relative_to(ROOT) for each in found["figures"]] == [True, True]
-    assert [Path(each).is_relative_to(ROOT) for each in found["last_release"]["figures"]] == [False, False]
-
-
-def test_the_readme_shows_the_last_release_beside_this_one():
-    results = page.read_results(ROOT)
-    compared = {*BLOCKS["headline"].parts} - {"peers"}
-    assert {name for name, each in run.PARTS.items() if each.with_last_release} == compared
-    for name in compared:
-        results[name]["last_release"] = {"version": "0.9", "figures": copy.deepcopy(results[name]["figures"])}
-    results["latency"]["figures"]["latency"]["raftlog"]["ack_p50_ms"] = [11]
-    results["latency"]["last_release"]["figures"]["latency"]["raftlog"]["ack_p50_ms"] = [77]
-    text = BLOCKS["headline"].render(results)
-    assert "| 0.9, in the same run |" in text
-    assert "| 11 ms | 77 ms |" in text
+def test_a_ratio_has_the_range_of_its_rounds():
+    assert ratio_with_range([10, 30, 8], [5, 10, 8]) == "1.25 (1.00-3.00)"
+    assert ratio_with_range([10], [5]) == "2.00"
 
 
 @pytest.mark.parametrize("flag", ["--quick", "--draft"])
