@@ -10,11 +10,12 @@ from dataclasses import dataclass
 from typing import Any, Final, Literal
 
 from raftlog.client.work.dead_letters import dead_letter_headers
-from raftlog.client.work.patience import LONE_RECORDS_MAX
 from raftlog.client.work.work import Output
 from raftlog.processing.failures.judges import LONE_AT_END_S
 from raftlog.record.types import Record
 
+LONE_RECORDS_MAX: Final = 5
+"""The limit that the manual states. If it were imported, a bug in the product's limit would excuse itself."""
 TIME_LIMIT_S: Final = 1.0
 HANGS_EVERY: Final = 31
 """If a record's number is a multiple of this, the first call for the record hangs."""
