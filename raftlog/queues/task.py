@@ -66,6 +66,10 @@ class TaskId(NamedTuple):
     custom id, which needs no token.
     """
 
+    def __reduce__(self) -> tuple[type[TaskId], tuple[Any, ...]]:
+        """Leave out an empty token, because release 1.6 cannot load an id that has one."""
+        return TaskId, self[:3] if self.token == "" else self[:]
+
     def __str__(self) -> str:
         position = f"{self.partition}-{self.offset}-{self.time_ms}"
         return f"{position}-{self.token}" if self.token else position
