@@ -95,7 +95,11 @@ class LossGuard:
 
     @property
     def _given_up(self) -> tuple[tuple[KnownLoss, ...], int]:
-        return self._partition.known_losses, self._partition.machine.log_start
+        # A deletion that ends before the first blocked range changes nothing, and retention makes many.
+        first_blocked = (
+            min((each.start for each in self.blocked.describe()), default=0) if self.blocked else 0
+        )
+        return self._partition.known_losses, max(self._partition.machine.log_start, first_blocked)
 
     def postpone(self, error: RaftlogError) -> None:
         """Record why damaged records cannot be given up now."""

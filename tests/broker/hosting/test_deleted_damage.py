@@ -6,6 +6,7 @@ from contextlib import closing
 
 import pytest
 
+from raftlog.broker.partitions.loss_guard import LossGuard
 from raftlog.client.admin.sync_methods import AllMethods
 from simulator.environment.page_cache import PAGE_BYTES
 from tests.broker.archiving.cut_maker_kit import Cutting
@@ -65,6 +66,24 @@ def test_a_bad_sector_needs_no_consent(brokers: int) -> None:
         host.loop.run_for(40.0)
         assert problems(host) == {}
         assert read_all(host) == (list(range(20, host.count)), [])
+
+
+def test_deletions_before_the_damage_do_not_repeat_the_costly_check(monkeypatch: pytest.MonkeyPatch) -> None:
+    with closing(Cutting(7, 1)) as host:
+        host.loop.run_for(5.0)
+        host.cluster.store.is_away = True
+        fill(host)
+        host.loop.call_later(0.1, setattr, host.cluster.store, "is_away", False)
+        restart_with_damage(host, 10, 30)
+        host.loop.run_for(120.0)
+        checks: list[object] = []
+        postpone = LossGuard.postpone
+        monkeypatch.setattr(LossGuard, "postpone", lambda *args: checks.append(postpone(*args)))
+        for offset in range(1, 11):
+            delete_before(host, offset)
+            host.loop.run_for(30.0)
+        assert "archive" in problems(host)
+        assert len(checks) == 0
 
 
 def test_a_replica_that_was_down_during_the_deletion_returns() -> None:
