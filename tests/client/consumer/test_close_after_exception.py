@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import pickle
+import subprocess
 import sys
 from contextlib import suppress
 
@@ -95,6 +97,22 @@ def test_an_interrupted_wait_commits_all_earlier_records(world, caplog):
     assert WARNING not in caplog.text
 
 
+@pytest.mark.parametrize(("is_cancelled", "committed"), [(True, 4), (False, 8)])
+def test_a_close_in_another_task_notices_the_cancelled_poller(world, caplog, is_cancelled, committed):
+    async def work(consumer):
+        try:
+            await consumer.poll(5)
+            await consumer.poll(5)
+            if is_cancelled:
+                asyncio.current_task().cancel()
+            await asyncio.sleep(1)
+        finally:
+            await asyncio.gather(consumer.close())  # runs it in a new task, as a shield does
+
+    assert run(world, work) == committed
+    assert (WARNING in caplog.text) == is_cancelled
+
+
 def test_the_programs_own_commit_is_not_undone(world):
     async def work(consumer):
         await consumer.poll(5)
@@ -133,3 +151,26 @@ def test_the_blocking_consumer_skips_nothing_after_ctrl_c(caplog, closes_log):
                 (own if closes_log else consumer).close()
         assert [each.committed for each in log.describe_group("g").offsets] == [4]
         assert WARNING in caplog.text
+
+
+CLOSES_AT_EXIT = """
+import atexit, pickle, sys, raftlog
+log = raftlog.Log(pickle.load(sys.stdin.buffer))
+consumer = log.consumer("t", group="g", auto_commit=True, max_poll_records=4)
+atexit.register(consumer.close)
+consumer.poll(30)
+consumer.poll(30)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("end", "committed"), [("raise KeyboardInterrupt", 4), ("", 8)])
+def test_closing_at_exit_notices_the_exception_that_ended_the_program(end, committed):
+    with LocalCluster(config={"internal_partitions": 1}) as cluster:
+        cluster.log.create_topic("t")
+        with cluster.log.producer() as producer:
+            producer.send_batch("t", [b""] * 10)
+        command, bootstrap = [sys.executable, "-c", CLOSES_AT_EXIT + end], pickle.dumps(cluster.bootstrap)
+        ended = subprocess.run(command, input=bootstrap, capture_output=True, check=False)
+        assert [each.committed for each in cluster.log.describe_group("g").offsets] == [committed]
+        assert (WARNING in ended.stderr.decode()) == bool(end)
