@@ -15,6 +15,7 @@ iteration. Code that relies on this has a comment saying that no function call m
 from __future__ import annotations
 
 import asyncio
+import sys
 from collections import OrderedDict
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Final, TypeAlias
@@ -42,6 +43,8 @@ from raftlog.record.types import TopicPartition
 
 StopOffsets: TypeAlias = dict[TopicPartition, int]
 """The offset at which reading stops in each partition. The record at that offset is not returned."""
+NO_END: Final = sys.maxsize
+"""The stop offset of a partition whose topic was deleted before its end was looked up."""
 RaiseOrReset: TypeAlias = Callable[[AssignedPartition, Exception], None]
 NO_PARTITION: Final = AssignedPartition(PartitionView("", b"", 0, PartitionRow(replicas=[])), None, {})
 """A null object for "no partition", which never has a record."""
@@ -82,6 +85,8 @@ class Assignment:
         """
         self.before_last_poll: Mapping[AssignedPartition, int] = {}
         """The positions before the records that the user has received since last requesting more."""
+        self.removed_unfinished: set[PartitionView] = set()
+        """The partitions that were removed before the current reader had reached their stop offsets."""
         self.current = NO_PARTITION
         """The partition from which an iterator is currently returning records."""
         self.reader: object = None
@@ -132,6 +137,8 @@ class Assignment:
         for each in partitions:
             self.partitions.pop(each.name, None)
             self.without_stop_offset.pop(each.name, None)
+            if each.stop_offset not in (None, NO_END) and not each.has_stopped:
+                self.removed_unfinished.add(each.view)
         self.fetch()
 
     def fetch(self) -> None:
@@ -314,6 +321,7 @@ class Assignment:
             self.stop_offsets = {}  # placeholder, so that an interrupted update is redone
             self.without_stop_offset = {}
             self._not_stopped = []
+            self.removed_unfinished = set()
             for name, each in self.partitions.items():
                 each.stop_offset = None if stop_offsets is None else stop_offsets.get(name)
                 each.ready = 0

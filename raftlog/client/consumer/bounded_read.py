@@ -46,8 +46,11 @@ class BoundedRead:
             has_read_share: Whether the reader has reached the end of the partitions that it holds.
         """
         member = self._member
-        if member is None or not has_read_share:
+        if member is None:
             return has_read_share
+        self._warn_of_deleted_topics()
+        if not has_read_share:
+            return False
         # The event loop writes the owners last, so the assignment that is read below is at least as new.
         owners = member.silent_owners(self._roll_call)
         if owners is None:
@@ -60,6 +63,13 @@ class BoundedRead:
             self._logged.update(each.member_id for each in away)
             self._warn("is incomplete", map(_describe_owner, away))
         return True
+
+    def _warn_of_deleted_topics(self) -> None:
+        removed = self._core.assignment.removed_unfinished
+        if removed and (deleted := {view for view in removed if view.deleted}):
+            removed -= deleted
+            places = listed(sorted(map(str, deleted)))
+            self._warn("is incomplete", [f"it lacks the rest of {places}, whose topic was deleted"])
 
     def _log_wait(self, awaited: list[SilentOwner]) -> None:
         earlier = self._quiet_until

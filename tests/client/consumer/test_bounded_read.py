@@ -262,6 +262,32 @@ def test_a_member_that_only_reads_to_the_end_finds_the_recreated_topic(world, de
     world.send("t", b"new")
     world.wait(delay_s)
     assert world.read_with(consumer)[0] == [0]
+    assert world.warnings == []
+
+
+@pytest.mark.parametrize("event", ["deletion", "recreation", "new member"])
+def test_a_member_warns_if_it_loses_unfinished_partitions_to_a_deletion(world, event):
+    consumer = world.open_reader()
+    world.fill()
+    records = consumer.records("end")
+
+    async def read_one():
+        return await anext(records)
+
+    async def read_rest():
+        return [each async for each in records]
+
+    world.run(read_one(), "reader")
+    if event == "new member":
+        world.member("other")
+    else:
+        world.run(world.log.delete_topic("t"))
+    if event == "recreation":
+        world.topics("t")
+    world.wait(10)
+    assert len(world.run(read_rest(), "reader")) < len(ALL) - 1
+    expected = [] if event == "new member" else [True]
+    assert [each.endswith("whose topic was deleted") for each in world.warnings] == expected
 
 
 @pytest.mark.parametrize("group", [None, "g"])
