@@ -245,13 +245,16 @@ class Accumulator:
         inbox = self.inbox
         inbox.turn += 1
         self._in_turn = True
-        self._take(min(len(inbox.arrivals), ARRIVALS_MAX), self._gate)
+        backlog = len(inbox.arrivals)
+        self._take(min(backlog, ARRIVALS_MAX), self._gate)
         arrived, self._arrived = self._arrived, []
         changed, self._changed = self._changed, []
         for queue in changed:
             queue.dirty = False
         self._in_turn = False
-        if len(inbox.arrivals) >= ARRIVALS_MAX:
+        if max(backlog, len(inbox.arrivals)) > ARRIVALS_MAX:
+            # The items that were left over have already woken the loop once, and would otherwise stay in the
+            # inbox until the next ``send``.
             inbox.wake_loop()
         return arrived, changed
 

@@ -12,6 +12,7 @@ from typing import Any
 import pyarrow as pa
 import pytest
 
+from raftlog.client.producer.accumulator import ARRIVALS_MAX, Accumulator
 from raftlog.errors import (
     BufferFull,
     Closed,
@@ -507,6 +508,23 @@ def test_observed_failures_are_freed_without_a_flush(world: SimWorld) -> None:
             assert caught.value.details["count"] == 10, (
                 "flush should report only the failures that were not checked"
             )
+
+    world.run(work())
+
+
+@pytest.mark.parametrize("backlog", [ARRIVALS_MAX - 1, ARRIVALS_MAX, ARRIVALS_MAX + 1, ARRIVALS_MAX * 5 // 2])
+def test_flush_behind_a_long_backlog_is_reached_without_another_send(world: SimWorld, backlog: int) -> None:
+    async def work() -> None:
+        loop = asyncio.get_running_loop()
+        accumulator = Accumulator(
+            loop, buffer_bytes=1, batch_bytes=1, wake=lambda: loop.call_soon(accumulator.begin_turn)
+        )
+        for _ in range(backlog):
+            accumulator.inbox.put(lambda: None)
+        flushed = asyncio.Event()
+        accumulator.when_flushed([], flushed.set)
+        await asyncio.wait_for(flushed.wait(), 5)
+        assert not accumulator.inbox.arrivals
 
     world.run(work())
 
