@@ -7,7 +7,8 @@ strings. The records around that batch then decide between three cases:
 - Several records in a row have it. The data has changed, so the field's type is inferred again.
 - The types keep alternating. The field is *mixed*, and becomes a column of strings.
 
-An object with so many keys that it would turn a struct into a map also counts as a second type.
+A struct field becomes a map if its objects have too many keys. An object that would cause this change is
+treated as a second type too.
 """
 
 from __future__ import annotations

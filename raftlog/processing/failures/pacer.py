@@ -123,7 +123,7 @@ class Pacer:
 
     @property
     def is_probing(self) -> bool:
-        """Whether so many records have failed in a row that the worker makes one call at a time."""
+        """Whether the worker makes one call at a time, which it does after many consecutive failures."""
         streak_min = max(_STREAK_MIN, min(self._limit, _STREAK_MAX))
         return not self.is_counting and self._suspects.streak >= streak_min
 
