@@ -13,7 +13,6 @@ from collections.abc import Callable, Iterable
 from datetime import datetime
 from functools import cache
 from math import isfinite
-from types import NoneType
 from typing import Any, Final
 from weakref import WeakKeyDictionary
 
@@ -106,17 +105,23 @@ def encode(value: Any) -> bytes:
         TypeError: a part of the value has a type that JSON cannot represent.
         ValueError: the value contains NaN, infinity or invalid text.
     """
-    kind = type(value)
-    if kind is not dict and is_model(value):
-        return encode_model(kind, value)
-    kinds = [*map(type, value.values() if kind is dict else value[:1] if kind is list else (value,))]
+    if type(value) is dict:
+        parts = value.values()
+    elif is_model(value):
+        return encode_model(type(value), value)
+    else:
+        parts = value[:1] if type(value) is list else (value,)
+    nones = 0
     # Look only where bytes usually end up by mistake, because a full search would take longer than encoding.
-    if bytes in kinds:
-        _warn_of_base64()
+    for part in parts:
+        if part is None:
+            nones += 1
+        elif type(part) is bytes:
+            _warn_of_base64()
     try:
         data = _encode_plain(value)
         # msgspec writes NaN as null. If the Nones at the top level explain every null, there is no NaN.
-        if _find_null(data) and data.count(b"null") != kinds.count(NoneType):
+        if data.count(b"null") != nones:
             _check_finite(value, to_plain)
     except (TypeError, ValueError) as error:
         raise _naming_field(error, value, encode_finite) from error

@@ -17,7 +17,7 @@ import contextlib
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from functools import partial
-from itertools import islice
+from itertools import islice, repeat
 from typing import Any, Final
 
 import msgspec
@@ -50,7 +50,7 @@ class _Arrival(msgspec.Struct, gc=False):
     delivery: Delivery
     gate: Gate
     where: Any
-    partitions: int
+    partitions: int | None
     timestamp_ms: int
     key: Any
     value: bytes | None
@@ -82,7 +82,6 @@ class Accumulator:
         self._batch_bytes = batch_bytes
         self.buffer_bytes = buffer_bytes
         self.inbox = Inbox(loop, wake, self._take_all)
-        self._append_to_inbox = self.inbox.arrivals.append
         self._gate = Gate()
         self._inbox_bytes = 0
         """The size of the records in the inbox. Any thread may add to this count. An interrupted thread may
@@ -113,7 +112,7 @@ class Accumulator:
     def append(
         self,
         where: PartitionQueue | Route,
-        partitions: int,
+        partitions: int | None,
         timestamp_ms: int,
         key: bytes | None,
         value: bytes | None,
@@ -125,7 +124,7 @@ class Accumulator:
         Args:
             where: The partition's queue, or the topic's route if the loop is to choose the partition.
             partitions: If the key determines the partition, the topic's current number of partitions, and
-                otherwise 0. The topic may grow before the loop hashes the key.
+                otherwise None. The topic may grow before the loop hashes the key.
             size: The number of bytes that the record takes in the buffer.
 
         Returns:
@@ -138,15 +137,14 @@ class Accumulator:
         gate = self._gate
         if gate.refusal is not None:
             raise gate.refusal()
-        used = self._inbox_bytes + self._batched_bytes
-        if used and used + size > self.buffer_bytes:  # an empty buffer accepts any record
-            return None
+        if self._inbox_bytes + self._batched_bytes + size > self.buffer_bytes and self.used:
+            return None  # Only an empty buffer accepts a record of any size.
         inbox = self.inbox
-        delivery = Delivery(inbox, 0, timestamp_ms)
+        delivery = Delivery(inbox, 0, timestamp_ms, None)
         arrival = _Arrival(delivery, gate, where, partitions, timestamp_ms, key, value, headers, size)
         try:
             self._inbox_bytes += size
-            self._append_to_inbox(arrival)
+            inbox.arrivals.append(arrival)
             turn = inbox.turn
             if inbox.asked != turn and (inbox.due != turn or self._inbox_bytes >= self._batch_bytes):
                 inbox.wake_loop()
@@ -162,15 +160,14 @@ class Accumulator:
         gate, size = self._gate, unsealed.size
         if gate.refusal is not None:
             raise gate.refusal()
-        used = self._inbox_bytes + self._batched_bytes
-        if used and used + size > self.buffer_bytes:
+        if self.used + size > self.buffer_bytes and self.used:
             return None
         batch = ProducerBatch(queue, self._loop)
         batch.unsealed, batch.count, batch.bytes = unsealed, unsealed.count, size
         batch.gate, batch.closed = gate, True
         try:
             self._inbox_bytes += size
-            self._append_to_inbox(batch)
+            self.inbox.arrivals.append(batch)
         finally:
             self.inbox.wake_loop()
         if self._gate is not gate:
@@ -363,13 +360,13 @@ class Accumulator:
         batch.
         """
         arrivals, current_gate = self.inbox.arrivals, self._gate
-        # ``batch`` and its ``builder`` belong to ``previous``, which is the destination of the previous
-        # record.
-        previous = None
+        # ``batch``, its ``builder`` and its ``append`` belong to ``previous``, which is the destination of
+        # the previous record.
+        previous = append = None
         batch: Any = None
         builder: Any = None
         taken = 0
-        for _ in range(count):
+        for _ in repeat(None, count):
             try:
                 arrival = arrivals.popleft()
             except IndexError:  # a function called below may have drained the inbox re-entrantly
@@ -382,18 +379,20 @@ class Accumulator:
                     gate = current_gate = self._gate
                 continue
             where = arrival.where
-            if arrival.partitions:
+            if arrival.partitions is not None:
                 try:
                     where = where.queues[where.partitioner.hashes[arrival.key] % arrival.partitions]
                 except KeyError:
                     where = self._queue_for_key(where, arrival.key, arrival.partitions)
             if where is not previous:
-                previous = where
-                batch = where.open if type(where) is PartitionQueue else None
-                builder = None if batch is None else batch.builder
-                append = None if builder is None else builder.direct
-            if append and append(
-                index := builder.count, arrival.timestamp_ms, arrival.key, arrival.value, arrival.headers
+                previous, batch = where, where.open
+                append = None if batch is None else (builder := batch.builder).direct
+            if (
+                append is not None
+                and append(
+                    index := builder.count, arrival.timestamp_ms, arrival.key, arrival.value, arrival.headers
+                )
+                is not None
             ):
                 builder.count = index + 1
             else:

@@ -33,6 +33,9 @@ class Route:
         "topic",
     )
 
+    open: Final = None
+    """Unlike a partition's queue, a route has no open batch, because its partition is not chosen yet."""
+
     def __init__(
         self, topic: TopicView, partitioner: DefaultPartitioner, config: ProducerConfig, bulk_bytes: int
     ) -> None:
