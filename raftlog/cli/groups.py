@@ -119,9 +119,11 @@ def describe(
 
 
 def _print_stages(stages: list[StageRow]) -> None:
-    figures = ("workers", "in/s", "out/s", "lag", "busy")
+    figures = ("workers", "in/s", "out/s", "lag", "busy", "call", "batch")
     names = ("function", "reads", "writes")
-    rows = Table("stage", *names, *figures, "", right=frozenset(figures), names=names)
+    rows = Table(
+        "stage", *names, *figures, "", right=frozenset(figures), names=names, optional=("batch", "call")
+    )
     numbers = {each.sink: f"stage {number}" for number, each in enumerate(stages[:-1], 1)}
     for number, each in enumerate(stages, 1):
         rates = (each.records_in_per_s, each.records_out_per_s)
@@ -135,6 +137,8 @@ def _print_stages(stages: list[StageRow]) -> None:
             *("-" if rate is None else f"{rate:,.0f}" for rate in rates),
             f"{each.lag:,}",
             "-" if each.busy is None else f"{each.busy:.0%}",
+            "-" if each.call_s is None else format_rounded_duration(each.call_s),
+            "-" if each.batch_size is None else f"{each.batch_size:,.0f}",
             ", ".join(note for note in notes if note and note != "working"),
         )
     console().print(rows, markup=False)
@@ -242,6 +246,8 @@ def _status_lines(group: GroupDescription, cluster: str) -> Iterator[str]:
         if processor.error is not None:
             what = "last error" if processor.has_current_error else "an earlier error has passed"
             yield f"{what}, {format_rounded_duration(processor.error_age_s or 0)} ago: {processor.error}"
+            for file, line, function in processor.frames if processor.has_current_error else ():
+                yield f"  {file}:{line} in {function}"
         if (times := processor.event_time) is not None:
             recent = f"{times.recent_late:,} of {times.recent_records:,} in the last five minutes"
             late = LateRecords(

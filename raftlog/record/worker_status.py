@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeAlias
 
 import msgspec
 
@@ -25,6 +25,11 @@ TEXT_CHARS_MAX: Final = 1_000
 """The maximum length of each string in a report."""
 SOURCES_MAX: Final = 100
 """The maximum number of source topics in a report."""
+FRAMES_MAX: Final = 10
+FRAME_CHARS_MAX: Final = 200
+"""The maximum length of a file's or a function's name in a frame."""
+Frames: TypeAlias = tuple[tuple[str, int, str], ...]
+"""The file, line and function of a traceback's last frames, innermost last. Source text may hold secrets."""
 
 WORKING: Final = "working"
 WAITING: Final = "waiting"
@@ -90,6 +95,12 @@ class WorkerReport(msgspec.Struct, frozen=True, array_like=True):
     records_out_per_s: float | None = None
     busy: float | None = None
     """The share of the recent time, from 0 to 1, in which the worker has processed records."""
+    call_s: float | None = None
+    """The mean duration of the recent calls. This and the next field are None until a call has ended."""
+    batch_size: float | None = None
+    """The mean number of records in those calls."""
+    frames: Frames = ()
+    """Where ``error`` was raised."""
 
     def aged(self, seconds: float) -> WorkerReport:
         """Return the report as it reads ``seconds`` after it was made."""

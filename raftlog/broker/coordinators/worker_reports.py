@@ -20,6 +20,8 @@ from raftlog.net.rpc_processors import ProcessorRow, ReportWorkerRequest, Worker
 from raftlog.record.worker_status import (
     ENDED_STATES,
     FAILED,
+    FRAME_CHARS_MAX,
+    FRAMES_MAX,
     LOST,
     REPORT_EXPIRY_S,
     SOURCES_MAX,
@@ -92,7 +94,8 @@ class Processor:
         self._skipped = _SumOfWorkers()
         self._skipped_stored = _SumOfWorkers()
         self._failed_at = -math.inf
-        self._error: str | None = None
+        self._failing = WorkerReport()
+        """The report that has the latest error."""
         self._error_at = -math.inf
         self._times: TimeReports | None = None
         self._has_scattered_keys = False
@@ -114,7 +117,7 @@ class Processor:
             self._times = self._times or TimeReports()
             self._times.add(request.worker, request.time, now)
         if report.error is not None and now - report.error_age_s >= self._error_at:
-            self._error, self._error_at = report.error, now - report.error_age_s
+            self._failing, self._error_at = report, now - report.error_age_s
         worker, has_ended = (request.worker, client_id), report.state in ENDED_STATES
         self._skipped.add(worker, report.skipped, has_ended, now)
         self._skipped_stored.add(worker, report.skipped_stored, has_ended, now)
@@ -166,11 +169,19 @@ class Processor:
                 records_out_per_s=sum(each.records_out_per_s or 0.0 for each in measured),
                 busy=fmean(each.busy or 0.0 for each in measured),
             )
+        if timed := [each.report for each in workers if each.report.call_s is not None]:
+            summary = replace(
+                summary,
+                call_s=fmean(each.call_s or 0.0 for each in timed),
+                batch_size=fmean(each.batch_size or 0.0 for each in timed),
+            )
         if summary.state == WORKING:
             # The processor has been working only since the last of its workers resumed or started.
             summary = replace(summary, for_s=min(each.report.for_s for each in workers))
-        error_age_s = 0.0 if self._error is None else now - self._error_at
-        summary = replace(summary, error=self._error, error_age_s=error_age_s)
+        error_age_s = 0.0 if self._failing.error is None else now - self._error_at
+        summary = replace(
+            summary, error=self._failing.error, frames=self._failing.frames, error_age_s=error_age_s
+        )
         time = None if self._times is None else self._times.describe(now)
         return ProcessorRow(self.setup, summary, workers, time)
 
@@ -249,12 +260,24 @@ def _check(request: ReportWorkerRequest) -> None:
         raise ConfigError(
             f"a string in a worker's report must have at most {TEXT_CHARS_MAX} characters, got {longest}"
         )
+    longest = max((max(len(file), len(function)) for file, _, function in report.frames), default=0)
+    if len(report.frames) > FRAMES_MAX or longest > FRAME_CHARS_MAX:
+        raise ConfigError(
+            f"a report can have at most {FRAMES_MAX} frames with names of {FRAME_CHARS_MAX} characters, got "
+            f"{len(report.frames)} frames with names of up to {longest}"
+        )
     if not (report.state.isascii() and report.state.isidentifier()):
         raise ConfigError(f"a worker's state must be a single word, got {report.state!r}")
     for seconds in report.for_s, report.error_age_s:
         if not 0 <= seconds < 1e10:
             raise ConfigError(f"a duration in a worker's report must be from 0 to 1e10 s, got {seconds}")
-    for rate in report.records_in_per_s, report.records_out_per_s, report.busy:
+    for rate in (
+        report.records_in_per_s,
+        report.records_out_per_s,
+        report.busy,
+        report.call_s,
+        report.batch_size,
+    ):
         if not 0 <= (rate or 0) < 1e15:
             raise ConfigError(f"a rate in a worker's report must be from 0 to 1e15, got {rate}")
     if (size := min(report.state_entries, report.state_bytes)) < 0:

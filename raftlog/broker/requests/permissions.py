@@ -522,7 +522,8 @@ def _filter_processor(user: UserAccess, row: processors.ProcessorRow) -> process
     def shown(report: WorkerReport) -> WorkerReport:
         if may_read:
             return report
-        return replace(report, record=None, doubt=None, error=report.error and error_type_of(report.error))
+        error = report.error and error_type_of(report.error)
+        return replace(report, record=None, doubt=None, error=error, frames=())
 
     setup = replace(
         row.setup,

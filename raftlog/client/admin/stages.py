@@ -2,21 +2,25 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Final
 
 import msgspec
 
-from raftlog.client.admin.descriptions import GroupDescription, ProcessorDescription
+from raftlog.client.admin.descriptions import GroupDescription
 from raftlog.errors import ConfigError
 from raftlog.record.mirror_notes import mirrored_topic
 from raftlog.record.pipeline_layout import internal_topic_of, pipeline_of, pipeline_of_stage, stage_of
-from raftlog.record.worker_status import FAILED, FINISHED, LOST, STOPPED, STUCK, WAITING
+from raftlog.record.worker_status import FAILED, FINISHED, LOST, STOPPED, STUCK, WAITING, Frames
 from raftlog.util.commands import shell_command
 
 _TROUBLE: Final = (FAILED, LOST, STUCK, WAITING)
 _BEHIND_S: Final = 5.0
 """A stage is behind if a record has waited for this long. Stages that keep up also have a small lag."""
+_MIRROR_BEHIND_S: Final = 60.0
+"""The same limit for a mirror, which reports its progress only every few seconds."""
+_BUSY_MIN: Final = 0.5
+"""A stage that is less busy than this is waiting for something else, such as its commits or another input."""
 
 
 def reject_stage(group: object, command: str, cluster: str) -> None:
@@ -67,6 +71,9 @@ class StageRow(msgspec.Struct, frozen=True):
     busy: float | None = None
     error: str | None = None
     """The stage's error, unless that has passed."""
+    frames: Frames = ()
+    call_s: float | None = None
+    batch_size: float | None = None
 
 
 def describe_stages(groups: Sequence[GroupDescription]) -> list[StageRow]:
@@ -76,9 +83,8 @@ def describe_stages(groups: Sequence[GroupDescription]) -> list[StageRow]:
     """
     if len(groups) == 1 and (groups[0].processor is None or mirrored_topic(groups[0].name)):
         return []
-    behind = [each for each in groups if each.processor is not None and _is_behind(each, each.processor)]
-    slowest = max(behind, key=_blame_of, default=None)
-    left = [_row_of(each, holds_back=each is slowest) for each in groups]
+    slowest = find_slowest(groups)
+    left = [row_of(each, holds_back=each is slowest) for each in groups]
     ordered: list[StageRow] = []
     while left:
         sinks = {each.sink for each in left if pipeline_of_stage(each.group)}
@@ -88,9 +94,19 @@ def describe_stages(groups: Sequence[GroupDescription]) -> list[StageRow]:
     return ordered
 
 
-def _is_behind(group: GroupDescription, processor: ProcessorDescription) -> bool:
+def find_slowest(groups: Iterable[GroupDescription]) -> GroupDescription | None:
+    """Return the processor or mirror that holds the other groups back, or None if none does."""
+    return max(filter(_holds_back, groups), key=_blame_of, default=None)
+
+
+def _holds_back(group: GroupDescription) -> bool:
+    if group.processor is None or group.processor.state in (FINISHED, STOPPED):
+        return False
+    is_in_trouble, busy = _blame_of(group)
     waited_s = max((each.oldest_s or 0.0 for each in group.offsets), default=0.0)
-    return group.lag > 0 and waited_s >= _BEHIND_S and processor.state not in (FINISHED, STOPPED)
+    if mirrored_topic(group.name):  # A mirror makes no calls, and does not know its lag while it fails.
+        return is_in_trouble or waited_s >= _MIRROR_BEHIND_S
+    return group.lag > 0 and waited_s >= _BEHIND_S and (is_in_trouble or busy >= _BUSY_MIN)
 
 
 def _blame_of(group: GroupDescription) -> tuple[bool, float]:
@@ -102,7 +118,8 @@ def _blame_of(group: GroupDescription) -> tuple[bool, float]:
     return group.processor.state in _TROUBLE, busy
 
 
-def _row_of(group: GroupDescription, *, holds_back: bool) -> StageRow:
+def row_of(group: GroupDescription, *, holds_back: bool) -> StageRow:
+    """Return the figures of a stage, or of any other group."""
     processor = group.processor
     if processor is None:
         sink = internal_topic_of(group.name) if pipeline_of_stage(group.name) else None
@@ -112,6 +129,9 @@ def _row_of(group: GroupDescription, *, holds_back: bool) -> StageRow:
         *(processor.state, processor.function, len(processor.workers)),
         *(processor.records_in_per_s, processor.records_out_per_s, processor.busy),
         error=processor.error if processor.has_current_error else None,
+        frames=processor.frames if processor.has_current_error else (),
+        call_s=processor.call_s,
+        batch_size=processor.batch_size,
     )
 
 

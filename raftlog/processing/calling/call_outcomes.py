@@ -297,7 +297,7 @@ class CallOutcomes:
         """Pause all calls, because the function has said that the failure is not the records' fault."""
         now, record = asyncio.get_running_loop().time(), items[0].record
         self.postponed = record
-        self._report.note_error((format_error(signal), ""), now)
+        self._report.note_error(reason_of(signal), now)
         may_continue = self._policy.postponed(items, signal.delay, now)
         if not self._may_repeat:
             for item in items:

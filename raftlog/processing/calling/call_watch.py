@@ -5,9 +5,23 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable, Iterable
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from raftlog.client.work.runner import Convert, Raised, await_guarded, call_guarded
+
+
+class CallTotals(NamedTuple):
+    """A number of calls, with the sum of their records and of their durations."""
+
+    calls: int = 0
+    records: int = 0
+    seconds: float = 0.0
+
+    def plus(self, other: CallTotals) -> CallTotals:
+        """Return the totals of both."""
+        return CallTotals(
+            self.calls + other.calls, self.records + other.records, self.seconds + other.seconds
+        )
 
 
 class CallWatch:
@@ -33,6 +47,10 @@ class CallWatch:
         """Called from time to time, to take the results so far."""
         self.abandoned: Raised | None = None
         """The reason why a call was abandoned, if one was."""
+        self.batch_size = 1
+        """The number of records in each call."""
+        self.bulk_count = 0
+        """The number of records and timers of a stateful step, which may handle many without a call."""
         self._running: dict[int, Any] = {}
         self._count = 0
         self._seen = 1
@@ -93,6 +111,14 @@ class CallWatch:
     def mean_call_s(self) -> float:
         """Return the mean duration of the calls so far."""
         return (asyncio.get_running_loop().time() - self.started_at) / max(self._count, 1)
+
+    def totals(self, ended_at: float | None = None) -> CallTotals:
+        """Sum up the calls that have ended. Without ``ended_at``, use the latest :meth:`observe`."""
+        if ended_at is None:
+            count, ended_at = self._seen - 1, self.since
+        else:
+            count = max(self._count, self.bulk_count)
+        return CallTotals(count, count * self.batch_size, ended_at - self.started_at if count else 0.0)
 
     def abandon(self, error: BaseException) -> None:
         """Make the call that was observed last fail with this error, unless it has ended in the meantime."""

@@ -309,7 +309,7 @@ class Calls:
             items = items[:size]
         self._stats.retries += sum(item.attempts > 0 for item in items)
         batch = batch_call(self.caller.function, self.converter, self._work, plan)
-        records = [item.record for item in items]
+        records, watch.batch_size = [item.record for item in items], len(items)
         await wait_for_calls(watch, self.caller.call_each(watch, batch.call, [records], batch.convert))
         if not watch.results:  # the function has cancelled all tasks of its event loop, including this one
             self._queue.put_back(items, len(items))

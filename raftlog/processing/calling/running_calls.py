@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine
+from functools import reduce
 from typing import Any, Final
 
 from raftlog.compat.former_paths import pickled_under_original_path, register_original_path
 from raftlog.config import ProcessConfig
-from raftlog.processing.calling.call_watch import CallWatch
+from raftlog.processing.calling.call_watch import CallTotals, CallWatch
 
 CHECK_S: Final = 0.5
 """How often running calls are checked, and the results of a long sequence of calls are collected."""
@@ -48,6 +49,7 @@ class RunningCalls:
         self._slow: set[CallWatch] = set()
         self._timer: asyncio.TimerHandle | None = None
         self._busy_s = 0.0
+        self._ended = CallTotals()
         self._slowest_s = 0.0
 
     def __len__(self) -> int:
@@ -62,6 +64,10 @@ class RunningCalls:
         """Return the total duration of all calls so far, divided by the number of threads."""
         running_s = sum(now - each.started_at for each in self._watches.values())
         return (self._busy_s + running_s) / self._threads
+
+    def totals(self) -> CallTotals:
+        """Sum up all calls that have ended, also in sequences that are still running."""
+        return reduce(CallTotals.plus, map(CallWatch.totals, self._watches.values()), self._ended)
 
     def start(self, job: Callable[[CallWatch], Coroutine[Any, Any, None]]) -> None:
         """Run a job that makes its calls through the watch which it receives."""
@@ -84,6 +90,7 @@ class RunningCalls:
     def _on_ended(self, task: asyncio.Task[None]) -> None:
         watch, now = self._watches.pop(task), task.get_loop().time()
         self._busy_s += now - watch.started_at
+        self._ended = self._ended.plus(watch.totals(now))
         if watch in self._slow:
             self._note_slow_call_ended(watch, now - watch.since)
             self._observe(now)

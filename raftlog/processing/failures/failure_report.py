@@ -6,8 +6,9 @@ import logging
 import math
 import traceback
 from collections.abc import Callable
-from functools import lru_cache
 from typing import Any, Final
+
+from msgspec.structs import replace
 
 from raftlog.client.work.dead_letters import dead_letter, dead_letter_topic_for, format_error
 from raftlog.client.work.patience import NETWORK_WAIT_S, RECONNECT_ADVICE
@@ -15,7 +16,7 @@ from raftlog.client.work.work import ProcessStats, Work
 from raftlog.errors import InvalidField, InvalidRecord, ProcessingFailed
 from raftlog.processing.item import Item, place_of, stored_record
 from raftlog.record.types import Record
-from raftlog.record.worker_status import PASS_BAD_RECORDS, RecentCount, WorkerReport
+from raftlog.record.worker_status import FRAMES_MAX, PASS_BAD_RECORDS, Frames, RecentCount, WorkerReport
 from raftlog.util.visible import redact_secrets
 
 log = logging.getLogger("raftlog.client")
@@ -28,23 +29,21 @@ WAITING_AFTER_S: Final = 2.0
 """A worker counts as waiting when all of its calls have failed for this long."""
 REMINDER_S: Final = 60.0
 """The shortest time between two warnings that a worker is waiting, or that it is stuck."""
-_FRAMES_MAX: Final = 5
+_LOGGED_FRAMES_MAX: Final = 5
 
 
-def reason_of(error: BaseException) -> tuple[str, str]:
+def reason_of(error: BaseException) -> tuple[str, Frames]:
     """Return an error's message and the last frames of its traceback, for :attr:`Item.reason`."""
     trace = error.__traceback__
     while trace is not None and trace.tb_frame.f_globals.get("__name__", "").startswith("raftlog."):
         trace = trace.tb_next  # the frames above the user's function would only distract
     places = [(each.f_code.co_filename, line, each.f_code.co_name) for each, line in traceback.walk_tb(trace)]
-    return format_error(error), _format_frames(tuple(places[-_FRAMES_MAX:]))
+    return format_error(error), tuple(places[-FRAMES_MAX:])
 
 
-@lru_cache(maxsize=64)
-def _format_frames(places: tuple[tuple[str, int, str], ...]) -> str:
-    """Format frames, given the file, line and function of each. Most failures repeat a few tracebacks."""
-    # Unlike format_tb, this does not parse each line to underline the expression, which takes a millisecond.
-    frames = traceback.format_list([traceback.FrameSummary(*each) for each in places])
+def _format_frames(places: Frames) -> str:
+    """Format the last of these frames for the worker's own log, with their source text."""
+    frames = traceback.format_list([traceback.FrameSummary(*each) for each in places[-_LOGGED_FRAMES_MAX:]])
     return redact_secrets("\n".join(["", *map(str.rstrip, frames)]))
 
 
@@ -71,7 +70,7 @@ class FailureReport:
         self._group = work.group
         self._config = work.config
         self._dead_letter_count = 0
-        self._last_error: tuple[str, str] | None = None
+        self._last_error: tuple[str, Frames] | None = None
         self.skipped = RecentCount()
         """The records that were deleted before the worker could read them."""
         self.skipped_stored = RecentCount()
@@ -121,7 +120,7 @@ class FailureReport:
                 place_of(item.record),
                 f" (number {count} for this worker)" if count > LOGGED_DEAD_LETTERS_MAX else "",
                 item.reason[0],
-                item.reason[1] if count == 1 else "",
+                _format_frames(item.reason[1]) if count == 1 else "",
             )
 
     # -- errors that stop the worker -------------------------------------------------------------------------
@@ -181,7 +180,7 @@ class FailureReport:
         """Return the worker's latest error. Thread-safe."""
         return None if self._last_error is None else self._last_error[0]
 
-    def note_error(self, reason: tuple[str, str], now: float) -> None:
+    def note_error(self, reason: tuple[str, Frames], now: float) -> None:
         """Remember the worker's latest error."""
         self._last_error, self._last_error_at = reason, now
 
@@ -207,7 +206,7 @@ class FailureReport:
         """Note that every attempt has failed since this time. Without a record, it is writing that fails."""
         place = None if record is None else place_of(record)
         if self._enter(WorkerReport("waiting", record=place, has_tried_all=has_tried_all), since, now):
-            message, frames = self._last_error or ("", "")
+            message, frames = self._last_error or ("", ())
             work = "writing its results" if self.mirror_failing_since is None else "copying from Kafka"
             doubt = f" The records themselves may be bad: in that case, {PASS_BAD_RECORDS}."
             log.warning(
@@ -219,7 +218,7 @@ class FailureReport:
                 doubt if has_tried_all else "",
                 f" {RECONNECT_ADVICE}" if is_network and now - since >= NETWORK_WAIT_S else "",
                 message,
-                frames if now - since < REMINDER_S else "",
+                _format_frames(frames) if now - since < REMINDER_S else "",
             )
 
     def note_stuck(self, record: Record, count: int, since: float, now: float) -> None:
@@ -251,11 +250,8 @@ class FailureReport:
         details = *counts, self._current.has_tried_all, self._has_scattered_keys, self.doubt()
         if self._last_error is None:
             return WorkerReport(self._current.state, for_s, self._current.record, None, 0.0, *details)
-        return WorkerReport(
-            self._current.state,
-            for_s,
-            self._current.record,
-            self._last_error[0],
-            now - self._last_error_at,
-            *details,
+        (error, frames), state = self._last_error, self._current.state
+        age_s = now - self._last_error_at
+        return replace(
+            WorkerReport(state, for_s, self._current.record, error, age_s, *details), frames=frames
         )

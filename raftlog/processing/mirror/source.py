@@ -243,7 +243,7 @@ class MirrorSource:
         if failure is None:
             report.mirror_failing_since = None
             return
-        report.note_error((format_error(failure), ""), now)
+        report.note_error((format_error(failure), ()), now)
         if report.mirror_failing_since is None:
             report.mirror_failing_since = now
         elif self._work.until_end and now - report.mirror_failing_since >= OUTAGE_S_MAX:

@@ -258,7 +258,7 @@ class StateSource:
             timer.cancel()
         if watch.abandoned:
             step.write_back()
-        failure = watch.abandoned or step.failure
+        failure, watch.bulk_count = watch.abandoned or step.failure, step.successes
         if calls.rate is not None:
             calls.rate.spend(step.successes + (failure is not None), ticket.time)
         if step.successes:

@@ -45,6 +45,7 @@ from raftlog.errors import (
     TransactionAborted,
     UnknownTopic,
 )
+from raftlog.processing.calling.call_watch import CallTotals
 from raftlog.processing.calling.caller import Caller
 from raftlog.processing.calling.calls import Calls
 from raftlog.processing.calling.output_check import FailedResult, OutputCheck
@@ -168,6 +169,10 @@ class ProcessLoop:
     def busy_s(self) -> float:
         """Return for how long the worker has been busy so far. Must be called on the event loop."""
         return self._calls.running.busy_s(asyncio.get_running_loop().time()) + self._writing_s
+
+    def call_totals(self) -> CallTotals:
+        """Sum up the calls that have ended so far. Must be called on the event loop."""
+        return self._calls.running.totals()
 
     def findings(self) -> Findings:
         """Return what the worker has found out about the user's code. Must be called on the event loop."""

@@ -19,21 +19,24 @@ from msgspec.structs import replace
 
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.coordinators import GROUPS_TOPIC, coordinator
-from raftlog.client.work.dead_letters import format_error
 from raftlog.client.work.work import ProcessStats, Work
-from raftlog.errors import IncompatibleVersion, PermissionDenied, RaftlogError
+from raftlog.errors import IncompatibleVersion, PermissionDenied, ProcessingFailed, RaftlogError
 from raftlog.net.connection import RpcConnection
 from raftlog.net.rpc_processors import ReportWorkerRequest
+from raftlog.processing.calling.call_watch import CallTotals
 from raftlog.processing.calling.regroup_functions import CopyRecord, Filtered
 from raftlog.processing.engine.operator import Operator
+from raftlog.processing.failures.failure_report import reason_of
 from raftlog.record.time_status import TimeStatus
 from raftlog.record.worker_status import (
     FAILED,
     FINISHED,
+    FRAME_CHARS_MAX,
     REPORT_INTERVAL_S,
     SOURCES_MAX,
     STOPPED,
     TEXT_CHARS_MAX,
+    Frames,
     ProcessorSetup,
     WorkerReport,
 )
@@ -60,6 +63,7 @@ class ReportedWorker(Protocol):
     def activity(self) -> WorkerReport: ...
     def time_status(self) -> TimeStatus | None: ...
     def busy_s(self) -> float: ...
+    def call_totals(self) -> CallTotals: ...
 
 
 @asynccontextmanager
@@ -96,7 +100,9 @@ class _Reporter:
         self._work = work
         self._worker = worker
         self._samples: deque[tuple[float, ...]] = deque(maxlen=_RATE_SAMPLES)
-        """The time, the records in and out, and the busy seconds, at each of the latest checks."""
+        """The time, the records in and out, the busy seconds and the call totals, at the latest checks."""
+        self._calls: dict[str, float] = {}
+        """The duration and size of recent calls. They stay while no call ends, as one may take minutes."""
         is_queue = work.config.order != "partition"
         self._setup = ProcessorSetup(
             work.source[:SOURCES_MAX],
@@ -125,9 +131,14 @@ class _Reporter:
             async with asyncio.timeout(_LAST_REPORT_TIMEOUT_S):
                 last = self._current_report()
                 if error is None:
-                    report = WorkerReport(state, error=last.error, error_age_s=last.error_age_s)
+                    report = WorkerReport(
+                        state, error=last.error, error_age_s=last.error_age_s, frames=last.frames
+                    )
                 else:
-                    report = WorkerReport(state, error=_wire_text(format_error(error)))
+                    message, frames = reason_of(error)
+                    # ProcessingFailed has only raftlog's frames. The function's last error has caused it.
+                    frames = last.frames if isinstance(error, ProcessingFailed) else _wire_frames(frames)
+                    report = WorkerReport(state, error=_wire_text(message), frames=frames)
                 report = replace(report, skipped=last.skipped, skipped_stored=last.skipped_stored)
                 report = replace(report, has_scattered_keys=last.has_scattered_keys)
                 await asyncio.gather(*(self._send(each, report) for each in await self._brokers()))
@@ -170,18 +181,22 @@ class _Reporter:
             error=_wire_text(now.error),
             error_age_s=max(now.error_age_s, 0.0),
             doubt=_wire_text(now.doubt),
+            frames=_wire_frames(now.frames),
         )
 
     def _measure_rates(self) -> dict[str, float]:
-        """Return the recent records in and out per second and the busy share, or nothing at the start."""
+        """Return the recent rates, and the duration and size of calls, or nothing at the start."""
         stats, now = self._worker.stats, asyncio.get_running_loop().time()
-        latest = (stats.records_in, stats.records_out, self._worker.busy_s())
+        latest = (stats.records_in, stats.records_out, self._worker.busy_s(), *self._worker.call_totals())
         self._samples.append((now, *latest))
         since, *earliest = self._samples[0]
         if now - since < _CHECK_INTERVAL_S:
             return {}
         rates = [max(last - first, 0) / (now - since) for first, last in zip(earliest, latest, strict=True)]
-        return {"records_in_per_s": rates[0], "records_out_per_s": rates[1], "busy": min(rates[2], 1.0)}
+        read, written, busy, calls, records, seconds = rates
+        if calls:
+            self._calls = {"call_s": seconds / calls, "batch_size": records / calls}
+        return {"records_in_per_s": read, "records_out_per_s": written, "busy": min(busy, 1.0)} | self._calls
 
     async def _send(self, broker_id: int, report: WorkerReport) -> None:
         clock, work = asyncio.get_running_loop().time, self._work
@@ -215,6 +230,16 @@ def name_of_function(function: Any) -> str:
         kind = function.identity.rpartition(" of ")[2]
         return re.sub(r"(\d+)ms", lambda span: format_quantity("ms", int(span[1])), kind)
     return str(getattr(function, "__name__", type(function).__name__))
+
+
+def _wire_frames(frames: Frames) -> Frames:
+    """Shorten the names in frames to what a report may hold. The end of a path says most, so it is kept."""
+
+    def shortened(name: str) -> str:
+        return name.encode(errors="backslashreplace").decode()[-FRAME_CHARS_MAX:]
+
+    # Python has no line number for some instructions.
+    return tuple((shortened(file), line or 0, shortened(function)) for file, line, function in frames)
 
 
 def _wire_text(text: str | None) -> str | None:

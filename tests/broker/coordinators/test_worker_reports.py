@@ -37,10 +37,19 @@ def test_the_state_of_a_processor_is_derived_from_its_workers(history, now, expe
 
 def test_the_latest_error_outlives_its_worker():
     reports = WorkerReports()
-    add(reports, 100, "a", "stopped", error="new", error_age_s=1)
-    add(reports, 101, "b", "working", error="old", error_age_s=50)
+    add(reports, 100, "a", "stopped", error="new", error_age_s=1, frames=(("new.py", 1, "f"),))
+    add(reports, 101, "b", "working", error="old", error_age_s=50, frames=(("old.py", 1, "f"),))
     summary = reports.find("g", 110).describe(110).summary
-    assert (summary.error, summary.error_age_s) == ("new", 11)
+    assert (summary.error, summary.error_age_s, summary.frames) == ("new", 11, (("new.py", 1, "f"),))
+
+
+def test_workers_that_do_not_time_their_calls_are_left_out_of_the_mean():
+    reports = WorkerReports()
+    add(reports, 0, "of release 1.6", "working", busy=1.0)
+    add(reports, 0, "a", "working", call_s=1.0, batch_size=10.0)
+    add(reports, 0, "b", "working", call_s=3.0, batch_size=20.0)
+    summary = reports.find("g", 1).describe(1).summary
+    assert (summary.call_s, summary.batch_size) == (2, 15)
 
 
 def test_only_ended_processors_and_silent_workers_are_evicted(monkeypatch):
@@ -59,7 +68,17 @@ def test_only_ended_processors_and_silent_workers_are_evicted(monkeypatch):
     add(reports, 21, "c", "working", "new")
 
 
-@pytest.mark.parametrize("fields", [{"error": "x" * 1001}, {"for_s": float("nan")}, {"error_age_s": -1}])
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"error": "x" * 1001},
+        {"for_s": float("nan")},
+        {"error_age_s": -1},
+        {"call_s": float("inf")},
+        {"frames": (("a.py", 1, "f"),) * 11},
+        {"frames": (("a" * 201, 1, "f"),)},
+    ],
+)
 def test_an_invalid_report_is_rejected(fields):
     with pytest.raises(ConfigError):
         add(WorkerReports(), 0, "a", "working", **fields)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from functools import partial
 
 import pytest
@@ -10,6 +11,7 @@ from msgspec.structs import replace
 
 from raftlog import agg, joins, regroup, windows
 from raftlog.client.admin.stages import by_pipeline, describe_stages
+from raftlog.errors import ProcessingFailed
 from raftlog.processing.calling.regroup_functions import CopyRecord, Filtered
 from raftlog.processing.workers.status_reporter import name_of_function
 from tests.processing.stateful.state_kit import StateWorld
@@ -60,6 +62,7 @@ def test_a_slow_model_holds_the_pipeline_back(world):
     assert (model.workers, labels.lag, labels.records_in_per_s) == (1, 0, 0)
     assert model.lag > 1000
     assert (model.records_in_per_s, model.records_out_per_s) == pytest.approx((10, 10), rel=0.15)
+    assert (model.call_s, model.batch_size) == pytest.approx((0.1, 1), rel=0.1)
     assert model.busy > 0.9 > 0.1 > labels.busy
 
 
@@ -72,6 +75,53 @@ def test_a_stage_that_keeps_up_is_not_blamed(world):
     assert not stage.holds_back
     assert stage.busy == pytest.approx(stage.records_in_per_s / 10, abs=0.05)
     assert stage.records_in_per_s == pytest.approx(3, abs=0.7)
+
+
+def test_a_stage_that_is_mostly_idle_is_not_blamed_although_records_wait(world):
+    world.write((b"k", b"{}", at) for at in range(200))
+    world.start("in", slow_model, rate_limit=1.3)
+    world.loop.run_for(25)
+    (stage,) = world.stages()
+    assert stage.lag > 100
+    assert (stage.busy, stage.holds_back) == (pytest.approx(0.13, abs=0.02), False)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("seconds", "batch_size"), [(0.5, 8), (45, 8), (45, None)])
+def test_calls_are_timed_even_if_they_are_longer_than_the_period_of_the_rates(world, seconds, batch_size):
+    async def model(given):
+        await asyncio.sleep(seconds)
+        return [None] * len(given) if batch_size else None
+
+    world.write((b"k", b"{}", at) for at in range(800))
+    world.start("in", model, batch_size=batch_size)
+    world.loop.run_for(seconds * 1.8 + 15)
+    (stage,) = world.stages()
+    assert (stage.call_s, stage.batch_size) == pytest.approx((seconds, batch_size or 1), rel=0.05)
+
+
+@pytest.mark.parametrize(
+    ("settings", "state"), [({}, "waiting"), ({"on_error": "raise", "retries": 0}, "failed")]
+)
+def test_a_failing_stage_reports_its_last_ten_frames(world, settings, state):
+    def descend(depth):
+        return descend(depth - 1) if depth else fail()
+
+    def fail():
+        raise ValueError("no")
+
+    async def run():
+        async with world.log("worker") as log:
+            with suppress(ProcessingFailed):
+                await log.process("in", "out", "g", lambda _: descend(20), **settings).wait()
+
+    world.add("abcdefghijklmnopqrstuvwxyz")
+    world.loop.run_as("worker", run())
+    world.loop.run_for(15)
+    processor = world.ask(lambda log: log.describe_group("g")).processor
+    assert processor.state == state
+    assert [function for _, _, function in processor.frames] == ["descend"] * 9 + ["fail"]
+    assert processor.frames[-1] == (__file__, fail.__code__.co_firstlineno + 1, "fail")
 
 
 def test_stages_are_known_from_their_offsets_if_no_worker_has_reported(world):
