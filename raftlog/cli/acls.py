@@ -212,13 +212,14 @@ def check(
     """Check whether a user may perform an operation, and show the deciding ACL. Exit with 1 if it is
     denied.
     """
+    from raftlog.record.pipeline_layout import find_namesakes
     from raftlog.security.acl_syntax import describe_acl, parse_acls
-    from raftlog.security.acls import Authorizer, Permission
+    from raftlog.security.acls import Authorizer, Operation, Permission
     from raftlog.security.users import Client
 
     asked = parse_acls(Permission.ALLOW, user, operation, resource, name, host=host)
     with connected(ctx, cluster) as log:
-        found = log.describe_security()
+        found, namesakes = log.describe_security(), find_namesakes(log.topics())
     authorizer = Authorizer(found.acls, found.settings.super_users)
     answers = []
     for acl in asked:
@@ -230,6 +231,16 @@ def check(
             reason = "there are no ACLs, so all users have full access"
         elif authorizer.is_unrestricted(client):
             reason = "super users have full access"
+        elif (
+            allowed
+            and acl.operation is Operation.DESCRIBE
+            and authorizer.hides(client, acl.resource, acl.name, namesakes.copy)
+        ):
+            allowed, rule, reason = (
+                False,
+                None,
+                "it is missing, or named after a topic that the user may not describe",
+            )
         else:
             reason = "no ACL allows it" if rule is None else describe_acl(rule)
         answers.append(

@@ -106,7 +106,30 @@ def pipeline_of(topic: str) -> str | None:
     return pipeline_of_stage(stage_of(topic)) if topic.endswith(_REGROUPED_SUFFIX) else None
 
 
+def stage_of_any_topic(topic: str) -> str | None:
+    """Return the stage's group if this is one of :func:`topics_of_stage`, and otherwise None."""
+    suffix = next(filter(topic.endswith, _STAGE_TOPIC_SUFFIXES), None)
+    return topic.removesuffix(suffix) if suffix is not None and topic.startswith(STAGE_PREFIX) else None
+
+
+def find_namesakes(topics: Collection[str]) -> dict[str, list[str]]:
+    """Map the group of each stage that exists to the topics that its name reveals.
+
+    A stage's default name is that of its first source topic, with dashes for dots, and may continue after a
+    further dash. If several topics fit, the longest counts.
+    """
+    by_dashed_name: dict[str, list[str]] = {}
+    for topic in topics:
+        by_dashed_name.setdefault(topic.replace(".", "-"), []).append(topic)
+    found = {}
+    for stage in map(stage_of, filter(pipeline_of, topics)):
+        name = stage.rpartition(".")[2]
+        while name and name not in by_dashed_name:
+            name = name.rpartition("-")[0]
+        found[stage] = by_dashed_name.get(name, [])
+    return found
+
+
 def pipeline_of_stage_topic(topic: str) -> str | None:
     """Return the name of the pipeline if this is one of :func:`topics_of_stage`, and otherwise None."""
-    suffix = next(filter(topic.endswith, _STAGE_TOPIC_SUFFIXES), None)
-    return None if suffix is None else pipeline_of_stage(topic.removesuffix(suffix))
+    return pipeline_of_stage(stage_of_any_topic(topic) or "")

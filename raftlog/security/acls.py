@@ -5,15 +5,21 @@ The enum values are those of the Kafka protocol.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from enum import IntEnum
+from functools import partial
 from itertools import chain
 from typing import Final
 
 import msgspec
 
 from raftlog.record.mirror_notes import mirror_group, mirrored_topic
-from raftlog.record.pipeline_layout import pipeline_of_stage, pipeline_of_stage_topic
+from raftlog.record.pipeline_layout import (
+    internal_topic_of,
+    pipeline_of_stage,
+    pipeline_of_stage_topic,
+    stage_of_any_topic,
+)
 from raftlog.security.users import ANYONE, Client
 
 
@@ -197,6 +203,36 @@ class Authorizer:
                 self._decisions.clear()
             decision = self._decisions[key] = self._decide(client, operation, resource, name)
         return decision
+
+    def hides(
+        self, client: Client, resource: Resource, name: str, namesakes: Callable[[], Mapping[str, list[str]]]
+    ) -> bool:
+        """Return whether to deny DESCRIBE, although the ACLs allow it, because this is a group or topic of a
+        stage or mirror that is named after a topic which the client may not see.
+
+        Args:
+            namesakes: returns the result of ``find_namesakes`` for the cluster's topics.
+        """
+        may = partial(self.allows, client)
+        if resource is Resource.GROUP and (copy := mirrored_topic(name)) is not None:
+            return not may(Operation.DESCRIBE, Resource.TOPIC, copy)
+        stage = stage_of_any_topic(name) if resource is Resource.TOPIC else name
+        if resource not in (Resource.TOPIC, Resource.GROUP) or not (stage and pipeline_of_stage(stage)):
+            return False
+        # Users who run or delete a pipeline must find all its stages, or they would silently miss some.
+        if may(Operation.DELETE, Resource.GROUP, stage) or (
+            may(Operation.READ, Resource.GROUP, stage)
+            and may(Operation.WRITE, Resource.TOPIC, internal_topic_of(stage))
+        ):
+            return False
+        # A missing stage is denied too. Otherwise the error would confirm a guess of a hidden stage's name.
+        topics = namesakes().get(stage)
+        if topics is not None and all(may(Operation.DESCRIBE, Resource.TOPIC, each) for each in topics):
+            return False
+        acls = self._acls_for_resource(resource, name)  # An ACL for the stage's own name is deliberate.
+        return not any(
+            _is_allowing(acl) and acl.is_for(client) and acl.name.startswith(stage) for acl in acls
+        )
 
     def allows_on_any_resource(self, client: Client, operation: Operation, resource: Resource) -> bool:
         """Return whether the client may perform the operation on at least one resource of this type

@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping
 from typing import Final
 
 from raftlog.errors import Busy, PermissionDenied
-from raftlog.record.pipeline_layout import pipeline_of_stage_topic
+from raftlog.record.pipeline_layout import find_namesakes, pipeline_of_stage_topic
 from raftlog.security.acls import CLUSTER_NAME, Authorizer, Operation, Resource
 from raftlog.security.audit import Audit
 from raftlog.security.settings import SecurityConfig
@@ -40,6 +40,8 @@ class AccessControl:
         self._revision = -1
         self._settings = SecurityConfig()
         self._authorizer = Authorizer()
+        self._namesakes: tuple[int, dict[str, list[str]]] = -1, {}
+        """An index of the metadata log, and the result of ``find_namesakes`` at that index."""
 
     @property
     def settings(self) -> SecurityConfig:
@@ -76,7 +78,16 @@ class AccessControl:
         Use this to leave resources that the client may not see out of a response.
         """
         self._refresh()
-        return self._authorizer.allows(client, operation, resource, name)
+        return self._authorizer.allows(client, operation, resource, name) and not (
+            operation is Operation.DESCRIBE
+            and self._authorizer.hides(client, resource, name, self._find_namesakes)
+        )
+
+    def _find_namesakes(self) -> dict[str, list[str]]:
+        image = self._get_image()
+        if self._namesakes[0] != image.applied_index:
+            self._namesakes = image.applied_index, find_namesakes(image.topics)
+        return self._namesakes[1]
 
     def allows_on_any_resource(self, client: Client, operation: Operation, resource: Resource) -> bool:
         """Return True if the client may perform the operation on at least one resource of this type."""
