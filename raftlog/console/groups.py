@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Sequence
+from itertools import pairwise
 from operator import attrgetter
-from typing import Annotated, Any, Final
+from typing import Annotated, Final
 
 import msgspec
 from aiohttp import web
@@ -14,14 +15,16 @@ from msgspec import Meta
 from raftlog.api.extension import cluster_of
 from raftlog.client.admin.descriptions import GroupDescription, GroupOffsetDescription
 from raftlog.client.admin.groups import GroupAdmin, ResetTo
-from raftlog.client.admin.stages import describe_stages, processor_state
+from raftlog.client.admin.stages import find_slowest, processor_state
+from raftlog.console.flow import describe_flow
 from raftlog.console.listing import OFFSET_MAX, int_param, paginate
-from raftlog.console.sampler import Sample, Sampler
-from raftlog.console.series import POINTS_MAX, Series
+from raftlog.console.sampler import Sampler
+from raftlog.console.series import POINTS_MAX
 from raftlog.console.site import SITE, decode_body, json_response
 from raftlog.errors import ConfigError, UnknownGroup
 from raftlog.record.gap import offsets_between
-from raftlog.record.pipeline_layout import internal_topic_of, late_topic_of, pipeline_of_stage
+from raftlog.record.pipeline_layout import internal_topic_of
+from raftlog.record.worker_status import WORKING
 
 routes = web.RouteTableDef()
 
@@ -46,7 +49,7 @@ class GroupRow(msgspec.Struct, frozen=True):
     committed" or "partly committed", or empty if the group has committed all its offsets.
     """
     trend: float | None
-    """The growth of the lag in records per second, or None until there are two samples."""
+    """The growth of the lag in records per second, or None if it is too early to say."""
     history: list[tuple[float, float]]
     """The group's lag over the last hour, as (time, lag) points."""
     processor: str | None
@@ -72,7 +75,7 @@ async def groups(request: web.Request) -> web.Response:
             "members": lambda stages: sum(len(each.members) for each in stages),
             "lag": lambda stages: sum(each.lag for each in stages),
             "dead": _dead,
-            "trend": lambda stages: _growth_per_s(site.sampler.lag.get(stages[0].name)),
+            "trend": lambda stages: _growth_per_s(stages, site.sampler),
         },
         lambda stages: _row(stages, site.sampler),
     )
@@ -95,7 +98,7 @@ def _row(stages: Sequence[GroupDescription], sampler: Sampler, history: int = SP
         _topics(stages),
         sum(each.lag for each in stages),
         stages[0].doubt,
-        _growth_per_s(series),
+        _growth_per_s(stages, sampler),
         [] if series is None else series.points(history),
         processor_state(stages),
         _dead(stages),
@@ -109,17 +112,26 @@ def _dead(stages: Sequence[GroupDescription]) -> int | None:
     return sum(each.count for group in stages for each in group.dead_letters or ())
 
 
-def _growth_per_s(series: Series | None) -> float | None:
-    """Return how much the value has recently grown per second, or None if there are too few points."""
-    if series is None:
-        return None
-    points = series.points()
-    to, last = points[-1]
-    earlier = [each for each in points if each[0] < to]
+def _is_starting(stages: Sequence[GroupDescription]) -> bool:
+    """Return whether a pipeline's recent lag includes its start, unless a stage is clearly too slow."""
+    running = [each.processor for each in stages if each.processor and each.processor.state == WORKING]
+    return any(each.for_s < TREND_WINDOW_S for each in running) and find_slowest(stages) is None
+
+
+def _growth_per_s(stages: Sequence[GroupDescription], sampler: Sampler) -> float | None:
+    """Return how much a pipeline's lag has recently grown per second, or None if it is too early to say."""
+    series = sampler.lag.get(stages[0].name)
+    points = [] if series is None else series.points()
+    earlier = [each for each in points if each[0] < points[-1][0]]
     if not earlier:
         return None
+    to, last = points[-1]
     since, first = next((each for each in earlier if each[0] >= to - TREND_WINDOW_S), earlier[-1])
-    return (last - first) / (to - since)
+    if last > first and _is_starting(stages):
+        return None
+    # The lag of a group that keeps up rises between commits, and drops at each. Such a rise is not a trend.
+    drop = max(before - after for (at, before), (_, after) in pairwise(points) if at >= since)
+    return 0.0 if 0 < last - first <= 2 * drop else (last - first) / (to - since)
 
 
 # -- one group -----------------------------------------------------------------------------------------------
@@ -167,7 +179,7 @@ async def group(request: web.Request) -> web.Response:
     return json_response(
         {
             "summary": _row(stages, site.sampler, POINTS_MAX),
-            "pipeline": _pipeline(sample.pipelines.get(pipeline_of_stage(name) or name, stages), sample),
+            "flow": describe_flow(found, sample),
             "has_current_error": found.processor is not None and found.processor.has_current_error,
             "epoch": found.epoch,
             "assignor": found.assignor,
@@ -189,20 +201,6 @@ async def group(request: web.Request) -> web.Response:
             "offsets": offsets,
         }
     )
-
-
-def _pipeline(stages: Sequence[GroupDescription], sample: Sample) -> dict[str, Any] | None:
-    """Return what the diagram of a pipeline shows, or None if the group is not one."""
-    rows = describe_stages(stages)
-    if not rows:
-        return None
-    late = sample.topics.get(late_topic_of(stages[0].name))
-    return {
-        "name": stages[0].name,
-        "stages": rows,
-        "dead_letters": [each for stage in stages for each in stage.dead_letters or () if each.count],
-        "late": late and {"topic": late.name, "count": sum(each.records for each in late.partitions)},
-    }
 
 
 _OFFSET_SORTS: Final = {

@@ -12,6 +12,7 @@ const SVG = "http://www.w3.org/2000/svg";
  *
  * `key` identifies an element among its siblings, so that `update` can find it when their order changes.
  * `own: true` marks an element that manages its own content, which `update` therefore leaves alone.
+ * `startsOpen: true` opens a <details>, which `update` then leaves as the user has set it.
  * The return value of an event handler is ignored, because returning `false` would otherwise swallow a key press.
  */
 export function h(tag, attributes = {}, ...children) {
@@ -29,6 +30,7 @@ function build(element, attributes, children) {
     if (value === null || value === undefined || value === false) continue;
     if (name === "key" || name === "own") element[name] = value;
     else if (name.startsWith("on")) element[name] = element.handlers[name] = (event) => void value(event);
+    else if (name === "startsOpen") element.open = element.startsOpen = true;
     else if (name === "value" || name === "checked") element[name] = value;
     else if (name === "style") for (const [property, to] of Object.entries(value)) element.style.setProperty(property, to);
     else element.setAttribute(name, value === true ? "" : value);
@@ -93,10 +95,11 @@ function updateNode(old, fresh) {
     if (!fresh.hasAttribute(name) && !isUsers) old.removeAttribute(name);
   }
   for (const { name, value } of fresh.attributes) {
-    if (old.getAttribute(name) === value) continue;
+    if (old.getAttribute(name) === value || (name === "open" && old.startsOpen)) continue;
     if (name === "style") old.style.cssText = fresh.style.cssText; // the Content-Security-Policy forbids setting the attribute
     else old.setAttribute(name, value);
   }
+  old.startsOpen = fresh.startsOpen;
   const handlers = { ...fresh.handlers };
   for (const name of Object.keys(old.handlers ?? {})) if (!(name in handlers)) old[name] = null;
   Object.assign(old, handlers);

@@ -5,15 +5,14 @@ The screenshots show a real, small cluster, but the history in the charts is syn
 
 from __future__ import annotations
 
+import asyncio
 import base64
-import hashlib
 import json
 import math
-import re
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from random import Random
 from typing import Final
@@ -27,6 +26,7 @@ from raftlog import Log
 from raftlog.console.sampler import HOUR_S, RECENT_S, Sampler
 from raftlog.console.series import Series
 from raftlog.console.server import Console
+from raftlog.record.table_findings import TABLES_PREFIX
 from raftlog.testing import LocalCluster
 from tests.console.browser.chromium import chromium
 from tests.console.browser.pages import Pages
@@ -37,6 +37,8 @@ SIZE: Final = (1280, 800)
 SCALE: Final = 1.5
 QUALITY: Final = 80
 PER_SECOND: Final = 300
+ORDERS_PER_SECOND: Final = 120
+"""The traffic of the chain, whose model manages about 100 records per second."""
 FONTS: Final = """
 document.documentElement.style.fontFamily = 'Inter, "Noto Sans", system-ui, sans-serif';
 document.documentElement.style.setProperty("--mono", '"JetBrains Mono", "DejaVu Sans Mono", monospace');
@@ -155,15 +157,19 @@ def synthetic_history() -> Iterator[None]:
         yield
 
 
-def shoot(pages: Pages, name: str, health: str = "All is well") -> None:
+def shoot(pages: Pages, name: str, health: str = "All is well", only: str | None = None) -> None:
     """Save a screenshot once the health banner shows ``health``.
 
-    The wait is needed because followers occasionally lag for a moment.
+    The wait is needed because followers occasionally lag for a moment. ``only`` selects a part of the page.
     """
     pages.wait_for(health, "#health")
     pages.driver.execute_script(FONTS)
     pages.driver.execute_async_script("document.fonts.ready.then(() => requestAnimationFrame(arguments[0]))")
     settings = {"format": "webp", "quality": QUALITY}
+    if only is not None:
+        # The picture of a pipeline measures its texts, so it must be drawn again with the new fonts.
+        pages.driver.execute_async_script("addEventListener('renewed', () => arguments[0](), {once: true})")
+        settings["clip"] = pages.find(only).rect | {"scale": 1}
     picture = pages.driver.execute_cdp_cmd("Page.captureScreenshot", settings)
     path = IMAGES / f"{name}.webp"
     path.write_bytes(base64.b64decode(picture["data"]))
@@ -210,26 +216,63 @@ def shoot_all(pages: Pages, console: Console, log: Log) -> None:
     shoot(pages, "console-dead-letters", "3 dead letters")
 
 
-def classify(record: raftlog.Record) -> bytes:
-    """Stand in for a model that is slower than the orders arrive, and that rejects one of them."""
-    hashlib.pbkdf2_hmac("sha256", record.value, b"", 20_000)
-    if record.offset == 7:
-        raise ValueError("the order has no items")
-    return record.value
+class FraudModel:
+    """Stands in for a model that is slower than the orders arrive, and that rejects a few of them."""
+
+    async def __call__(self, orders: list[raftlog.Record]) -> list[bytes]:
+        await asyncio.sleep(0.01 * len(orders))
+        if any(each.offset == 7 for each in orders):
+            raise ValueError("the order has no items")
+        return [each.value for each in orders]
 
 
-def shoot_pipeline(pages: Pages, console: Console, log: Log) -> None:
-    """Take a screenshot of a pipeline with a slow model in front of a join."""
-    log.create_topic("reviewed-orders", 3)
-    sources = [raftlog.regroup("orders", classify), raftlog.regroup("payments", key="id")]
-    join = raftlog.joins.interval(lambda left, _: left.value, before="1m", after="1m", how="left")
-    time_rule = raftlog.EventTime(lateness="1m", idle="2s")
-    with log.process(sources, "reviewed-orders", "review", join, event_time=time_rule):
-        pages.open(console, "/group?name=review", "Holds the pipeline back")
-        pages.wait_for("dead letter", ".pipeline")
-        # The rates are averages, which at first include the start of the workers.
-        pages.until(lambda: re.search(r"classify.*Busy\s+([6-9]\d|100)%", pages.text(".slowest"), re.DOTALL))
-        shoot(pages, "console-pipeline", "dead letter")
+@contextmanager
+def chain(log: Log, kafka: LocalCluster) -> Iterator[None]:
+    """Run a mirror, a slow model, a join and a stand-in for a table loader, which would need Ray."""
+    is_over = threading.Event()
+    kafka.log.create_topic("orders", 3)
+    for name in ("scores", "payments", "decisions"):
+        log.create_topic(name, 3)
+
+    def write() -> None:
+        random, begin, sent = Random(4), time.monotonic(), 0
+        with kafka.log.producer() as orders, log.producer() as payments:
+            while not is_over.wait(0.05):
+                while sent < (time.monotonic() - begin) * ORDERS_PER_SECOND:
+                    orders.send("orders", order(random, sent), b"%d" % sent)
+                    payments.send("payments", {"order": sent}, b"%d" % sent)
+                    sent += 1
+
+    def load() -> None:
+        while not is_over.wait(3):
+            ends = log.describe_topic("decisions").partitions
+            log.commit_offsets(
+                "lake", {("decisions", each.index): (each.end_offset, TABLES_PREFIX) for each in ends}
+            )
+
+    join = raftlog.joins.interval(lambda score, _: score.value, before="5m", after="5m")
+    with ExitStack() as stack:
+        stack.enter_context(log.mirror("orders", {"bootstrap.servers": kafka.kafka_servers}))
+        stack.enter_context(log.process("orders", "scores", "score", FraudModel, batch_size=32))
+        time_rule = raftlog.EventTime(lateness="1m")
+        stack.enter_context(
+            log.process(["scores", "payments"], "decisions", "decide", join, event_time=time_rule)
+        )
+        for thread in (threading.Thread(target=write), threading.Thread(target=load)):
+            thread.start()
+            stack.callback(thread.join)
+        stack.callback(is_over.set)
+        yield
+
+
+def shoot_chain(pages: Pages, console: Console) -> None:
+    """Take a screenshot of the picture on the join's page, in which the model holds the chain back."""
+    pages.open(console, "/group?name=decide", "Holds the chain back")
+    pages.wait_for("table loader", ".pipeline")
+    pages.wait_for("dead letter", ".pipeline")
+    # Once the error has passed, the rates no longer include the start of the workers either.
+    pages.until(lambda: "ValueError" not in pages.text(".flow"))
+    shoot(pages, "console-pipeline", "dead letter", only=".flow")
 
 
 def main() -> None:
@@ -244,9 +287,14 @@ def main() -> None:
             chromium(*SIZE, scale=SCALE) as driver,
         ):
             shoot_all(Pages(driver), console, cluster.log)
-        # The other traffic has ended, because it would compete with the pipeline for the interpreter.
-        with raftlog.console(named) as console, chromium(SIZE[0], SIZE[1] + 40, scale=SCALE) as driver:
-            shoot_pipeline(Pages(driver), console, cluster.log)
+    with (
+        LocalCluster(kafka=True) as kafka,
+        LocalCluster() as cluster,
+        chain(cluster.log, kafka),
+        raftlog.console(cluster.log) as console,
+        chromium(1440, 900, scale=SCALE) as driver,
+    ):
+        shoot_chain(Pages(driver), console)
 
 
 if __name__ == "__main__":

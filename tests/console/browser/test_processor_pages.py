@@ -103,13 +103,14 @@ def test_a_chain_of_pipelines_can_be_followed(pages):
             log.process("counts", "alerts", "alarm", lambda record: record.value, until="end").wait()
             producer.send_batch("clicks", [b'{"page": "a"}'] * 7)
         with raftlog.console(log) as console:
-            pages.open(console, "/groups", "steady")
+            pages.open(console, "/groups", "views")
             assert "raftlog.stage" not in pages.text("main")
             pages.find("main a", "views").click()
             pages.wait_for("<b>count</b>", ".pipeline")
             boxes = pages.driver.find_elements("css selector", ".pipeline .box")
             names = [box.text.split("\n")[0] for box in sorted(boxes, key=lambda box: box.rect["x"])]
-            assert names == ["clicks", "regroup by page", "<b>count</b>", "counts"]
+            assert names == ["clicks", "regroup by page", "views", "counts", "alarm", "alerts"]
+            assert pages.texts(".pipeline .own .title") == ["regroup by page", "views"]
             assert pages.text(".fact strong") == "7"
             pages.find(".pipeline a", "counts").click()
             pages.wait_for("views", "[aria-label='Written by']")

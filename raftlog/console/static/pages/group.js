@@ -4,8 +4,8 @@ import { onlyReads } from "../action.js";
 import { chart, spark } from "../chart.js";
 import { command, dialog, state, tell } from "../controls.js";
 import { h, update } from "../dom.js";
+import { flowSection } from "../flow.js";
 import { amount, count, counted, duration, rate, time } from "../format.js";
-import { pipelineSection } from "../pipeline.js";
 import { List, table } from "../table.js";
 import { deadCount, processorState, SLOW, steady, withHeldBack } from "./groups.js";
 
@@ -13,6 +13,7 @@ export function open(view) {
   const { name } = view.query;
   view.title(name);
   const list = new List(view, "topic");
+  const unfolded = new Set();
   list.refresh = view.live(async () => {
     const group = await view.get("group", { name, ...list.query });
     const seen = group.summary;
@@ -35,7 +36,7 @@ export function open(view) {
         !isQueue && fact(count(seen.members), seen.members === 1 ? "member" : "members"),
         (group.processor || seen.dead > 0) && fact(deadCount(seen), seen.dead === 1 ? "dead letter" : "dead letters"),
       ),
-      group.pipeline && pipelineSection(group.pipeline, name),
+      group.flow && flowSection(group.flow, unfolded, list.refresh),
       group.processor && processorSection(group.processor, group.has_current_error),
       group.processor?.event_time && eventTimeSection(group.processor.event_time),
       seen.dead > 0 && h("section", {}, h("h2", {}, "Dead letters"), table({
@@ -63,7 +64,8 @@ function trendFact({ lag, trend, doubt, held_back }) {
   if (doubt === "lag unknown") return [doubt, "the mirror is not reading Kafka"];
   if (doubt) return [doubt, "lag is counted from the first record"];
   if (!lag) return [held_back ? "held back" : "up to date", "trend"];
-  if (trend === null || Math.abs(trend) < SLOW) return [steady(lag), "trend"];
+  if (trend === null) return ["too early to say", "trend"];
+  if (Math.abs(trend) < SLOW) return [steady(lag), "trend"];
   return trend > 0 ? [`+${rate(trend)}/s`, "falling further behind"] : [duration(lag / -trend), "until caught up"];
 }
 

@@ -41,7 +41,8 @@ export const withHeldBack = (figure, { held_back }) =>
 function trend({ lag, trend, doubt, held_back }) {
   if (doubt) return doubt;
   if (!lag) return held_back ? "held back" : "up to date";
-  if (trend === null || Math.abs(trend) < SLOW) return steady(lag);
+  if (trend === null) return "too early to say";
+  if (Math.abs(trend) < SLOW) return steady(lag);
   return trend > 0 ? `falling behind by ${rate(trend)}/s` : `up to date in ${duration(lag / -trend)}`;
 }
 
