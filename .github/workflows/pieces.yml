@@ -20,17 +20,28 @@ jobs:
       REQUIRE_RELEASES: "yes"
       PIECES: ${{ inputs.only }}
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           fetch-depth: 0
           persist-credentials: false
       - uses: ./.github/actions/tools
-      - uses: actions/setup-java@v4
+      - uses: actions/setup-java@v5
         with:
           distribution: temurin
           java-version: "17"
-      - name: Install the programs without which tests are skipped
-        run: sudo apt-get update && sudo apt-get install --yes debootstrap kcat nftables prometheus systemd-container
+      # The runner has Docker's own containerd and runc, whose package conflicts with Ubuntu's.
+      - name: Install the programs that the rigs need, and those without which tests are skipped
+        run: |
+          sudo apt-get update
+          sudo apt-get install --yes --no-install-recommends \
+            buildah conntrack containernetworking-plugins debootstrap gcc iproute2 iptables kcat nftables openssl \
+            prometheus redis-server skopeo systemd-container util-linux
+          command -v containerd || sudo apt-get install --yes --no-install-recommends containerd
+          command -v runc || sudo apt-get install --yes --no-install-recommends runc
+      # GitHub promises only 14 GB of free disk, and the Kubernetes rig alone takes 10 GB.
+      - name: Make room for the Kubernetes rig
+        if: ${{ startsWith(inputs.only, 'kubernetes') }}
+        run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet
       # Several pieces need root for network namespaces, loop devices or containers.
       - name: Run the pieces
         run: |
@@ -38,7 +49,7 @@ jobs:
           sudo --preserve-env=REQUIRE_RELEASES,JAVA_HOME env "PATH=$PATH" make test-all ONLY="$PIECES"
       - name: Keep the logs
         if: ${{ !success() }}
-        uses: actions/upload-artifact@v4
+        uses: actions/upload-artifact@v7
         with:
           name: logs-${{ job.check_run_id }}
           path: build/test-all/*.log

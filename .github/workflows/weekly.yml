@@ -34,7 +34,7 @@ jobs:
     env:
       REQUIRE_RELEASES: "yes"
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           fetch-depth: 0
           persist-credentials: false

@@ -26,14 +26,14 @@ _PACKAGES = (
     "zsh,cron"
 )
 DEBIAN = CACHE / f"debian-{hashlib.sha256(_PACKAGES.encode()).hexdigest()[:8]}"
-_DEBIAN_PACKAGE_OF = {"debootstrap": "debootstrap", "systemd-nspawn": "systemd-container", "ip": "iproute2"}
+DEBIAN_PACKAGE_OF = {"debootstrap": "debootstrap", "systemd-nspawn": "systemd-container", "ip": "iproute2"}
 
 
 def prepare() -> None:
     """Check that this machine can run the hosts, and download whatever the cache lacks."""
     if sys.platform != "linux" or os.geteuid() != 0:
         raise RigError("The test hosts need Linux and root, because they consist of namespaces and mounts.")
-    if missing := [package for program, package in _DEBIAN_PACKAGE_OF.items() if not shutil.which(program)]:
+    if missing := [package for program, package in DEBIAN_PACKAGE_OF.items() if not shutil.which(program)]:
         raise RigError(
             "The test hosts need programs that are not installed. On Debian 12, run:\n"
             f"    apt-get install --no-install-recommends {' '.join(missing)}"

@@ -1,13 +1,16 @@
-"""Tests that the workflows for GitHub Actions schedule every piece of ``make test-all``."""
+"""Tests that the workflows for GitHub Actions run every piece of ``make test-all``, with what it needs."""
 
 from __future__ import annotations
 
 import re
+import tomllib
 from fnmatch import fnmatch
 
 import pytest
 import yaml
 
+from tests.kubernetes.rig import cache
+from tests.machines import downloads
 from tools.all_tests.pieces import Settings, list_pieces
 from tools.all_tests.results import ROOT
 
@@ -49,3 +52,16 @@ def test_each_job_has_the_whole_history_and_ends_within_the_limit_of_its_host():
         assert job["timeout-minutes"] < 360
         for target in re.findall(r"\bmake ([a-z-]+)", " ".join(step.get("run", "") for step in job["steps"])):
             assert f"\n{target}:" in (ROOT / "Makefile").read_text()
+
+
+def test_the_pieces_get_the_packages_that_the_rigs_and_the_tests_with_redis_need():
+    script = "\n".join(step.get("run", "") for step in WORKFLOWS["pieces"]["jobs"]["pieces"]["steps"])
+    installed = " ".join(re.findall(r"apt-get install (.*)", script.replace("\\\n", " "))).split()
+    needed = {*cache.DEBIAN_PACKAGE_OF.values(), *downloads.DEBIAN_PACKAGE_OF.values(), "redis-server"}
+    assert needed - set(installed) == set()
+
+
+def test_each_change_is_tested_on_the_oldest_and_the_newest_supported_python():
+    classifiers = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["classifiers"]
+    oldest, *_, newest = re.findall(r"Python :: (3\.\d+)", " ".join(classifiers))
+    assert WORKFLOWS["change"]["jobs"]["test"]["strategy"]["matrix"]["python"] == [oldest, newest]

@@ -41,7 +41,7 @@ OPERATOR_MODULE = "github.com/ray-project/kuberay/ray-operator@v1.7.0"
 # Argo CD renders charts with Helm 3. The package argocd-cli has the one binary of all of Argo CD's programs.
 ARGO_CD_PACKAGES = {"argocd-cli": "3.4.3", "kubernetes-helm": "3.19.0", "redis-server": "7.4.7"}
 _ARGO_CD_MODULE = f"github.com/argoproj/argo-cd/v3@v{ARGO_CD_PACKAGES['argocd-cli']}"
-_DEBIAN_PACKAGE_OF = {
+DEBIAN_PACKAGE_OF = {
     "buildah": "buildah",
     "conntrack": "conntrack",
     "containerd": "containerd",
@@ -81,7 +81,7 @@ def check_machine() -> None:
     """Raise an error that says what is missing, unless this machine can run the rig."""
     if sys.platform != "linux" or os.geteuid() != 0:
         raise RigError("The Kubernetes rig needs Linux and root, because it creates namespaces and mounts.")
-    missing = [package for program, package in _DEBIAN_PACKAGE_OF.items() if not shutil.which(program)]
+    missing = [package for program, package in DEBIAN_PACKAGE_OF.items() if not shutil.which(program)]
     if missing:
         raise RigError(
             "The Kubernetes rig needs programs that are not installed. On Debian 12, run:\n"
