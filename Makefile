@@ -44,6 +44,9 @@ FLOORS := $(BIN)/uv pip install --quiet --resolution lowest-direct -r pyproject.
 STEP   := $(BIN)/python -m tools.release
 # The token of the tests' own clusters (tests/ray/ray_nodes.py). Older releases of Ray read it once, when they are imported.
 TOKEN  := $(shell printf 'cd%.0s' $$(seq 32))
+# raftlog detects retried tasks through a private method of Ray Data, so other releases of Ray must pass these tests too.
+RETRY  := 'tests/data/test_block_watch.py::TestOnRay::test_a_topic_gets_each_row_once[function-options0-3]'
+TABLE_RETRY := 'tests/data/test_block_watch.py::TestOnRay::test_a_table_gets_each_row_once[delta]'
 SAY    := @printf '\033[1m== %s\033[0m\n'
 PYTEST := $(BIN)/python -m pytest -q
 # If pytest finds a plugin by itself, it rewrites the assertions of that plugin's whole package. raftlog has a plugin, so each
@@ -255,11 +258,11 @@ lowest-others: $(LOWEST)/.ready
 	$(SAY) "pytest: the main paths with the lowest versions"
 	@# Old versions of Hypothesis wrongly warn about their own random generator after gc.freeze().
 	@$(LOWEST)/others/bin/python -m pytest -q -W ignore::DeprecationWarning -W 'ignore:It looks like `register_random`' \
-	  @tests/compat/main_paths.txt
+	  @tests/compat/main_paths.txt $(RETRY)
 
 lowest-tables: $(LOWEST)/.ready
 	$(SAY) "pytest: Delta tables with the lowest versions"
-	@$(LOWEST)/tables/bin/python -m pytest -q -W ignore::DeprecationWarning tests/data/tables/test_delta.py
+	@$(LOWEST)/tables/bin/python -m pytest -q -W ignore::DeprecationWarning tests/data/tables/test_delta.py $(TABLE_RETRY)
 
 newest: $(READY)  ## Run the quick tests and those of the main guarantees with the newest Ray and aiokafka, whatever pyproject.toml allows
 	$(SAY) "the newest Ray and aiokafka"
@@ -268,6 +271,10 @@ newest: $(READY)  ## Run the quick tests and those of the main guarantees with t
 	@$(BIN)/uv pip install --quiet --python $(NEWEST) --upgrade ray aiokafka
 	@$(BIN)/uv pip list --quiet --python $(NEWEST) | grep -E '^(ray|aiokafka) '
 	@$(MAKE) BIN=$(NEWEST)/bin on-ray quick
+ifeq ($(RAY),yes)
+	$(SAY) "pytest: retried tasks of Ray Data"
+	@$(NEWEST)/bin/python -m pytest -q $(RETRY) $(TABLE_RETRY)
+endif
 
 ##@ Tests with other systems
 

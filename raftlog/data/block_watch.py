@@ -34,7 +34,7 @@ import ray
 import ray.data
 from ray.data.block import BlockAccessor
 
-from raftlog.data.ray_internals import using_private_api
+from raftlog.data.ray_internals import unsupported_ray, using_private_api
 
 WATCH_KEY: Final = "raftlog.blocks"
 """The name under which a ``DataContext`` has its watch."""
@@ -86,18 +86,29 @@ def attempts_disagree(watch: BlockWatch | str | None) -> bool:
     """
     if watch is None or not ray.is_initialized():
         return False
-    with using_private_api(_PURPOSE):
-        keys = import_module(_STORE)._internal_kv_list(str(watch), namespace=_NAMESPACE)
+    keys = _keys(str(watch))
     return len({key.rpartition(b"/")[0] for key in keys}) < len(keys)
+
+
+def check_saw_tasks(watch: BlockWatch) -> None:
+    """Raise ConfigError if no task has stored a key, although tasks have returned blocks under this watch.
+
+    A Ray release that keeps the patched method, but no longer calls it, would otherwise hide every retry.
+    """
+    if ray.is_initialized() and not _keys(str(watch)):
+        raise unsupported_ray(_PURPOSE, "tasks ran without MapTransformer.apply_transform")
 
 
 def watches_of(task_ids: Container[str]) -> set[str]:
     """Return the prefixes of this job's watches under which these tasks have run."""
     prefix = _job_prefix(ray.get_runtime_context().get_job_id())
-    with using_private_api(_PURPOSE):
-        keys = import_module(_STORE)._internal_kv_list(prefix, namespace=_NAMESPACE)
-    parts = (key.decode().rsplit(":", 2) for key in keys)
+    parts = (key.decode().rsplit(":", 2) for key in _keys(prefix))
     return {watch for watch, task_id, _ in parts if task_id in task_ids}
+
+
+def _keys(prefix: str) -> list[bytes]:
+    with using_private_api(_PURPOSE):
+        return list(import_module(_STORE)._internal_kv_list(prefix, namespace=_NAMESPACE))
 
 
 def _job_prefix(job: str) -> str:

@@ -26,7 +26,7 @@ from typing import Any, Final, TypeVar
 
 import ray
 
-from raftlog.data.block_watch import WATCH_KEY, BlockWatch, attempts_disagree, watches_of
+from raftlog.data.block_watch import WATCH_KEY, BlockWatch, attempts_disagree, check_saw_tasks, watches_of
 from raftlog.data.ray_internals import materialized_task_ids
 from raftlog.errors import RaftlogError, TransactionAborted
 
@@ -60,11 +60,18 @@ def protect_read(context: Any, *, has_group: bool) -> None:
         context.set_config(WATCH_KEY, BlockWatch())
 
 
-def run_exactly_once(ds: ray.data.Dataset, run: Callable[[], T], *, in_order: bool = False) -> T:
+def run_exactly_once(
+    ds: ray.data.Dataset, run: Callable[[], T], has_output: Callable[[T], bool], *, in_order: bool = False
+) -> T:
     """Call ``run``, which runs ``ds`` and commits nothing, until a run has passed on each row once. Return
     that run's result. See :func:`all_or_nothing` for ``in_order``.
 
+    Args:
+        has_output: Takes a run's result, and returns whether tasks have produced any of it. An empty Dataset
+            may run no task, and then leaves nothing to check.
+
     Raises:
+        ConfigError: This release of Ray runs tasks in a way that hides their retries.
         TransactionAborted: No run was exact, or rows were already lost or repeated in ``materialize()``.
     """
     context = ds.context
@@ -83,10 +90,17 @@ def run_exactly_once(ds: ray.data.Dataset, run: Callable[[], T], *, in_order: bo
         finally:
             context.set_config(WATCH_KEY, earlier)
         check_rows_are_exact(materialized)
+        if has_output(result):
+            check_saw_tasks(watch)
         if not attempts_disagree(watch):
             return result
         logger.warning("discarding run %d of the Dataset, of at most %d: %s", number, RUNS_MAX, _DISAGREEMENT)
     raise _inexact_rows_error()
+
+
+def materialize_exactly_once(ds: ray.data.Dataset, *, in_order: bool = False) -> ray.data.Dataset:
+    """Materialize a Dataset whose last step is a read or a map. See :func:`run_exactly_once`."""
+    return run_exactly_once(ds, ds.materialize, lambda made: made.count() > 0, in_order=in_order)
 
 
 def materialized_watches(ds: ray.data.Dataset) -> list[Any]:

@@ -62,8 +62,8 @@ from raftlog.data.read_note import note_of
 from raftlog.data.run_settings import (
     all_or_nothing,
     check_rows_are_exact,
+    materialize_exactly_once,
     materialized_watches,
-    run_exactly_once,
 )
 from raftlog.data.source import TopicDatasource, offsets_of
 from raftlog.data.spans import Offsets
@@ -199,7 +199,7 @@ def _encode_dataset(ds: ray.data.Dataset, layout: Layout) -> tuple[list[Any], in
     encoding = ds.map_batches(
         partial(encode_table, layout=layout), batch_size=None, batch_format="pyarrow", zero_copy_batch=True
     )
-    made = run_exactly_once(encoding, encoding.materialize, in_order=True)
+    made = materialize_exactly_once(encoding, in_order=True)
     watches = [*materialized_watches(ds), made.context.get_config(WATCH_KEY)]
     with using_private_api("fetch the encoded blocks of a Dataset"):
         bundles = list(made.iter_internal_ref_bundles())

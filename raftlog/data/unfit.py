@@ -21,7 +21,7 @@ from raftlog.api.extension import (
     plain_dead_letter,
 )
 from raftlog.data.naming import ERROR
-from raftlog.data.run_settings import run_exactly_once
+from raftlog.data.run_settings import materialize_exactly_once
 from raftlog.data.sink import write_topic
 from raftlog.data.source import Isolation, TopicDatasource, dataset_of
 from raftlog.data.stream_logs import prepare_batch
@@ -77,7 +77,7 @@ def write_dead_letters(
         )
         found = dataset_of(TopicDatasource(log.bootstrap, some, _COLUMNS, isolation, letters), {})
         prepare_batch(found)
-        found = run_exactly_once(found, found.materialize)
+        found = materialize_exactly_once(found)
         if count := found.count():
             total += count
             runtime, name = client_of(log), dead_letter_topic_for(topic)

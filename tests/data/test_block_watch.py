@@ -6,6 +6,7 @@ import gc
 import os
 import subprocess
 import sys
+from functools import partial
 from pathlib import Path
 
 import pyarrow as pa
@@ -16,9 +17,9 @@ from ray.experimental.internal_kv import _internal_kv_list, _internal_kv_put
 from waiting import until
 
 import raftlog
-from raftlog.data import block_watch, sink
+from raftlog.data import block_watch, run_settings, sink
 from raftlog.data.block_watch import WATCH_KEY, BlockWatch
-from raftlog.errors import TransactionAborted
+from raftlog.errors import ConfigError, TransactionAborted
 from tests.data.tables.lake_kit import Lake
 
 COUNT = 600
@@ -83,6 +84,34 @@ def attempts(folder):
     return len(list(folder.glob("began-*")))
 
 
+def writer_of(kind, log, name, folder):
+    """Return a function that writes a Dataset to a topic or a table, and one that reads the ids back."""
+    if kind == "topic":
+        log.create_topic(f"{name}-out")
+        to_topic = partial(raftlog.write_topic, topic=f"{name}-out", value="answer", key="id", log=log)
+        return to_topic, partial(written, log, name)
+    lake = Lake(kind, folder)
+    return partial(lake.write, create=ROWS, log=log), lambda: sorted(each for (each,) in lake.rows("id"))
+
+
+def one_row():
+    return ray.data.from_arrow(pa.table({"id": ["0"], "answer": ["x"]}))
+
+
+WITH_FEW_TASKS = {
+    "no blocks": (lambda: ray.data.from_blocks([]), []),
+    "an empty block": (lambda: ray.data.from_arrow(ROWS.empty_table()), []),
+    "a limit of zero": (lambda: one_row().limit(0), []),
+    "a filter that drops everything": (lambda: one_row().filter(lambda row: False), []),
+    "a function that yields nothing": (lambda: one_row().map_batches(lambda batch: (yield from ())), []),
+    "materialized without rows": (lambda: one_row().filter(lambda row: False).materialize(), []),
+    "no map": (one_row, ["0"]),
+    "materialized": (lambda: one_row().map(lambda row: row).materialize(), ["0"]),
+    "a sort": (lambda: one_row().sort("id"), ["0"]),
+    "a union": (lambda: one_row().materialize().union(one_row()), ["0", "0"]),
+}
+
+
 @pytest.mark.slow
 def test_the_watch_reaches_a_worker_that_lacks_raftlog():
     program = (
@@ -138,6 +167,27 @@ class TestOnRay:
         folder.mkdir()
         write(log, name, questions, answered(questions, folder, block_bytes=None, **RETRIED).materialize())
         assert (written(log, name), attempts(folder)) == (IDS, 2)
+
+    @pytest.mark.parametrize("kind", ["topic", "delta", "iceberg", "parquet"])
+    def test_nothing_is_committed_if_ray_bypasses_the_watch(self, log, tmp_path, monkeypatch, kind):
+        name = f"bypassed-{kind}"
+        write_rows, read_ids = writer_of(kind, log, name, tmp_path)
+        write_rows(one_row())
+        # The workers look for the watch under its usual name, so they run their tasks without recording them.
+        monkeypatch.setattr(run_settings, "WATCH_KEY", "unknown to the workers")
+        questions = questions_of(log, f"{name}-in")
+        answers = answered(questions, tmp_path, failures=0)
+        with pytest.raises(ConfigError, match="tasks ran without MapTransformer"):
+            write_rows(answers, commit=(f"{name}-in", raftlog.offsets_of(questions)))
+        assert read_ids() == ["0"]
+        assert questions_of(log, f"{name}-in").count() == COUNT
+
+    @pytest.mark.parametrize("kind", ["topic", "delta", "parquet"])
+    def test_a_dataset_with_few_or_no_tasks_does_not_look_like_a_bypass(self, log, tmp_path, kind):
+        write_rows, read_ids = writer_of(kind, log, f"few-{kind}", tmp_path)
+        for create, _ in WITH_FEW_TASKS.values():
+            write_rows(create())
+        assert read_ids() == [each for _, ids in WITH_FEW_TASKS.values() for each in ids]
 
     def test_a_materialized_second_input_of_a_union_is_checked(self, log, tmp_path):
         first, second = questions_of(log, "union-first"), questions_of(log, "union")

@@ -91,6 +91,10 @@ class FilesOfTasks(Datasink[tuple[dict[str, pa.Schema], Findings]]):
             self.files |= files
             self.findings.add(findings)
 
+    def has_output(self, _: None) -> bool:
+        """Return whether the tasks of the last run have written a file."""
+        return bool(self.files)
+
 
 class ParquetTarget:
     """A Parquet folder as a write target. Implements :class:`~raftlog.data.tables.writing.Target`.
@@ -127,7 +131,7 @@ class ParquetTarget:
         prefix = file_prefix(step)
         while True:
             sink = FilesOfTasks(self._folder.url, self._pipeline, columns, origin, prefix)
-            run_exactly_once(ds, partial(ds.write_datasink, sink, **self._options))
+            run_exactly_once(ds, partial(ds.write_datasink, sink, **self._options), sink.has_output)
             if not (schemas := set(sink.files.values())):
                 break
             columns = schema_for([field for each in sink.files.values() for field in each])

@@ -230,6 +230,10 @@ class _Sink(Datasink[_Result]):
             self.result.rejected |= each.rejected
             self.result.findings.add(each.findings)
 
+    def has_output(self, _: None) -> bool:
+        """Return whether the tasks of the last run have found rows to write, to delete or to reject."""
+        return self.result.has_rows or bool(self.result.rejected)
+
 
 class TasksTarget(Generic[W]):
     """A write target whose data files are written by Ray tasks. Implements
@@ -285,7 +289,7 @@ class TasksTarget(Generic[W]):
             sink = _Sink(files, self._keyed, self._prepare(ds, files), rules)
             if not (missing := sink.predicted_missing_columns()):
                 run = partial(ds.write_datasink, sink, **self._options)
-                run_exactly_once(ds, run, in_order=self._keyed is not None)
+                run_exactly_once(ds, run, sink.has_output, in_order=self._keyed is not None)
                 if not (missing := sink.result.lacking):
                     return self._finish(ds, files, sink.result)
             new, present = schema_for(missing), pa.schema([]) if files is None else files.columns

@@ -7,13 +7,16 @@ from collections.abc import Callable
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from uuid import uuid4
 
 import pyarrow as pa
 import pytest
+import ray
 from ray.data import DataContext
 from ray.data.block import BlockAccessor
 
 import raftlog
+from raftlog.data import block_watch
 from raftlog.data.read_note import ReadNote
 from raftlog.data.source import TopicDatasource
 from tests.data.tables.lake_kit import Lake
@@ -54,8 +57,15 @@ class LocalDataset:
         operator = {"input_dependencies": [self._logical_plan.dag], "fn": fn, "batch_format": batch_format}
         return LocalDataset(lambda: [*map(mapped, self._blocks())], self.context, **operator)
 
+    def _run(self) -> list[pa.Table]:
+        """Return the blocks. If another test has started Ray, also show them to the watch, as tasks do."""
+        watch = self.context.get_config(block_watch.WATCH_KEY)
+        if watch is None or not ray.is_initialized():
+            return self._blocks()
+        return list(block_watch._recorded(self._blocks(), f"{watch}:{uuid4().hex}"))
+
     def materialize(self) -> LocalDataset:
-        blocks = self._blocks()
+        blocks = self._run()
         return LocalDataset(lambda: blocks, self.context)
 
     def count(self) -> int:
@@ -65,7 +75,7 @@ class LocalDataset:
         return [each for rows in self._blocks() for each in rows[name].to_pylist()]
 
     def write_datasink(self, sink: Any) -> None:
-        returned = [sink.write([rows], SimpleNamespace(task_idx=0, kwargs={})) for rows in self._blocks()]
+        returned = [sink.write([rows], SimpleNamespace(task_idx=0, kwargs={})) for rows in self._run()]
         sink.on_write_complete(SimpleNamespace(write_returns=returned))
 
 
