@@ -1,11 +1,12 @@
 """Makes raftlog's caches and limits small, so that the year reaches them during its warm-up.
 
 A size that is bounded then visibly levels off, and the code that enforces the bound runs. No expiry time is
-changed.
+changed. A run with few workloads writes much less, and needs still smaller limits to reach them as early.
 """
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Final
@@ -35,13 +36,22 @@ STORAGE: Final = StorageConfig(
     cache_bytes=32 * KIB,
     reserve_bytes=512 * KIB,
 )
+STORAGE_OF_FEW: Final = dataclasses.replace(STORAGE, journal_bytes=4 * KIB)
+"""The settings for a run with few workloads, whose journal may get only 3 KB a month. A journal grows until
+it reuses its first file.
+"""
+OUTPUTS_RETENTION_OF_FEW: Final = "8d"
+"""The retention of the results in a run with few workloads, which is shorter than a month's quiet weeks.
+
+Such a run starts a segment only now and then. With the usual retention, a census would find anything from
+three to six of them, and as consecutive censuses share half of those, the number could rise for a year by
+chance.
+"""
 
 _METADATA_SEGMENT_BYTES: Final = 4 * KIB
 _CONSTANTS: Final = (
     (metadata, "DELETIONS_KEPT", 8),
     (leader_table, "_DELETED_TOPICS_MAX", 8),
-    (cut_maker, "MERGE_AFTER_TAILS", 10),
-    (cut_maker, "TAILS_MAX", 30),
     (window_operators, "_PLANS_MAX", 2),
     (counters, "SAMPLES_PER_INTERVAL", 2),
     # Watching each new version for the usual 30 s would triple the time that the year takes.
@@ -68,5 +78,8 @@ def small_limits(only: Collection[str]) -> Iterator[None]:
     # must therefore cover the suspended programs, and the ids that other programs abandon in the meantime. A
     # run with few workloads needs a lower limit, or its ids would seem to grow throughout the year.
     expired_ids = (transaction_replica, "EXPIRED_IDS_KEPT", min(6 * len(only), 40) if only else 80)
-    with hurried((*_CONSTANTS, expired_ids)), patch.object(metadata_replica, "metadata_spec", small_spec):
+    # A quiet cluster adds only about three tails to the archive in a month.
+    tails = (cut_maker, "MERGE_AFTER_TAILS", 3 if only else 10), (cut_maker, "TAILS_MAX", 6 if only else 30)
+    constants = (*_CONSTANTS, expired_ids, *tails)
+    with hurried(constants), patch.object(metadata_replica, "metadata_spec", small_spec):
         yield

@@ -43,7 +43,7 @@ class Year:
     """
 
     def __init__(self, seed: int, profile: YearProfile, on_month: Callable[[Year], None]) -> None:
-        self.site = Site(seed)
+        self.site = Site(seed, has_few_workloads=bool(profile.workloads))
         self.incidents: Counter[str] = Counter()
         self.censuses: dict[int, Counter[Size]] = {}
         self._seed = seed

@@ -19,7 +19,7 @@ from simulator.environment.loop import WALL_EPOCH_MS
 from simulator.environment.sim_cluster import KAFKA_PORT, SimCluster, broker_name
 from simulator.faults.archive import ARCHIVE
 from simulator.faults.reassignments import Reassignments
-from simulator.year.limits import SEGMENT_BYTES, STORAGE
+from simulator.year.limits import OUTPUTS_RETENTION_OF_FEW, SEGMENT_BYTES, STORAGE, STORAGE_OF_FEW
 from simulator.year.results import Results
 
 T = TypeVar("T")
@@ -35,6 +35,8 @@ WARM_UP_DAYS: Final = 112
 """By this day, everything that expires has had time to. The longest expiry time is 90 days."""
 OPERATOR: Final = "operator"
 AUDITOR: Final = "auditor"
+OUTPUTS: Final = "outputs"
+"""The topic for the results of most workloads, which only the auditor reads."""
 
 _CONFIG: Final = BrokerConfig(
     archive=ARCHIVE,
@@ -76,9 +78,11 @@ class Site:
         log: what has happened, in readable form.
     """
 
-    def __init__(self, seed: int) -> None:
+    def __init__(self, seed: int, *, has_few_workloads: bool) -> None:
         self.random = random.Random(f"year {seed}")
-        self.cluster = SimCluster(seed, BROKERS, config=_CONFIG, storage=STORAGE)
+        storage = STORAGE_OF_FEW if has_few_workloads else STORAGE
+        self.cluster = SimCluster(seed, BROKERS, config=_CONFIG, storage=storage)
+        self._outputs_retention = OUTPUTS_RETENTION_OF_FEW if has_few_workloads else RETENTION
         self.loop = self.cluster.loop
         self.loop.lift_limits()
         self.loop.on_step = (
@@ -232,7 +236,7 @@ class Site:
         """Let the auditor, a consumer without a group, pass the values of one key to a function. The topic is
         created if necessary."""
         if topic not in self._audited:
-            self.create_topic(topic)
+            self.create_topic(topic, retention_ms=self._outputs_retention if topic == OUTPUTS else RETENTION)
         self._audited.setdefault(topic, {})[key] = on_value
         if AUDITOR not in self.programs:
             self.add_program(AUDITOR, self._read_audited, may_crash=False, may_be_away=False)

@@ -12,8 +12,8 @@ import raftlog
 from raftlog import agg, aio
 from raftlog.client.admin.health import Problem
 from simulator.year.dead_letters import remove_dead_letters
-from simulator.year.site import HOUR_MS, RETENTION
-from simulator.year.workloads.workload import CONSUMER, OUTPUTS, Workload
+from simulator.year.site import HOUR_MS, OUTPUTS, RETENTION
+from simulator.year.workloads.workload import CONSUMER, Workload
 
 _TOPIC: Final = "receipts"
 _REVENUE: Final = "takings"

@@ -22,8 +22,8 @@ from raftlog.stateful import KeyState, State
 from simulator.checks.observed_state import Violation
 from simulator.year.incidents import Incident
 from simulator.year.ray_jobs import SimJobs
-from simulator.year.site import Main, Site
-from simulator.year.workloads.workload import OUTPUTS, Workload
+from simulator.year.site import OUTPUTS, Main, Site
+from simulator.year.workloads.workload import Workload
 
 _NAME: Final = "app"
 _SUPERVISOR: Final = "supervisor"

@@ -8,7 +8,8 @@ from typing import Final
 from raftlog import Output, aio
 from raftlog.client.admin.health import Problem
 from raftlog.record.types import Record
-from simulator.year.workloads.workload import OUTPUTS, Workload
+from simulator.year.site import OUTPUTS
+from simulator.year.workloads.workload import Workload
 
 _UPLOADS: Final = "uploads"
 _IMPORTED: Final = "imported"

@@ -7,7 +7,8 @@ from typing import Final
 
 from raftlog import aio
 from raftlog.errors import CommitInDoubt, ProducerFenced, TransactionAborted
-from simulator.year.workloads.workload import OUTPUTS, Workload
+from simulator.year.site import OUTPUTS
+from simulator.year.workloads.workload import Workload
 
 _WORKER: Final = "worker of a retried task"
 _RETRY_MS: Final = 23 * 3_600_000

@@ -12,9 +12,9 @@ from typing import Final
 import raftlog
 from raftlog import aio
 from raftlog.record.types import Record
-from simulator.year.site import HOUR_MS
+from simulator.year.site import HOUR_MS, OUTPUTS
 from simulator.year.workloads.windows import EVENT_TIME
-from simulator.year.workloads.workload import CONSUMER, OUTPUTS, Workload
+from simulator.year.workloads.workload import CONSUMER, Workload
 
 _PURCHASES: Final = "purchases"
 _PRICES: Final = "item-prices"

@@ -8,7 +8,8 @@ from typing import Any, Final
 import raftlog
 from raftlog import aio
 from raftlog.record.types import Record
-from simulator.year.workloads.workload import OUTPUTS, Workload
+from simulator.year.site import OUTPUTS
+from simulator.year.workloads.workload import Workload
 
 _LEDGER: Final = "ledger"
 _AUDITS: Final = "audits"

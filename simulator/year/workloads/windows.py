@@ -9,8 +9,8 @@ from typing import Final
 
 import raftlog
 from raftlog.record.types import Record
-from simulator.year.site import HOUR_MS
-from simulator.year.workloads.workload import OUTPUTS, Workload
+from simulator.year.site import HOUR_MS, OUTPUTS
+from simulator.year.workloads.workload import Workload
 
 EVENT_TIME: Final = raftlog.EventTime("1h", idle="1s")
 """No incident delays a record by an hour. A leap of the clocks is not observed silence, so the watermark

@@ -17,9 +17,8 @@ from raftlog.record.pipeline_layout import pipeline_of, pipeline_of_stage
 from raftlog.regrouping import Source
 from simulator.year.incidents import Incident
 from simulator.year.results import Results
-from simulator.year.site import OPERATOR, Site
+from simulator.year.site import OPERATOR, OUTPUTS, Site
 
-OUTPUTS: Final = "outputs"
 CONSUMER: Final = {"fetch_wait_ms": 5_000}
 """Idle fetches would otherwise be a quarter of all requests."""
 
