@@ -8,10 +8,12 @@ from typing import Any
 import pytest
 
 from raftlog.archive import cut_retention
+from raftlog.archive.cuts import CUTS
 from raftlog.archive.volumes import volume_name
+from raftlog.broker.archiving.access.archive import REMOVALS
 from raftlog.broker.archiving.cuts import cut_maker
 from raftlog.broker.archiving.volumes import archive_upkeep, archiver
-from raftlog.errors import CorruptBatch, DamagedData, RaftlogError
+from raftlog.errors import ArchiveUnavailable, CorruptBatch, DamagedData, RaftlogError
 from raftlog.net.rpc_cluster import ReportRequest
 from simulator.environment.bucket import SimBucket
 from simulator.environment.disk import SimDisk
@@ -484,4 +486,23 @@ def test_readers_are_told_which_records_the_archive_has_lost(monkeypatch: pytest
     # The object may return, so the queue skips its tasks only with a consent.
     host.cluster.run(accept(), node="operator")
     assert host.cluster.run(work(), node="worker") == others
+    host.close()
+
+
+@pytest.mark.slow
+def test_a_broker_that_no_longer_leads_anything_forgets_the_errors_of_an_outage() -> None:
+    host = Archived(1)
+    host.produce(1)
+    brokers = host.cluster.brokers.values()
+    host.wait(lambda: all(each.archive is not None for each in brokers))
+    idle = next(each for each in brokers if all(replica.staged is None for replica in each.replicas)).archive
+    host.store.is_away = True
+    for what in (CUTS, REMOVALS):
+        with pytest.raises(ArchiveUnavailable), idle.tracking_faults(what):
+            raise ArchiveUnavailable("the store is away")
+    host.produce(1)
+    host.loop.run_for(20.0)
+    assert idle.fault
+    host.store.is_away = False
+    host.wait(lambda: not idle.fault and not idle.removal_fault)
     host.close()

@@ -118,6 +118,10 @@ class Archive:
         """
         self._faults.pop(what, None)
 
+    def clear_all_faults(self) -> None:
+        """Clear the recorded errors of all kinds."""
+        self._faults.clear()
+
     async def remove(self, names: Sequence[str]) -> None:
         """Remove objects from the archive.
 

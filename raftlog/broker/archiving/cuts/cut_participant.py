@@ -290,6 +290,9 @@ class CutParticipant:
                 if mark.replica.archive_waiters and mark.replica.node.term == mark.term:
                     mark.replica.archive_waiters.saved(mark.index)
             self._has_cut.set()
+        elif (request.term, request.attempt) == self._current_attempt and self._host.archive is not None:
+            # This broker leads nothing, so no later upload or removal would clear the errors of an outage.
+            self._host.archive.clear_all_faults()
 
     # -- holding ---------------------------------------------------------------------------------------------
 
