@@ -25,8 +25,8 @@ from raftlog.record.frame import FrameKind
 from raftlog.storage.journal.format import RecordKind
 from raftlog.storage.snapshot_file import LogSnapshot
 from simulator.environment.disk import SimDisk
-from tests.broker.partitions.compaction_kit import Compacted
-from tests.layouts_doc_kit import FILES, MACHINES, fields
+from tests.broker.partitions.partition_kit import Compacted
+from tests.format_kit import FILES, MACHINES, fields
 
 PAGE = (Path(__file__).parents[1] / "docs" / "contributing" / "FORMAT.md").read_text(encoding="utf-8")
 LARGE = 100_000

@@ -29,7 +29,7 @@ from raftlog.state.command import SnapshotStruct
 from raftlog.storage.background_process import _Response
 from raftlog.storage.volumes import bundles, compaction, volume_list
 from raftlog.storage.volumes.inputs import SealedSegment
-from tests.layouts_doc_kit import FILES, MACHINES, fields
+from tests.format_kit import FILES, MACHINES, fields
 
 PAGE: Final = Path(__file__).parents[1] / "docs" / "contributing" / "LAYOUTS.md"
 

@@ -9,8 +9,7 @@ from typing import Any
 import pytest
 
 from raftlog.record.gap import GAP_OFFSETS, offsets_between
-from tests.broker.archiving.archive_restore_kit import Archived
-from tests.broker.gaps_kit import FIRST, LOST, NEW, SAVED, lose, send, wait_for_cut
+from tests.broker.archiving.archive_kit import FIRST, LOST, NEW, SAVED, Restorable, lose, send, wait_for_cut
 
 
 async def read(log: Any, topic: str, offset: int | None = None) -> list[int]:
@@ -22,9 +21,9 @@ async def read(log: Any, topic: str, offset: int | None = None) -> list[int]:
 
 
 @pytest.fixture
-def after_loss() -> Archived:
+def after_loss() -> Restorable:
     """Return a cluster that was restored from an archive with 10 records. The 20 later records are lost."""
-    first = Archived(1, 1)
+    first = Restorable(1, 1)
 
     async def write() -> None:
         log = first.log()
@@ -45,11 +44,11 @@ def after_loss() -> Archived:
     wait_for_cut(first)
     first.run(write_more())
     lose(first)
-    return Archived(2, 2, first.cluster.store)
+    return Restorable(2, 2, first.cluster.store)
 
 
 @pytest.mark.slow
-def test_resuming_from_the_offset_of_a_lost_record_skips_no_new_records(after_loss: Archived) -> None:
+def test_resuming_from_the_offset_of_a_lost_record_skips_no_new_records(after_loss: Restorable) -> None:
     async def check() -> None:
         log = after_loss.log()
         assert await read(log, "orders", SAVED + LOST) == []
@@ -63,7 +62,7 @@ def test_resuming_from_the_offset_of_a_lost_record_skips_no_new_records(after_lo
     after_loss.cluster.close()
 
 
-def test_a_gap_is_excluded_from_record_counts(after_loss: Archived) -> None:
+def test_a_gap_is_excluded_from_record_counts(after_loss: Restorable) -> None:
     async def check() -> None:
         log = after_loss.log()
         (partition,) = (await log.describe_topic("orders")).partitions
@@ -81,7 +80,7 @@ def test_a_gap_is_excluded_from_record_counts(after_loss: Archived) -> None:
 
 
 @pytest.mark.slow
-def test_a_queue_skips_a_gap(after_loss: Archived) -> None:
+def test_a_queue_skips_a_gap(after_loss: Restorable) -> None:
     async def check() -> None:
         log = after_loss.log()
         async with log.queue("orders") as queue:
@@ -108,7 +107,7 @@ def test_a_queue_skips_a_gap(after_loss: Archived) -> None:
     "topic", [{"cleanup_policy": "compact"}, {"local_retention_bytes": 0}], ids=["compacted", "archived"]
 )
 def test_volumes_may_have_a_gap(topic: dict[str, Any]) -> None:
-    first = Archived(1, 1)
+    first = Restorable(1, 1)
 
     async def write(log: Any, start: int, count: int) -> None:
         async with log.producer(compression="none") as producer:
@@ -125,7 +124,7 @@ def test_volumes_may_have_a_gap(topic: dict[str, Any]) -> None:
     first.run(create())
     wait_for_cut(first)
     lose(first)
-    second = Archived(2, 1, first.cluster.store)
+    second = Restorable(2, 1, first.cluster.store)
     second.run(write(second.log(), SAVED, 10 * SAVED))
     (log,) = (each.log for each in second.cluster.brokers[0].replicas if each.log.spec.topic == "large")
     second.cluster.loop.run_until(lambda: log.start_offset > FIRST, 2000.0)
@@ -146,7 +145,7 @@ def test_volumes_may_have_a_gap(topic: dict[str, Any]) -> None:
 
 
 @pytest.mark.slow
-def test_each_loss_leaves_a_gap_of_its_own(after_loss: Archived) -> None:
+def test_each_loss_leaves_a_gap_of_its_own(after_loss: Restorable) -> None:
     """The second cluster is lost before it has archived any record. The third cluster cannot know which
     offsets the second assigned, so it must skip another range.
     """
@@ -158,7 +157,7 @@ def test_each_loss_leaves_a_gap_of_its_own(after_loss: Archived) -> None:
 
     after_loss.run(write())
     lose(after_loss)
-    third = Archived(3, 1, after_loss.cluster.store)
+    third = Restorable(3, 1, after_loss.cluster.store)
 
     async def check() -> None:
         log = third.log()
@@ -177,7 +176,7 @@ def test_record_counts_exclude_offset_gaps() -> None:
 
 
 def test_a_recreated_partition_does_not_reuse_offsets_of_the_lost_one(
-    after_loss: Archived,
+    after_loss: Restorable,
 ) -> None:
     async def check() -> None:
         log = after_loss.log()

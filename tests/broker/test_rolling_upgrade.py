@@ -29,7 +29,7 @@ from simulator.checks import observed_state
 from simulator.environment.loop import current_node
 from simulator.environment.sim_cluster import broker_name
 from tests.broker.host_kit import Host
-from tests.broker.replication.reconfiguration_kit import Writer, check_records
+from tests.broker.replication.replication_kit import Writer, check_records
 
 NEW_LEVEL = FEATURE_LEVEL_MAX + 1
 

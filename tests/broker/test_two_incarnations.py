@@ -11,7 +11,7 @@ from raftlog.broker.start import start_broker
 from raftlog.errors import StaleIncarnation
 from simulator.environment.sim_cluster import PORT, broker_name
 from tests.broker.host_kit import Host
-from tests.broker.replication.reconfiguration_kit import Writer, check_records
+from tests.broker.replication.replication_kit import Writer, check_records
 
 SECOND = "second"
 

@@ -12,7 +12,7 @@ import pytest
 import raftlog
 from raftlog.errors import AuthenticationFailed, ConnectionLost
 from raftlog.testing.local_cluster import LocalCluster
-from tests.cli.as_user_kit import commands_of
+from tests.cli.cli_kit import commands_of
 
 
 @pytest.fixture

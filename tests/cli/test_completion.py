@@ -18,7 +18,7 @@ from raftlog.cli import completion
 from raftlog.errors import NotRunning
 from raftlog.testing.local_cluster import LocalCluster
 from raftlog.util.visible import shell_word, visible
-from tests.cli.completion_kit import answer, completed, session_of
+from tests.cli.cli_kit import answer, completed, session_of
 from tests.cli.strange_names import make_names
 
 

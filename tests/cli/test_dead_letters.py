@@ -12,7 +12,7 @@ from raftlog.cli.main import app
 from raftlog.cli.session import Session
 from raftlog.state.metadata import MetadataState
 from raftlog.testing.local_cluster import LocalCluster
-from tests.cli.queues_kit import ok
+from tests.cli.cli_kit import ok
 
 
 @pytest.mark.slow

@@ -13,7 +13,7 @@ from raftlog.client.admin import health
 from raftlog.client.admin.descriptions import ClusterDescription
 from raftlog.client.admin.queues import QueueDescription
 from raftlog.testing.local_cluster import LocalCluster
-from tests.cli.queues_kit import ok
+from tests.cli.cli_kit import ok
 
 Run = Callable[..., Any]
 

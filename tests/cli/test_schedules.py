@@ -7,7 +7,7 @@ import json
 import pytest
 
 from raftlog import Log
-from tests.cli.queues_kit import ok
+from tests.cli.cli_kit import ok
 
 
 @pytest.mark.slow

@@ -18,7 +18,7 @@ from raftlog.security.acls import Permission
 from raftlog.security.settings import SecurityConfig
 from raftlog.security.users import Client
 from raftlog.testing.local_cluster import LocalCluster
-from tests.cli.completion_kit import completed, session_of
+from tests.cli.cli_kit import completed, session_of
 
 Run = Callable[..., Any]
 

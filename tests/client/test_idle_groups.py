@@ -7,7 +7,7 @@ import pytest
 from raftlog.actors.broker_processes import ClusterSpec
 from raftlog.config import DAY_MS, BrokerConfig
 from raftlog.errors import UnknownGroup
-from tests.broker.coordinators.classic_groups_kit import ClassicWorld
+from tests.broker.coordinators.coordination_kit import ClassicWorld
 from tests.client.idle_world import DAY, IdleWorld
 
 

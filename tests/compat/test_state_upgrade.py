@@ -5,8 +5,8 @@ import random
 import subprocess
 
 import pytest
+from compat_kit import has_upgraded
 from installations import CURRENT, python_of
-from state_upgrade_kit import has_upgraded
 from waiting import PATIENCE_S, until
 
 from raftlog.state.metadata import MetadataState

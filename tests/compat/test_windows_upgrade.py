@@ -5,8 +5,8 @@ import pickle
 import random
 
 import pytest
+from compat_kit import has_upgraded
 from earlier_code import ROOT, code_of, run_with
-from state_upgrade_kit import has_upgraded
 from waiting import until
 
 from raftlog.state.metadata import MetadataState

@@ -23,7 +23,7 @@ from raftlog.controller.reconcile import (
     nodes_without_brokers,
 )
 from raftlog.controller.sizing import WorkerGroup, eligible_nodes
-from tests.controller.reconcile_kit import BALANCED, POLICY, brokers, drain, image, seen
+from tests.controller.controller_kit import BALANCED, POLICY, brokers, drain, image, seen
 
 GPUS = WorkerGroup("gpus", 0)
 

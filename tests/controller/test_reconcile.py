@@ -26,7 +26,7 @@ from raftlog.controller.reconcile import (
 from raftlog.net.rpc_cluster import LedPartitionRow
 from raftlog.state.image import Partition, Topic
 from raftlog.state.metadata import MetadataState
-from tests.controller.reconcile_kit import BALANCED, POLICY, TOPIC_ID, brokers, drain, image, seen
+from tests.controller.controller_kit import BALANCED, POLICY, TOPIC_ID, brokers, drain, image, seen
 
 
 def change(state: MetadataState, index: int, **fields: object) -> Partition:

@@ -13,7 +13,7 @@ from raftlog.actors.node_inventory import RayNode
 from raftlog.controller.reconcile import JoinBroker, Node, Policy, decide
 from raftlog.controller.sizing import BROKERS_MAX, Load, broker_count_for_load
 from raftlog.errors import ConfigError
-from tests.controller.reconcile_kit import image, seen
+from tests.controller.controller_kit import image, seen
 
 GB = 10**9
 

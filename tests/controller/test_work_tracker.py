@@ -19,7 +19,7 @@ from raftlog.state.metadata_commands import (
     DeleteTopic,
     SetReplication,
 )
-from tests.controller.reconcile_kit import TOPIC_ID, drain, image, seen
+from tests.controller.controller_kit import TOPIC_ID, drain, image, seen
 
 POLICY = Policy(replace_after_ms=0, brokers=0)
 

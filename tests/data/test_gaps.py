@@ -18,8 +18,7 @@ from raftlog.record.frame import Buffer, FrameKind
 from raftlog.record.gap import GAP_OFFSETS
 from raftlog.record.types import TopicPartition
 from raftlog.storage.segments.segment import batch_fields
-from tests.broker.archiving.archive_restore_kit import Archived
-from tests.broker.gaps_kit import FIRST, SAVED, lose, send, wait_for_cut
+from tests.broker.archiving.archive_kit import FIRST, SAVED, Restorable, lose, send, wait_for_cut
 from tests.data.archive_kit import read_archive, spans_in, write_objects
 
 
@@ -84,9 +83,9 @@ def test_archive_reads_skip_gaps(tmp_path: Path) -> None:
     """Restoring a lost cluster leaves a gap in its offsets. The test reads the restored cluster's archive
     twice: before and after a clean shutdown.
     """
-    first = Archived(1, 1)
+    first = Restorable(1, 1)
 
-    async def write(cluster: Archived, number: int) -> None:
+    async def write(cluster: Restorable, number: int) -> None:
         log = cluster.log()
         await log.create_topic("orders", exist_ok=True)
         await send(log, "orders", number, SAVED)
@@ -95,7 +94,7 @@ def test_archive_reads_skip_gaps(tmp_path: Path) -> None:
     first.run(write(first, 0))
     wait_for_cut(first)
     lose(first)
-    second = Archived(2, 1, first.cluster.store)
+    second = Restorable(2, 1, first.cluster.store)
     second.run(write(second, SAVED))
     wait_for_cut(second)
     for stopped in (False, True):

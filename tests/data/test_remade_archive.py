@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from raftlog import aio
-from tests.broker.archiving.archive_restore_kit import Archived
+from tests.broker.archiving.archive_kit import Restorable
 from tests.data.archive_kit import SMALL, read_archive, spans_in, write_objects
 
 NEW = [b"new 0", b"new 1", b"new 2"]
@@ -32,7 +32,7 @@ async def write_twice(log: aio.Log) -> None:
 @pytest.mark.quick_cases("lost")
 @pytest.mark.parametrize("end", ["shut down", "lost"])
 def test_readers_and_restores_see_only_the_recreated_topic(tmp_path: Path, end: str) -> None:
-    first = Archived(1, 1)
+    first = Restorable(1, 1)
     first.run(write_twice(first.log()))
     if end == "shut down":
         first.stop()
@@ -41,7 +41,7 @@ def test_readers_and_restores_see_only_the_recreated_topic(tmp_path: Path, end: 
         first.cluster.close()
     archive = write_objects(first.cluster.store, tmp_path, "bucket")
     assert read_archive(spans_in(archive, "orders"))["value"].to_pylist() == NEW
-    second = Archived(2, 1, first.cluster.store)
+    second = Restorable(2, 1, first.cluster.store)
 
     async def read() -> list[bytes | None]:
         async with second.log() as log, log.consumer("orders", group="billing") as consumer:

@@ -18,9 +18,7 @@ from raftlog.kafka_settings import NEVER
 from raftlog.record.batch import BatchHeader, Compression
 from raftlog.record.codec import encode_batch
 from raftlog.testing import LocalCluster
-from tests.kafka.consumer_groups_kit import Member
-from tests.kafka.kafka_kit import Client
-from tests.kafka.records_kit import fetched, produced, topic_id, values_in, versions
+from tests.kafka.kafka_kit import Client, ConsumerMember, fetched, produced, topic_id, values_in, versions
 
 TOPIC = "orders"
 TOPIC_TYPE, BROKER_TYPE = 2, 4
@@ -266,7 +264,11 @@ def test_no_op_change_of_broker_settings_succeeds(client: Client) -> None:
 
 def test_operator_can_remove_members_of_a_kip_848_group(cluster: LocalCluster, client: Client) -> None:
     group = f"g-{uuid.uuid4().hex}"
-    one, two, static = Member(cluster, group), Member(cluster, group), Member(cluster, group, instance_id="i")
+    one, two, static = (
+        ConsumerMember(cluster, group),
+        ConsumerMember(cluster, group),
+        ConsumerMember(cluster, group, instance_id="i"),
+    )
     leaving = [
         {"member_id": one.member_id, "group_instance_id": None},
         {"member_id": "", "group_instance_id": "i"},
@@ -285,7 +287,7 @@ def test_operator_can_remove_members_of_a_kip_848_group(cluster: LocalCluster, c
 
 def test_names_of_groups_and_transactions_may_be_long(cluster: LocalCluster, client: Client) -> None:
     name = "ü" * 1_000
-    Member(cluster, name).leave()
+    ConsumerMember(cluster, name).leave()
     with cluster.log.consumer(TOPIC, group=name) as consumer:
         consumer.poll(timeout=0)
     # The first lookup creates the coordinators, which an earlier test may not have done.
@@ -309,7 +311,7 @@ def test_a_member_may_process_for_hours(cluster: LocalCluster) -> None:
     group = f"g-{uuid.uuid4().hex}"
     with cluster.log.consumer(TOPIC, group=group) as consumer:
         consumer.poll(timeout=0)
-        member = Member(cluster, group)
+        member = ConsumerMember(cluster, group)
         member.beat(rebalance_timeout=timedelta(days=2))
         member.leave()
 
@@ -429,7 +431,7 @@ def test_incomplete_first_heartbeat_is_rejected(cluster: LocalCluster, client: C
 
 
 def test_offsets_are_returned_to_members_of_the_current_epoch(cluster: LocalCluster, client: Client) -> None:
-    member = Member(cluster, f"g-{uuid.uuid4().hex}")
+    member = ConsumerMember(cluster, f"g-{uuid.uuid4().hex}")
     for member_id, epoch, expected in (
         (member.member_id, member.epoch, ErrorCode.none),
         (None, -1, ErrorCode.none),

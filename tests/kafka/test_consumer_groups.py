@@ -9,9 +9,7 @@ import pytest
 from waiting import until
 
 from raftlog.testing import LocalCluster
-from tests.kafka.consumer_groups_kit import TOPIC, Member
-from tests.kafka.groups_kit import join, versions
-from tests.kafka.kafka_kit import Client
+from tests.kafka.kafka_kit import TOPIC, Client, ConsumerMember, join, versions
 
 
 @pytest.fixture
@@ -23,10 +21,10 @@ def group() -> str:
 def test_a_partition_moves_when_its_member_no_longer_owns_it(
     cluster: LocalCluster, group: str, version: int
 ) -> None:
-    one = Member(cluster, group, version)
+    one = ConsumerMember(cluster, group, version)
     assert one.assigned == {0, 1, 2, 3}
     assert not one.beat(), "an unchanged assignment should not be sent again"
-    two = Member(cluster, group, version)
+    two = ConsumerMember(cluster, group, version)
     assert two.assigned == set()
     assert one.beat()
     kept = one.assigned
@@ -52,7 +50,7 @@ def test_a_partition_moves_when_its_member_no_longer_owns_it(
 def test_a_member_changes_its_subscription_while_it_gives_up_partitions(
     cluster: LocalCluster, group: str
 ) -> None:
-    one, two = Member(cluster, group), Member(cluster, group)
+    one, two = ConsumerMember(cluster, group), ConsumerMember(cluster, group)
     one.beat()
     one.beat(subscribed_topic_names=["nothing"])
     one.beat(topic_partitions=[])
@@ -68,7 +66,7 @@ def test_a_kafka_client_and_a_native_consumer_share_a_group(cluster: LocalCluste
         until(
             "the consumer has all partitions", lambda: consumer.poll(0.01) or len(consumer.assignment()) == 4
         )
-        one = Member(cluster, group)
+        one = ConsumerMember(cluster, group)
 
         def is_shared() -> bool:
             consumer.poll(0.01)
@@ -84,7 +82,7 @@ def test_a_kafka_client_and_a_native_consumer_share_a_group(cluster: LocalCluste
 
 def test_topics_are_subscribed_by_a_regular_expression(cluster: LocalCluster, group: str) -> None:
     expression = f"{group}\\.[ab]"
-    one = Member(cluster, group, subscribed_topic_names=None, subscribed_topic_regex=expression)
+    one = ConsumerMember(cluster, group, subscribed_topic_names=None, subscribed_topic_regex=expression)
     assert one.assigned == set()
     cluster.log.create_topic(f"{group}.a", partitions=3)
     cluster.log.create_topic(f"{group}.abc", partitions=9)
@@ -110,7 +108,7 @@ def test_regex_subscription_matches_only_topics_that_the_member_may_see(
     log.allow("everybody", "describe", "topic", f"{group}.open")
     try:
         expression = f"{group}\\..*"
-        one = Member(cluster, group, subscribed_topic_names=None, subscribed_topic_regex=expression)
+        one = ConsumerMember(cluster, group, subscribed_topic_names=None, subscribed_topic_regex=expression)
         assert one.assigned == {0}
         log.create_topic(f"{group}.secret2", partitions=5)
         log.allow("everybody", "describe", "topic", f"{group}.secret")
@@ -123,7 +121,7 @@ def test_regex_subscription_matches_only_topics_that_the_member_may_see(
         one.leave()
         log.allow("everybody", "describe", "topics")
         # Pass the expression as a topic name, in the form in which the coordinator stores it.
-        one = Member(cluster, group, subscribed_topic_names=[f"re2:{expression}"])
+        one = ConsumerMember(cluster, group, subscribed_topic_names=[f"re2:{expression}"])
         found = log.describe_group(group)
         assert f"{group}.secret" not in {each.topic for each in found.members[0].partitions}
         one.leave()
@@ -132,7 +130,7 @@ def test_regex_subscription_matches_only_topics_that_the_member_may_see(
 
 
 def test_invalid_heartbeats_are_rejected(cluster: LocalCluster, group: str) -> None:
-    one = Member(cluster, group)
+    one = ConsumerMember(cluster, group)
     assert one.ask(server_assignor="best").error_code.name == "unsupported_assignor"
     assert one.ask(member_epoch=9).error_code.name == "fenced_member_epoch"
     assert one.ask(member_id="who", member_epoch=1).error_code.name == "unknown_member_id"
@@ -152,7 +150,7 @@ def test_invalid_heartbeats_are_rejected(cluster: LocalCluster, group: str) -> N
 
 
 def test_a_static_member_leaves_and_comes_back(cluster: LocalCluster, group: str) -> None:
-    one, other = Member(cluster, group, instance_id="one"), Member(cluster, group)
+    one, other = ConsumerMember(cluster, group, instance_id="one"), ConsumerMember(cluster, group)
     one.beat()
     one.beat(topic_partitions=one.owned(cluster, *one.assigned))
     joins = {"rebalance_timeout": timedelta(seconds=60), "subscribed_topic_names": [TOPIC]}

@@ -15,7 +15,7 @@ from raftlog.record.types import Record
 from simulator.environment.sim_cluster import broker_name
 from tests.broker.broker_kit import TOPIC, World, batch
 from tests.broker.queues.queue_kit import describe, put
-from tests.kafka.dead_letters_kit import LETTERS, letters
+from tests.kafka.kafka_kit import LETTERS, letters
 from tests.kafka.share_kit import ACCEPT, GROUP, REJECT, RELEASE, Member, set_group
 
 

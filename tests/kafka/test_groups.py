@@ -13,8 +13,7 @@ from waiting import until
 from raftlog.errors import StorageFull
 from raftlog.kafka.coordinators import group_error
 from raftlog.testing import LocalCluster
-from tests.kafka.groups_kit import join, join_values, versions
-from tests.kafka.kafka_kit import Client, encode
+from tests.kafka.kafka_kit import Client, encode, join, join_values, versions
 
 TOPIC = "orders"
 

@@ -17,8 +17,7 @@ from raftlog.errors import ProtocolError
 from raftlog.kafka.apis import APIS, Api
 from raftlog.kafka.entities import API_KEYS, load_schema
 from raftlog.kafka.lengths import check_lengths, compile_skipper, skip_header_tags
-from tests.kafka.kafka_kit import encode
-from tests.kafka.random_requests_kit import random_values
+from tests.kafka.kafka_kit import encode, random_values
 
 
 @cache

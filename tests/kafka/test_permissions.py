@@ -18,9 +18,8 @@ from raftlog.security.acls import Acl, Operation, Pattern, Permission, Resource
 from raftlog.security.users import ANONYMOUS
 from raftlog.testing import LocalCluster
 from tests.kafka.acl_kit import acl, denial, set_acls
-from tests.kafka.kafka_kit import Client, decode, encode
+from tests.kafka.kafka_kit import Client, codes_in, decode, encode, is_refused
 from tests.kafka.permission_table import GROUP, NAMES, TOPIC, TRANSACTION, values_of
-from tests.kafka.permissions_kit import codes_in, is_refused
 from tools.reference.permission_needs import (
     ALTER_CLUSTER,
     DESCRIBE_TOPIC,

@@ -16,10 +16,9 @@ from raftlog.kafka.apis import APIS
 from raftlog.security.acls import CLUSTER_NAME, Acl, Operation, Pattern, Permission, Resource
 from raftlog.security.users import ANONYMOUS
 from tests.kafka.acl_kit import acl, denial
-from tests.kafka.kafka_kit import Client
+from tests.kafka.kafka_kit import Client, is_refused
 from tests.kafka.kafka_programs import Programs, kafka_settings
 from tests.kafka.permission_table import GROUP, TOPIC, TRANSACTION, values_of
-from tests.kafka.permissions_kit import is_refused
 from tools.reference.permission_needs import NEEDS
 
 pytestmark = pytest.mark.slow

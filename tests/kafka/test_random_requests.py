@@ -14,8 +14,7 @@ from kio.index import load_request_schema
 
 from raftlog.kafka.apis import APIS, Api
 from raftlog.testing import LocalCluster
-from tests.kafka.kafka_kit import Client, decode, encode
-from tests.kafka.random_requests_kit import random_values
+from tests.kafka.kafka_kit import Client, decode, encode, random_values
 
 REQUESTS = 600
 

@@ -23,8 +23,18 @@ from raftlog.kafka.partitions import check_epoch, consumer_error_code
 from raftlog.record.batch import BatchHeader, Compression, with_max_timestamp
 from raftlog.record.codec import BatchBuilder, decode_batch, encode_batch
 from raftlog.testing import LocalCluster
-from tests.kafka.kafka_kit import Client, decode, encode
-from tests.kafka.records_kit import SECONDS_30, fetch_values, fetched, produced, topic_id, values_in, versions
+from tests.kafka.kafka_kit import (
+    SECONDS_30,
+    Client,
+    decode,
+    encode,
+    fetch_values,
+    fetched,
+    produced,
+    topic_id,
+    values_in,
+    versions,
+)
 
 
 @pytest.fixture(scope="module")

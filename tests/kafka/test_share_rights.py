@@ -17,7 +17,7 @@ from raftlog.security.users import ANONYMOUS, Client
 from tests.broker.broker_kit import TOPIC, World
 from tests.broker.queues.queue_kit import put
 from tests.broker.users_kit import acl, set_acls
-from tests.kafka.dead_letters_kit import LETTERS, letters
+from tests.kafka.kafka_kit import LETTERS, letters
 from tests.kafka.share_kit import GROUP, REJECT, Member, read, set_group
 
 READ, WRITE, DESCRIBE = Operation.READ, Operation.WRITE, Operation.DESCRIBE

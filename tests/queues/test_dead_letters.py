@@ -10,7 +10,7 @@ import pytest
 from raftlog.client.work.dead_letters import revived
 from raftlog.errors import ConfigError, TransactionAborted, UnknownTask, UnknownTopic
 from raftlog.queues import browsing
-from tests.queues.dead_letters_kit import DEAD, dead, retry, write_letters
+from tests.queues.queue_kit import DEAD, dead, retry, write_letters
 from tests.queues.queue_world import TOPIC, QueueWorld
 
 

@@ -9,9 +9,8 @@ import pytest
 from raftlog.errors import ConfigError
 from raftlog.record.task_records import ONLY_FOR_HEADER, only_for
 from raftlog.state.metadata import MetadataState
-from tests.queues.dead_letters_kit import dead, retry, write_letters
+from tests.queues.queue_kit import dead, restart, retry, upgrade, write_letters
 from tests.queues.queue_world import TOPIC, QueueWorld, take_all
-from tests.queues.stored_settings_kit import restart, upgrade
 
 
 @pytest.fixture

@@ -29,8 +29,8 @@ from raftlog.record.task_records import DONE, STATE_HEADER, TOPIC_HEADER
 from raftlog.state.metadata import FEATURE_LEVEL_MAX, MetadataState
 from raftlog.state.partition import PartitionState
 from raftlog.state.queues import QueueState, SettleTasks
+from tests.queues.queue_kit import restart, upgrade
 from tests.queues.queue_world import TOPIC, QueueWorld, take_all
-from tests.queues.stored_settings_kit import restart, upgrade
 
 RESULTS = f"{TOPIC}.results"
 

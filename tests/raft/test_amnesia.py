@@ -25,9 +25,9 @@ from raftlog.raft.types import (
     VoteRequest,
     VoteResponse,
 )
-from tests.raft.amnesia_kit import committed_by_two
 from tests.raft.incarnations import power_cut, reconnect
 from tests.raft.raft_cluster import Cluster
+from tests.raft.raft_kit import committed_by_two
 
 
 def run_without(cluster: Cluster, *replicas: int) -> None:

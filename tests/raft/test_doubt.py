@@ -12,9 +12,9 @@ import pytest
 
 from raftlog.raft.raw_node import RawNode
 from raftlog.raft.types import Role, VoteRequest, VoteResponse
-from tests.raft.amnesia_kit import committed_by_two
 from tests.raft.incarnations import power_cut, reconnect
 from tests.raft.raft_cluster import Cluster
+from tests.raft.raft_kit import committed_by_two
 
 
 def restart(cluster: Cluster, replica: int, *, missing: int = 0, doubtful: bool = True) -> RawNode:

@@ -7,7 +7,7 @@ from waiting import PATIENCE_S
 
 import raftlog
 from raftlog.schemas import Registry
-from tests.ray.avro_recipe_kit import url
+from tests.ray.ray_kit import url
 from tools import manual
 
 __all__ = ["url"]

@@ -20,8 +20,7 @@ from waiting import PATIENCE_S, leader_of, until, until_level
 import raftlog
 from raftlog.errors import DeployFailed
 from tests.kafka.apache_kafka import PASSWORD, ApacheKafka, login
-from tests.ray.avro_recipe_kit import url
-from tests.ray.mirror_kit import ray_cluster
+from tests.ray.ray_kit import ray_cluster, url
 
 __all__ = ["url"]
 pytestmark = pytest.mark.slow

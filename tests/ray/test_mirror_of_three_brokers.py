@@ -18,7 +18,7 @@ import raftlog
 from raftlog.record.mirror_notes import decode_note
 from tests.kafka.abandoned_sockets import close_abandoned_sockets
 from tests.kafka.three_brokers import BROKERS, ThreeBrokers
-from tests.ray.mirror_kit import ray_cluster
+from tests.ray.ray_kit import ray_cluster
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
 close_abandoned_sockets()

@@ -32,9 +32,9 @@ from raftlog.record.codec import (
 from raftlog.record.compression import compress, decompress
 from raftlog.record.types import Record
 from tests.random_inputs import examples, inputs
-from tests.record.codec_kit import batch_of
 from tests.record.compacted import without_records
 from tests.record.kafka_oracle import TheirBatch, TheirBuilder
+from tests.record.record_kit import batch_of
 
 Row = tuple[int, bytes | None, bytes | None, tuple[tuple[str, bytes | None], ...]]
 

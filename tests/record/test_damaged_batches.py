@@ -25,7 +25,7 @@ from raftlog.record.record_keys import keys_of, records_without_key
 from raftlog.record.search import Filter
 from raftlog.record.subset import keep_records
 from tests.random_inputs import damaged, damages, examples, inputs
-from tests.record.codec_kit import batch_of
+from tests.record.record_kit import batch_of
 
 ROWS = [(5, b"key", b"value", (("h", b"x"), ("é", None))), (9, None, b"v" * 70, ()), (2, b"", None, ())]
 CONTROL = 0x30

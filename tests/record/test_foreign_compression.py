@@ -14,7 +14,7 @@ from raftlog.record.columns import decode_columns
 from raftlog.record.compression import decompress
 from raftlog.record.record_count import check_records
 from tests.broker.broker_kit import World
-from tests.record.foreign_compression_kit import FOREIGN, VALUES, foreign
+from tests.record.record_kit import FOREIGN, VALUES, foreign
 
 
 @pytest.mark.parametrize("name", FOREIGN)

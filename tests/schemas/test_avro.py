@@ -20,7 +20,7 @@ from raftlog.schemas.avro_schema import AvroSchema
 from raftlog.schemas.avro_types import column_of
 from raftlog.schemas.avro_writing import avro_of
 from tests.random_inputs import inputs
-from tests.schemas.avro_kit import ADDRESS, ORDER, VALUE, Fixture, decode, record, written
+from tests.schemas.schema_kit import ADDRESS, ORDER, VALUE, Fixture, decode, record, written
 
 
 @pytest.fixture

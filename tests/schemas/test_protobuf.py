@@ -14,7 +14,7 @@ from raftlog.errors import ConfigError, InvalidRecord
 from raftlog.schemas import Registry
 from raftlog.schemas.protobuf_schema import ProtobufSchema
 from raftlog.schemas.schema_arguments import schema_of
-from tests.schemas.protobuf_kit import Order, order
+from tests.schemas.schema_kit import Order, order
 
 ROW = {
     "id": 7,

@@ -21,8 +21,7 @@ from raftlog.schemas.registry_client import MISS_S, MISSES_MAX
 from raftlog.schemas.schema_arguments import schema_of
 from raftlog.schemas.shapes import FIELDS_MAX
 from tests.random_inputs import damaged, damages, inputs
-from tests.schemas.avro_kit import ORDER, VALUE, Fixture, decode, record, written
-from tests.schemas.protobuf_kit import Order, order
+from tests.schemas.schema_kit import ORDER, VALUE, Fixture, Order, decode, order, record, written
 
 NOTHING = {"type": "record", "name": "Nothing", "fields": [{"name": "a", "type": "null"}]}
 PAYMENT = record(user="string", amount="long")

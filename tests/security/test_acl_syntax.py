@@ -20,7 +20,7 @@ from raftlog.security.acl_syntax import (
 )
 from raftlog.security.acls import Acl, AclFilter, Operation, Pattern, Permission, Resource
 from raftlog.security.settings import SecurityConfig, changed_settings
-from tests.telemetry.addresses_and_commands_kit import split_by_bash
+from tests.telemetry.telemetry_kit import split_by_bash
 
 
 @pytest.mark.parametrize(

@@ -21,7 +21,7 @@ from raftlog.record.volume import Volume
 from raftlog.security.acls import Operation, Permission, Resource
 from tests.broker.broker_kit import TOPIC, World, batch
 from tests.broker.users_kit import acl, dial_as, outcome, refusals, set_acls
-from tests.security.all_requests_kit import (
+from tests.security.security_kit import (
     CREATE,
     GROUP,
     ID,

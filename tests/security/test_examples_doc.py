@@ -15,7 +15,7 @@ from waiting import PATIENCE_S
 import raftlog
 from raftlog.errors import PermissionDenied
 from raftlog.testing import LocalCluster
-from tests.cli.as_user_kit import commands_of
+from tests.cli.cli_kit import commands_of
 
 pytestmark = pytest.mark.slow
 

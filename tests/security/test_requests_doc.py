@@ -29,7 +29,7 @@ from tests.broker.broker_kit import World, batch
 from tests.broker.users_kit import outcome
 from tests.kafka.kafka_kit import SimClient
 from tests.kafka.permission_table import values_of
-from tests.security.all_requests_kit import GROUP, ID, NATIVE, Places
+from tests.security.security_kit import GROUP, ID, NATIVE, Places
 
 PAGE = Path(__file__).parents[2] / "docs" / "contributing" / "REQUESTS.md"
 IDENTITY = re.compile(

@@ -9,7 +9,7 @@ import pytest
 from simulator.checks.anomalies import Kind
 from simulator.checks.checker import check
 from simulator.checks.history import History, Outcome, Send
-from tests.simulation.checker_kit import (
+from tests.simulation.simulation_kit import (
     BAD,
 )
 

@@ -208,7 +208,7 @@ def test_every_anomaly_is_flagged(spoil: Callable[[History], None], kind: Kind) 
 
 
 def test_every_kind_has_a_bad_history() -> None:
-    from tests.simulation.checker_kit import BAD as OTHER_BAD
+    from tests.simulation.simulation_kit import BAD as OTHER_BAD
 
     assert {kind for _, kind in (*BAD, *OTHER_BAD)} == set(Kind)
 

@@ -6,7 +6,10 @@ import asyncio
 import gc
 import struct
 from collections.abc import Coroutine, Sequence
+from dataclasses import replace
 from typing import Any, TypeVar
+
+import msgspec
 
 from raftlog.raft.types import Append, ConfState, Entry, HardState, Snapshot
 from raftlog.record.frame import Buffer, FrameKind, iter_frames
@@ -200,3 +203,14 @@ async def reopen(store: BrokerStore, disk: SimDisk, *, clean: bool = True) -> tu
 def frames_in(buffers: Sequence[Buffer]) -> list[int]:
     """Return the indexes of the frames in the concatenated buffers."""
     return [header.index for header, _ in iter_frames(b"".join(buffers))]
+
+
+# -- topics with a flush interval ----------------------------------------------------------------------------
+
+INTERVAL_MS = 200
+CALM = replace(SMALL, idle_sync_mark_seconds=60.0, journal_bytes=1 << 20, flush_bytes=1 << 20)
+"""Settings that postpone the store's background syncs, which could otherwise hide a missing sync."""
+
+
+def loose(replica_id: int = 1, interval_ms: int = INTERVAL_MS) -> ReplicaSpec:
+    return msgspec.structs.replace(spec(replica_id), flush_interval_ms=interval_ms)

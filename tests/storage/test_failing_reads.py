@@ -19,8 +19,7 @@ from raftlog.storage.real_disk import RealDisk
 from raftlog.storage.store import BrokerStore
 from raftlog.storage.unreadable import PAGE_BYTES, UnreadablePage, unreadable_ranges
 from simulator.environment.disk import CrashMode, SimDisk
-from tests.storage.flush_interval_kit import CALM
-from tests.storage.storage_kit import DISK_ID, Writer, append, run, spec
+from tests.storage.storage_kit import CALM, DISK_ID, Writer, append, run, spec
 
 
 @pytest.mark.parametrize("is_power_cut", [False, True])

@@ -21,8 +21,19 @@ from raftlog.storage.real_disk import RealDisk
 from raftlog.storage.replica_log import ReplicaLog
 from raftlog.storage.store import BrokerStore
 from simulator.environment.disk import CrashMode, Op, SimDisk, replay
-from tests.storage.flush_interval_kit import CALM, INTERVAL_MS, loose
-from tests.storage.storage_kit import DISK_ID, Writer, append, contents, grow, run, spec, submit
+from tests.storage.storage_kit import (
+    CALM,
+    DISK_ID,
+    INTERVAL_MS,
+    Writer,
+    append,
+    contents,
+    grow,
+    loose,
+    run,
+    spec,
+    submit,
+)
 
 SIZES = pytest.mark.parametrize("size", [300, 5000], ids=["in the journal", "straight to the segment"])
 

@@ -15,8 +15,7 @@ from raftlog.storage import volatile_note
 from raftlog.storage.real_disk import RealDisk
 from raftlog.storage.store import BrokerStore
 from raftlog.storage.volatile_note import VolatileNote
-from tests.storage.flush_interval_kit import loose
-from tests.storage.storage_kit import DISK_ID, SMALL, grow
+from tests.storage.storage_kit import DISK_ID, SMALL, grow, loose
 
 NOTE = bytes(range(16))
 

@@ -27,7 +27,7 @@ from raftlog.util.commands import shell_command
 from raftlog.util.names import parse_servers
 from raftlog.util.visible import redact_address, redact_error
 from tests.client.admin.health_kit import found_by
-from tests.telemetry.addresses_and_commands_kit import split_by_bash
+from tests.telemetry.telemetry_kit import split_by_bash
 
 PASSWORDS = ["se/cret", "12/cret", "se#cret", "se?cret", "se,cret", "se[cret", "s@e/cret", "cret/se"]
 

@@ -1,4 +1,4 @@
-"""Helpers that test_world.py shares with other tests."""
+"""A helper that finds the processes of a stress test."""
 
 from __future__ import annotations
 

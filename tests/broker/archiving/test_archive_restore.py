@@ -18,12 +18,12 @@ from raftlog.storage.identity import find_identity
 from raftlog.storage.store import BrokerStore
 from simulator.environment.bucket import SimBucket, SimStore
 from simulator.environment.sim_cluster import SimCluster, broker_name
-from tests.broker.archiving.archive_restore_kit import ARCHIVE, Archived
+from tests.broker.archiving.archive_kit import ARCHIVE, Restorable
 
 
 @pytest.mark.slow
 def test_everything_is_restored_on_a_different_number_of_brokers() -> None:
-    first = Archived(1, 3)
+    first = Restorable(1, 3)
 
     async def write() -> None:
         log = first.log()
@@ -42,7 +42,7 @@ def test_everything_is_restored_on_a_different_number_of_brokers() -> None:
 
     first.run(write())
     first.stop()
-    second = Archived(2, 2, first.cluster.store)
+    second = Restorable(2, 2, first.cluster.store)
 
     async def read() -> None:
         log = second.log()
@@ -69,7 +69,7 @@ def test_everything_is_restored_on_a_different_number_of_brokers() -> None:
 
 def write_and_restore() -> list[int]:
     """Write two records, restore a second cluster from the archive, and return the values that it reads."""
-    first = Archived(1, 1)
+    first = Restorable(1, 1)
 
     async def write() -> None:
         log = first.log()
@@ -81,7 +81,7 @@ def write_and_restore() -> list[int]:
 
     first.run(write())
     first.stop()
-    second = Archived(2, 1, first.cluster.store)
+    second = Restorable(2, 1, first.cluster.store)
 
     async def read() -> list[int]:
         log = second.log()
@@ -105,7 +105,7 @@ def test_restore_works_with_assertions_disabled() -> None:
 
 def test_an_interrupted_restore_can_be_completed() -> None:
     """The first attempt copies the data to all three brokers, but marks only one of them as restored."""
-    first = Archived(1, 3)
+    first = Restorable(1, 3)
     first.stop()
     cluster = SimCluster(2, 3, config=BrokerConfig(archive=ARCHIVE))
     cluster.store, plan = first.cluster.store, cluster.plan
@@ -133,7 +133,7 @@ def test_replicas_are_equal_after_an_interrupted_restore() -> None:
     """Each attempt writes a new cut (cluster snapshot) to take ownership of the archive, so the two attempts
     restore from different cuts.
     """
-    first = Archived(1, 3)
+    first = Restorable(1, 3)
 
     async def write() -> None:
         log = first.log()
@@ -176,7 +176,7 @@ def test_replicas_are_equal_after_an_interrupted_restore() -> None:
 
 def test_a_resumed_restore_does_not_copy_the_same_data_again() -> None:
     """Copying the volumes of compacted topics can take hours."""
-    first = Archived(1, 1)
+    first = Restorable(1, 1)
 
     async def write() -> None:
         log = first.log()
@@ -216,9 +216,9 @@ def test_restore_time_does_not_grow_with_twenty_times_the_data() -> None:
     """Each request to the store takes 50 ms. The records stay in the archive, and are not copied."""
     seconds = []
     for count in (50, 1000):
-        first = Archived(1, 1)
+        first = Restorable(1, 1)
 
-        async def write(first: Archived = first, count: int = count) -> None:
+        async def write(first: Restorable = first, count: int = count) -> None:
             log = first.log()
             await log.create_topic("orders", config={"segment_bytes": 64 << 10})
             async with log.producer(compression="none") as producer:
@@ -243,7 +243,7 @@ def test_restore_time_does_not_grow_with_twenty_times_the_data() -> None:
 def test_partitions_are_restored_concurrently() -> None:
     """Each partition needs a request and several syncs, and a cluster may have thousands."""
     count = 200
-    first = Archived(1, 1)
+    first = Restorable(1, 1)
 
     async def write() -> None:
         log = first.log()

@@ -18,13 +18,13 @@ from raftlog.net.rpc_cluster import ReportRequest
 from simulator.environment.bucket import SimBucket
 from simulator.environment.disk import SimDisk
 from simulator.environment.sim_cluster import broker_name
-from tests.broker.archiving.archiving_kit import Archived
+from tests.broker.archiving.archive_kit import ArchivedHost
 from tests.broker.host_kit import SEGMENT_BYTES, TOPIC
 
 
 @pytest.mark.slow
 def test_a_topic_that_is_larger_than_what_replicas_keep_is_read_from_its_beginning() -> None:
-    host = Archived(1)
+    host = ArchivedHost(1)
     host.produce(200)
     host.wait(lambda: host.are_small(100))
     assert host.leader.log.size_bytes < 5 * SEGMENT_BYTES
@@ -41,7 +41,7 @@ def test_local_copies_of_archived_data_do_not_trigger_adding_brokers():
     """A broker's reported disk usage excludes records that are also in the archive. Local copies of those
     records would fill the disks however many brokers were added.
     """
-    host = Archived(1, local_retention_bytes=100 * SEGMENT_BYTES)
+    host = ArchivedHost(1, local_retention_bytes=100 * SEGMENT_BYTES)
     host.produce(100)
     host.wait(lambda: host.leader.archiving.archived_bytes > host.leader.log.size_bytes - 2 * SEGMENT_BYTES)
     broker = host.cluster.brokers[host.leader_id]
@@ -54,7 +54,7 @@ def test_local_copies_of_archived_data_do_not_trigger_adding_brokers():
 
 @pytest.mark.slow
 def test_an_object_store_outage_drops_no_data_and_does_not_affect_clients() -> None:
-    host = Archived(2)
+    host = ArchivedHost(2)
     host.store.is_away = True
     host.produce(100)
     host.loop.run_for(300.0)
@@ -77,7 +77,7 @@ def test_brokers_report_why_writes_to_the_object_store_fail() -> None:
     """Failures are reported even if the cluster has so little data that it uploads only its periodic
     snapshots (cuts).
     """
-    host = Archived(17)
+    host = ArchivedHost(17)
 
     def faults() -> list[str]:
         archives = [broker.archive for broker in host.cluster.brokers.values()]
@@ -95,7 +95,7 @@ def test_brokers_report_why_writes_to_the_object_store_fail() -> None:
 
 @pytest.mark.slow
 def test_archived_records_survive_a_restart_of_all_brokers() -> None:
-    host = Archived(3)
+    host = ArchivedHost(3)
     host.produce(100)
     host.wait(lambda: host.are_small(50))
     for broker_id in list(host.cluster.brokers):
@@ -112,7 +112,7 @@ def test_archived_records_survive_a_restart_of_all_brokers() -> None:
 
 @pytest.mark.slow
 def test_a_long_absent_replica_reads_records_that_the_others_have_dropped() -> None:
-    host = Archived(4)
+    host = ArchivedHost(4)
     host.produce(50)
     victim = host.followers()[0]
     host.cluster.cut_power(victim)
@@ -129,7 +129,7 @@ def test_a_long_absent_replica_reads_records_that_the_others_have_dropped() -> N
 
 @pytest.mark.slow
 def test_retention_removes_records_in_the_archive() -> None:
-    host = Archived(5, retention_bytes=4 * SEGMENT_BYTES)
+    host = ArchivedHost(5, retention_bytes=4 * SEGMENT_BYTES)
     host.produce(200)
     host.wait(lambda: host.leader.machine.log_start > 100)
     records = host.consume()
@@ -146,14 +146,14 @@ def hurry(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(archive_upkeep, "SCAN_INTERVAL_S", 30.0)
 
 
-def volumes_in(host: Archived) -> set[str]:
+def volumes_in(host: ArchivedHost) -> set[str]:
     """Return the SHA-256 hashes of the volumes in the archive."""
     return {name[-68:-4] for name in host.store.objects if "/volumes/" in name}
 
 
 @pytest.mark.slow
 def test_expired_records_are_deleted_from_the_archive_when_no_cut_needs_them(hurry: None) -> None:
-    host = Archived(6, retention_bytes=4 * SEGMENT_BYTES)
+    host = ArchivedHost(6, retention_bytes=4 * SEGMENT_BYTES)
     host.wait(lambda: host.leader.host.cut_participant.kept.oldest > 0, 400.0)
     host.produce(100)
     host.wait(lambda: len(volumes_in(host)) > 0)
@@ -169,7 +169,7 @@ def test_expired_records_are_deleted_from_the_archive_when_no_cut_needs_them(hur
 
 @pytest.mark.slow
 def test_a_deleted_topic_is_removed_from_the_archive(hurry: None) -> None:
-    host = Archived(7)
+    host = ArchivedHost(7)
     host.produce(100)
     host.wait(lambda: host.are_small(50))
     host.cluster.run(host.replace_topic(), node="admin")
@@ -181,7 +181,7 @@ def test_a_deleted_topic_is_removed_from_the_archive(hurry: None) -> None:
 
 @pytest.mark.slow
 def test_a_topic_that_becomes_compacted_downloads_its_archived_volumes() -> None:
-    host = Archived(8)
+    host = ArchivedHost(8)
     host.produce(100)
     host.wait(lambda: host.are_small(50))
     host.cluster.run(host.log("admin").alter_topic(TOPIC, {"cleanup_policy": "compact"}), node="admin")
@@ -196,7 +196,7 @@ def test_a_topic_that_becomes_compacted_downloads_its_archived_volumes() -> None
     host.close()
 
 
-def save(host: Archived) -> None:
+def save(host: ArchivedHost) -> None:
     """Archive the topic as a clean stop does, and check that the archive has all its volumes in full."""
     replica = host.leader
     host.cluster.run(replica.archiving.finish(), node=broker_name(host.leader_id or 0), seconds=100.0)
@@ -209,14 +209,14 @@ def save(host: Archived) -> None:
         assert size == volume.length
 
 
-def alter(host: Archived, policy: str) -> None:
+def alter(host: ArchivedHost, policy: str) -> None:
     host.cluster.run(host.log("admin").alter_topic(TOPIC, {"cleanup_policy": policy}), node="admin")
     host.wait(lambda: host.leader.settings.cleanup_policy == policy)
 
 
 @pytest.mark.slow
 def test_a_topic_is_saved_correctly_after_its_cleanup_policy_changes() -> None:
-    host = Archived(8)
+    host = ArchivedHost(8)
     host.produce(100)
     host.wait(lambda: host.are_small(50))
     alter(host, "compact")
@@ -229,7 +229,7 @@ def test_a_topic_is_saved_correctly_after_its_cleanup_policy_changes() -> None:
 
 
 def test_a_topic_with_no_remaining_records_is_saved() -> None:
-    host = Archived(8, 1, cleanup_policy="compact,delete", retention_ms=10_000)
+    host = ArchivedHost(8, 1, cleanup_policy="compact,delete", retention_ms=10_000)
 
     async def write() -> None:
         async with host.log("writer").producer() as producer:
@@ -242,7 +242,7 @@ def test_a_topic_with_no_remaining_records_is_saved() -> None:
     host.close()
 
 
-def write_keys(host: Archived, numbers: range) -> None:
+def write_keys(host: ArchivedHost, numbers: range) -> None:
     async def write() -> None:
         async with host.log("writer").producer() as producer:
             for number in numbers:
@@ -252,7 +252,9 @@ def write_keys(host: Archived, numbers: range) -> None:
 
 
 def test_a_topic_is_saved_whole_while_it_is_compacted(monkeypatch: pytest.MonkeyPatch) -> None:
-    host = Archived(8, 1, cleanup_policy="compact", min_compaction_lag_ms=0, min_cleanable_dirty_ratio=1.0)
+    host = ArchivedHost(
+        8, 1, cleanup_policy="compact", min_compaction_lag_ms=0, min_cleanable_dirty_ratio=1.0
+    )
     write_keys(host, range(200))
     replica, node = host.leader, broker_name(host.leader_id or 0)
     compact = replica.log.volumes.compact
@@ -286,7 +288,9 @@ def test_a_topic_is_saved_whole_while_it_is_compacted(monkeypatch: pytest.Monkey
 
 def test_a_delayed_compaction_rechecks_which_segments_remain(monkeypatch: pytest.MonkeyPatch) -> None:
     """The task that held the lock before may already have compacted the same segments."""
-    host = Archived(8, 1, cleanup_policy="compact", min_compaction_lag_ms=0, min_cleanable_dirty_ratio=0.1)
+    host = ArchivedHost(
+        8, 1, cleanup_policy="compact", min_compaction_lag_ms=0, min_cleanable_dirty_ratio=0.1
+    )
     write_keys(host, range(200))
     replica, node = host.leader, broker_name(host.leader_id or 0)
     host.wait(lambda: replica.host.archive is not None)
@@ -315,7 +319,7 @@ async def seal(replica: Any, count: int) -> None:
 
 @pytest.mark.slow
 def test_new_clients_are_rejected_while_the_cluster_is_saved_for_shutdown() -> None:
-    host = Archived(8)
+    host = ArchivedHost(8)
     host.produce(1)
     for broker in host.cluster.brokers.values():
         broker.is_saving_for_shutdown = True
@@ -334,7 +338,7 @@ def test_new_clients_are_rejected_while_the_cluster_is_saved_for_shutdown() -> N
 
 @pytest.mark.slow
 def test_reads_of_new_records_do_not_wait_for_reads_from_the_archive() -> None:
-    host = Archived(9, brokers=1)
+    host = ArchivedHost(9, brokers=1)
     host.produce(100)
     host.wait(lambda: host.are_small(50))
     host.store.is_away = True
@@ -356,7 +360,7 @@ def test_reads_of_new_records_do_not_wait_for_reads_from_the_archive() -> None:
 
 @pytest.mark.slow
 def test_retention_by_age_does_not_need_the_store() -> None:
-    host = Archived(31, retention_ms=60_000)
+    host = ArchivedHost(31, retention_ms=60_000)
     for end in (50, 150):  # Create two volumes.
         host.produce(100)
         host.wait(lambda end=end: host.are_small(end))
@@ -368,7 +372,7 @@ def test_retention_by_age_does_not_need_the_store() -> None:
 @pytest.mark.slow
 def test_concurrent_archiving_of_a_partition_writes_it_once() -> None:
     """This happens when a shutdown begins while the leader is archiving."""
-    host = Archived(32)
+    host = ArchivedHost(32)
     host.store.is_away = True
     host.produce(100)
     leader, broker = host.leader, host.cluster.brokers[host.leader_id or 0]
@@ -391,7 +395,7 @@ def test_a_small_partition_is_archived_without_a_child_process(monkeypatch: pyte
     async def refuse(*_: Any) -> bytes:
         raise AssertionError("a small partition should be archived without a child process")
 
-    host = Archived(33)
+    host = ArchivedHost(33)
     host.produce(20)
     host.wait(lambda: host.cluster.brokers[host.leader_id or 0].archive is not None)
     monkeypatch.setattr(SimDisk, "run_in_subprocess", refuse)
@@ -402,7 +406,7 @@ def test_a_small_partition_is_archived_without_a_child_process(monkeypatch: pyte
 
 @pytest.mark.slow
 def test_damage_that_only_archiving_finds_is_repaired() -> None:
-    host = Archived(36)
+    host = ArchivedHost(36)
     host.store.is_away = True  # Prevent archiving until the segment is damaged.
     host.produce(100)
     host.wait(lambda: host.leader.log.segments[0].sealed and host.leader.host.archive is not None)
@@ -422,7 +426,7 @@ def test_archiving_keeps_up_with_a_fast_producer(monkeypatch: pytest.MonkeyPatch
     five seconds, its disk would fill up.
     """
     monkeypatch.setattr(archiver, "SEGMENT_BYTES", SEGMENT_BYTES)
-    host = Archived(34, brokers=1)
+    host = ArchivedHost(34, brokers=1)
     host.wait(lambda: host.cluster.brokers[0].archive is not None)
     host.produce(200)
     host.wait(lambda: len(host.leader.machine.volumes) >= 10, 12.0)
@@ -431,7 +435,7 @@ def test_archiving_keeps_up_with_a_fast_producer(monkeypatch: pytest.MonkeyPatch
 
 
 def test_a_full_disk_is_freed_by_archiving() -> None:
-    host = Archived(35, brokers=1)
+    host = ArchivedHost(35, brokers=1)
     host.store.is_away = True
     host.produce(100)
     host.wait(lambda: host.cluster.brokers[0].archive is not None)
@@ -447,7 +451,7 @@ def test_a_full_disk_is_freed_by_archiving() -> None:
 @pytest.mark.slow
 def test_readers_are_told_which_records_the_archive_has_lost(monkeypatch: pytest.MonkeyPatch) -> None:
     """For example, a lifecycle rule of the bucket has removed a volume."""
-    host = Archived(16)
+    host = ArchivedHost(16)
     for end in (50, 150, 250):
         host.produce(100)
         host.wait(lambda end=end: host.are_small(end))
@@ -491,7 +495,7 @@ def test_readers_are_told_which_records_the_archive_has_lost(monkeypatch: pytest
 
 @pytest.mark.slow
 def test_a_broker_that_no_longer_leads_anything_forgets_the_errors_of_an_outage() -> None:
-    host = Archived(1)
+    host = ArchivedHost(1)
     host.produce(1)
     brokers = host.cluster.brokers.values()
     host.wait(lambda: all(each.archive is not None for each in brokers))

@@ -26,8 +26,7 @@ from raftlog.storage.config import StorageConfig
 from raftlog.storage.volumes.volume_file import volume_path
 from simulator.checks.bundles import files_of
 from simulator.environment.sim_cluster import broker_name
-from tests.broker.archiving.archive_kit import Site, close_clusters  # noqa: F401
-from tests.broker.archiving.volume_upkeep_kit import Kept
+from tests.broker.archiving.archive_kit import Kept, Site, close_clusters  # noqa: F401
 from tests.broker.host_kit import TOPIC
 
 pytestmark = pytest.mark.usefixtures("close_clusters")

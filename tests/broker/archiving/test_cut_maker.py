@@ -22,7 +22,7 @@ from raftlog.errors import ArchiveTaken, Busy, RaftlogError
 from raftlog.net.rpc_archive import HoldRequest, MarkRequest, WriteTailRequest
 from raftlog.state.metadata import METADATA_TOPIC_ID
 from simulator.environment.sim_cluster import SimCluster
-from tests.broker.archiving.cut_maker_kit import FOLDER, Cutting, StillBucket, at_once, last_indexes
+from tests.broker.archiving.archive_kit import FOLDER, Cutting, StillBucket, at_once, last_indexes
 from tests.broker.host_kit import SEGMENT_BYTES, TOPIC, VALUE_BYTES
 
 

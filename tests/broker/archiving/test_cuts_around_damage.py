@@ -16,10 +16,9 @@ from raftlog.broker.archiving.cuts import cut_maker, cut_participant
 from raftlog.errors import CorruptBatch, DamagedData
 from simulator.environment.sim_cluster import SimCluster, broker_name
 from simulator.workloads.next_cluster import restore
-from tests.broker.archiving.cut_maker_kit import Cutting
+from tests.broker.archiving.archive_kit import Cutting
 from tests.broker.host_kit import TOPIC
-from tests.broker.hosting.only_replica_kit import check, read_all
-from tests.broker.hosting.replica_repair_kit import RECORDS, damage, evict, paths_of, restart
+from tests.broker.hosting.hosting_kit import RECORDS, check, damage, evict, paths_of, read_all, restart
 from tests.data.archive_kit import read_archive, spans_in, write_objects
 
 

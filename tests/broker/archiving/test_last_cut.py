@@ -8,8 +8,7 @@ from raftlog.archive.ownership import save
 from raftlog.broker.archiving.restore.archive_restore import is_complete
 from raftlog.state.metadata import FEATURE_LEVEL_MAX
 from simulator.environment.sim_cluster import broker_name
-from tests.broker.archiving.archive_kit import Site, close_clusters  # noqa: F401
-from tests.broker.archiving.cut_maker_kit import Cutting
+from tests.broker.archiving.archive_kit import Cutting, Site, close_clusters  # noqa: F401
 
 PARTITIONS = 40
 

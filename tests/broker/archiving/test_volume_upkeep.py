@@ -12,7 +12,7 @@ import pytest
 from raftlog.broker.archiving.volumes.archive_upkeep import SCAN_INTERVAL_S
 from raftlog.errors import ArchiveRefused, CorruptBatch
 from simulator.environment.bucket import SimBucket
-from tests.broker.archiving.volume_upkeep_kit import Kept
+from tests.broker.archiving.archive_kit import Kept
 from tests.broker.host_kit import SEGMENT_BYTES, TOPIC
 
 

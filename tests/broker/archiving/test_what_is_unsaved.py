@@ -7,7 +7,7 @@ import pytest
 from raftlog.cli.status import archive_line
 from raftlog.client.admin.descriptions import ClusterDescription
 from raftlog.client.admin.health import archive_problems, unsaved_s
-from tests.broker.archiving.cut_maker_kit import Cutting
+from tests.broker.archiving.archive_kit import Cutting
 
 AWAY_S = 80
 

@@ -17,7 +17,7 @@ from raftlog.broker.archiving.cuts import cut_maker
 from raftlog.errors import RaftlogError
 from raftlog.net.rpc_archive import MarkRequest
 from simulator.checks.whole_cuts import Transactions
-from tests.broker.archiving.cut_maker_kit import Cutting
+from tests.broker.archiving.archive_kit import Cutting
 from tests.broker.host_kit import TOPIC
 
 LATE_S = 0.3

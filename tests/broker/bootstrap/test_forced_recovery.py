@@ -12,7 +12,7 @@ from raftlog.broker.bootstrap.loss_assessment import DataLoss
 from raftlog.broker.replication.timelines import TERMS_PER_TIMELINE
 from raftlog.raft.types import Role
 from simulator.environment.disk import CrashMode
-from tests.broker.bootstrap.forced_recovery_kit import recover
+from tests.broker.bootstrap.bootstrap_kit import recover
 from tests.broker.host_kit import Host
 
 INTERVAL_MS = 200

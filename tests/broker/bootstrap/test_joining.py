@@ -23,7 +23,7 @@ from simulator.environment.disk import SimDisk
 from simulator.environment.sim_cluster import PORT, broker_name
 from simulator.faults.reassignments import Reassignments
 from tests.broker.host_kit import TOPIC
-from tests.broker.replication.reconfiguration_kit import Moving, Writer, check_records
+from tests.broker.replication.replication_kit import Moving, Writer, check_records
 
 
 @pytest.fixture

@@ -3,9 +3,18 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
-from typing import Any
+import struct
+from collections.abc import Callable, Coroutine, Sequence
+from typing import Any, TypeVar
 
+from raftlog.broker.coordinators.classic_group_coordinator import (
+    Joined,
+    JoinRequest,
+    MemberName,
+    Synced,
+    SyncRequest,
+)
+from raftlog.broker.coordinators.classic_groups import ClassicGroups
 from raftlog.broker.coordinators.group_replica import GroupReplica
 from raftlog.broker.coordinators.transaction_replica import TransactionReplica
 from raftlog.broker.metadata.internal_topics import GROUPS_TOPIC, TRANSACTIONS_TOPIC, partition_of
@@ -13,12 +22,14 @@ from raftlog.errors import NotLeader, RaftlogError
 from raftlog.net.connection import RpcConnection
 from raftlog.net.rpc import (
     READ_COMMITTED,
+    DescribeGroupsRequest,
     FetchPartition,
     FetchRequest,
     FetchResponse,
     GroupHeartbeatRequest,
     GroupHeartbeatResponse,
     GroupOffset,
+    GroupRow,
     MetadataRequest,
     OffsetCommitRequest,
     OffsetFetchRequest,
@@ -41,6 +52,7 @@ from raftlog.net.rpc_transactions import (
 from raftlog.record.batch import BatchHeader
 from raftlog.record.codec import decode_batch
 from raftlog.record.frame import FRAME_HEADER_BYTES, FrameKind, iter_frames
+from simulator.environment.sim_cluster import broker_name
 from tests.broker.broker_kit import RAW, TIMEOUT_S, TOPIC, World, batch
 
 GROUP = "readers"
@@ -320,3 +332,83 @@ def check_committed(world: CoordinatedWorld, *values: bytes) -> None:
 def restart(world: CoordinatedWorld, broker_id: int) -> None:
     world.cluster.start_broker(broker_id)
     world.cluster.exchange_addresses()
+
+
+# -- groups of Kafka's classic protocol ----------------------------------------------------------------------
+
+
+def subscription(*topics: str) -> bytes:
+    """Encode Kafka's ConsumerProtocolSubscription, version 0."""
+    names = b"".join(struct.pack(">h", len(topic)) + topic.encode() for topic in topics)
+    return struct.pack(">hi", 0, len(topics)) + names + struct.pack(">i", -1)
+
+
+T = TypeVar("T")
+
+
+def assignment(*partitions: int) -> bytes:
+    """Encode Kafka's ConsumerProtocolAssignment, version 0."""
+    numbers = struct.pack(f">i{len(partitions)}i", len(partitions), *partitions)
+    return struct.pack(">hih", 0, 1, len(TOPIC)) + TOPIC.encode() + numbers + struct.pack(">i", -1)
+
+
+class ClassicWorld(CoordinatedWorld):
+    """Sends requests of classic members to the group's coordinator."""
+
+    def start(self, work: Callable[[ClassicGroups], Coroutine[Any, Any, T]]) -> asyncio.Task[T]:
+        """Start a request on the coordinator, and return its task."""
+        leader = self.leader_at(self.group_place)
+        return self.loop.run_as(broker_name(leader), work(self.group_replica(leader).classic))
+
+    def get(self, work: Callable[[ClassicGroups], Coroutine[Any, Any, T]]) -> T:
+        """Run a request on the coordinator, and return its result."""
+        return self.result(self.start(work))
+
+    def result(self, task: asyncio.Task[T]) -> T:
+        self.until(task.done)
+        return task.result()
+
+    def join(self, member_id: str = "") -> asyncio.Task[Joined]:
+        name = MemberName(member_id)
+        request = JoinRequest(
+            GROUP,
+            name,
+            "c",
+            "h",
+            10_000,
+            20_000,
+            "consumer",
+            {"range": subscription(TOPIC)},
+            expects_member_id_first=False,
+        )
+        return self.start(lambda classic: classic.join(request))
+
+    def sync(self, joined: Joined, **assignments: bytes) -> asyncio.Task[Synced]:
+        request = SyncRequest(GROUP, MemberName(joined.member_id), joined.generation, assignments)
+        return self.start(lambda classic: classic.sync(request))
+
+    def form(self) -> tuple[Joined, Joined]:
+        """Form a stable group of two members. The first is the leader and has partition 0, and the second has
+        partition 1.
+        """
+        waiting = self.join(), self.join()
+        one, two = self.result(waiting[0]), self.result(waiting[1])
+        syncing = self.sync(two)
+        assigned = {one.member_id: assignment(0), two.member_id: assignment(1)}
+        assert self.result(self.sync(one, **assigned)).assignment == assignment(0)
+        assert self.result(syncing).assignment == assignment(1)
+        return one, two
+
+    def heartbeat_classic(self, member: Joined) -> None:
+        self.get(lambda classic: classic.heartbeat(GROUP, MemberName(member.member_id), member.generation))
+
+    def commit_classic(self, member: Joined, position: int) -> None:
+        offsets = [GroupOffset(self.topic_id, 0, position)]
+        self.get(
+            lambda classic: classic.commit(GROUP, MemberName(member.member_id), member.generation, offsets)
+        )
+
+    def row(self) -> GroupRow:
+        answer = self.seek(self.group_place, DescribeGroupsRequest(*self.group_place, [GROUP]))[0]
+        row: GroupRow = answer.groups[0]
+        return row

@@ -27,7 +27,7 @@ from raftlog.broker.coordinators.group_offsets import GroupRefusal
 from raftlog.raft.types import Entry
 from raftlog.record.frame import FrameKind
 from raftlog.state.groups import CODEC, DeleteGroup, GroupsState
-from tests.broker.coordinators.classic_group_coordinator_kit import subscription
+from tests.broker.coordinators.coordination_kit import subscription
 
 GROUP = "g"
 SESSION_MS, REBALANCE_MS = 10_000, 60_000

@@ -13,8 +13,7 @@ from raftlog.config import BrokerConfig
 from raftlog.errors import GroupNotEmpty, NeedsUpgrade, NotLeader
 from raftlog.net.rpc import DeleteOffsetsRequest
 from tests.broker.broker_kit import TOPIC
-from tests.broker.coordinators.classic_groups_kit import ClassicWorld
-from tests.broker.coordinators.coordination_kit import GROUP
+from tests.broker.coordinators.coordination_kit import GROUP, ClassicWorld
 
 
 @pytest.mark.slow

@@ -29,9 +29,7 @@ from raftlog.net.rpc import LEAVE_EPOCH, GroupHeartbeatResponse
 from raftlog.state.groups import keys_of
 from simulator.environment.sim_cluster import broker_name
 from tests.broker.broker_kit import TOPIC
-from tests.broker.coordinators.classic_group_coordinator_kit import subscription
-from tests.broker.coordinators.classic_groups_kit import ClassicWorld, assignment
-from tests.broker.coordinators.coordination_kit import GROUP
+from tests.broker.coordinators.coordination_kit import GROUP, ClassicWorld, assignment, subscription
 
 PARTITIONS = 4
 SESSION_MS, REBALANCE_MS = 10_000, 20_000

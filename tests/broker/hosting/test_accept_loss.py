@@ -30,11 +30,18 @@ from simulator.faults.half_working import empty_caches, end_read_errors
 from simulator.faults.reassignments import Reassignments
 from tests.broker.archiving.archive_kit import Site
 from tests.broker.host_kit import TOPIC, Host
-from tests.broker.hosting.lost_everywhere_kit import accept, enable_setting, spoil
-from tests.broker.hosting.only_replica_kit import read_all
-from tests.broker.hosting.passing_read_errors_kit import acknowledge_all, fail_reads, flush, meet_fault
-from tests.broker.hosting.replica_repair_kit import restart
-from tests.broker.hosting.unreadable_disks_kit import problems
+from tests.broker.hosting.hosting_kit import (
+    accept,
+    acknowledge_all,
+    enable_setting,
+    fail_reads,
+    flush,
+    meet_fault,
+    problems,
+    read_all,
+    restart,
+    spoil,
+)
 
 RECORDS = 40
 

@@ -9,14 +9,20 @@ import pytest
 from raftlog.broker.partitions.loss_guard import LossGuard
 from raftlog.client.admin.sync_methods import AllMethods
 from simulator.environment.page_cache import PAGE_BYTES
-from tests.broker.archiving.cut_maker_kit import Cutting
+from tests.broker.archiving.archive_kit import Cutting
 from tests.broker.host_kit import TOPIC, Host
-from tests.broker.hosting.lost_everywhere_kit import accept
-from tests.broker.hosting.only_replica_kit import read_all
-from tests.broker.hosting.passing_read_errors_kit import acknowledge_all, meet_fault
-from tests.broker.hosting.replica_repair_kit import restart
-from tests.broker.hosting.unproven_records_kit import RECORDS, count_copies, fill, restart_with_damage
-from tests.broker.hosting.unreadable_disks_kit import problems
+from tests.broker.hosting.hosting_kit import (
+    NEWEST_RECORDS,
+    accept,
+    acknowledge_all,
+    count_copies,
+    fill_newest_segment,
+    meet_fault,
+    problems,
+    read_all,
+    restart,
+    restart_with_damage,
+)
 
 with_any_replicas = pytest.mark.parametrize("brokers", [1, 3])
 pytestmark = pytest.mark.slow
@@ -38,7 +44,7 @@ def test_archiving_continues(brokers: int) -> None:
     with closing(Cutting(7, brokers)) as host:
         host.loop.run_for(5.0)
         host.cluster.store.is_away = True
-        fill(host)
+        fill_newest_segment(host)
         host.loop.call_later(0.1, setattr, host.cluster.store, "is_away", False)
         restart_with_damage(host, 10, 30)
         host.loop.run_for(120.0)
@@ -47,12 +53,12 @@ def test_archiving_continues(brokers: int) -> None:
         host.produce(1)
         host.wait_for_cut(200.0)
         assert problems(host) == {}
-        assert read_all(host) == (list(range(35, RECORDS + 1)), [])
+        assert read_all(host) == (list(range(35, NEWEST_RECORDS + 1)), [])
 
 
 @with_any_replicas
 def test_a_bad_sector_needs_no_consent(brokers: int) -> None:
-    with closing(fill(Host(7, brokers, internal_partitions=1))) as host:
+    with closing(fill_newest_segment(Host(7, brokers, internal_partitions=1))) as host:
         add_bad_sector(host)
         assert "repair" in problems(host)
         delete_before(host, 20)
@@ -72,7 +78,7 @@ def test_deletions_before_the_damage_do_not_repeat_the_costly_check(monkeypatch:
     with closing(Cutting(7, 1)) as host:
         host.loop.run_for(5.0)
         host.cluster.store.is_away = True
-        fill(host)
+        fill_newest_segment(host)
         host.loop.call_later(0.1, setattr, host.cluster.store, "is_away", False)
         restart_with_damage(host, 10, 30)
         host.loop.run_for(120.0)
@@ -87,7 +93,7 @@ def test_deletions_before_the_damage_do_not_repeat_the_costly_check(monkeypatch:
 
 
 def test_a_replica_that_was_down_during_the_deletion_returns() -> None:
-    with closing(fill(Host(7, 3, internal_partitions=1))) as host:
+    with closing(fill_newest_segment(Host(7, 3, internal_partitions=1))) as host:
         add_bad_sector(host)
         down = next(each for each in host.cluster.brokers if each != host.leader_id)
         host.cluster.kill_broker(down)
@@ -101,7 +107,7 @@ def test_a_replica_that_was_down_during_the_deletion_returns() -> None:
 
 @with_any_replicas
 def test_the_part_of_a_range_that_is_not_deleted_still_needs_a_consent(brokers: int) -> None:
-    with closing(fill(Host(7, brokers, internal_partitions=1))) as host:
+    with closing(fill_newest_segment(Host(7, brokers, internal_partitions=1))) as host:
         restart_with_damage(host, 10, 30)
         delete_before(host, 15)
         host.loop.run_for(90.0)
@@ -117,7 +123,7 @@ def test_the_part_of_a_range_that_is_not_deleted_still_needs_a_consent(brokers: 
 @with_any_replicas
 @pytest.mark.parametrize("offset", [15, 35])
 def test_an_acknowledged_report_does_not_return(brokers: int, offset: int) -> None:
-    with closing(fill(Host(7, brokers, internal_partitions=1))) as host:
+    with closing(fill_newest_segment(Host(7, brokers, internal_partitions=1))) as host:
         restart_with_damage(host, 10, 30)
         assert accept(host)
         acknowledge_all(host)

@@ -8,7 +8,7 @@ from raftlog.broker.hosting.disk_forecast import DiskForecast
 from raftlog.client.admin.health import judge
 from raftlog.client.admin.readiness import why_not_ready
 from simulator.environment.sim_cluster import broker_name
-from tests.broker.archiving.archiving_kit import Archived
+from tests.broker.archiving.archive_kit import ArchivedHost
 from tests.broker.host_kit import SEGMENT_BYTES
 from tests.processing.workers.status_kit import World
 
@@ -59,7 +59,7 @@ def test_a_short_outage_of_the_store_does_not_count_as_a_loss_of_space():
 @pytest.mark.slow
 def test_archived_records_do_not_count_as_free_while_the_store_is_unreachable():
     """A broker deletes its copy of archived records only after the store has confirmed that it has them."""
-    host = Archived(1, brokers=1, local_retention_bytes=1000 * SEGMENT_BYTES)
+    host = ArchivedHost(1, brokers=1, local_retention_bytes=1000 * SEGMENT_BYTES)
     host.produce(100)
     broker, disk = host.cluster.brokers[0], host.cluster.disks[0]
     host.wait(lambda: broker.archived_bytes() > 5 * SEGMENT_BYTES)

@@ -15,11 +15,19 @@ from simulator.faults.half_working import empty_caches
 from simulator.faults.reassignments import Reassignments
 from tests.broker.archiving.archive_kit import Site
 from tests.broker.host_kit import TOPIC, Host
-from tests.broker.hosting.lost_everywhere_kit import accept, enable_setting, spoil
-from tests.broker.hosting.only_replica_kit import read_all
-from tests.broker.hosting.replica_repair_kit import RECORDS, filled, forget_indexes, restart
-from tests.broker.hosting.unreadable_disks_kit import problems, scrub
-from tests.broker.partitions.volume_repair_kit import compacted, damage
+from tests.broker.hosting.hosting_kit import (
+    RECORDS,
+    accept,
+    enable_setting,
+    filled,
+    forget_indexes,
+    problems,
+    read_all,
+    restart,
+    scrub,
+    spoil,
+)
+from tests.broker.partitions.partition_kit import compacted, damage
 
 
 @pytest.fixture

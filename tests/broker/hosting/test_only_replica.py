@@ -18,15 +18,16 @@ from raftlog.storage.journal.format import (
 from raftlog.storage.journal.scan import scan_journal
 from raftlog.storage.segments.segment import SEGMENT_HEADER_BYTES
 from simulator.environment.disk import CrashMode
-from tests.broker.bootstrap.forced_recovery_kit import recover
+from tests.broker.bootstrap.bootstrap_kit import recover
 from tests.broker.host_kit import Host
-from tests.broker.hosting.only_replica_kit import check, read_all
-from tests.broker.hosting.replica_repair_kit import (
+from tests.broker.hosting.hosting_kit import (
+    check,
     damage,
     evict,
     filled,
     forget_indexes,
     paths_of,
+    read_all,
     restart,
 )
 

@@ -22,13 +22,21 @@ from simulator.environment.sim_cluster import broker_name
 from simulator.faults.half_working import end_read_errors
 from tests.broker.archiving.archive_kit import Site
 from tests.broker.host_kit import TOPIC, Host
-from tests.broker.hosting.lost_everywhere_kit import accept, enable_setting, spoil
-from tests.broker.hosting.only_replica_kit import read_all
-from tests.broker.hosting.passing_read_errors_kit import acknowledge_all, fail_reads, flush, meet_fault
-from tests.broker.hosting.replica_repair_kit import restart
-from tests.broker.hosting.unreadable_disks_kit import problems, scrub
-from tests.broker.partitions.volume_repair_kit import compacted
-from tests.broker.replication.reconfiguration_kit import Moving
+from tests.broker.hosting.hosting_kit import (
+    accept,
+    acknowledge_all,
+    enable_setting,
+    fail_reads,
+    flush,
+    meet_fault,
+    problems,
+    read_all,
+    restart,
+    scrub,
+    spoil,
+)
+from tests.broker.partitions.partition_kit import compacted
+from tests.broker.replication.replication_kit import Moving
 
 RECORDS = 40
 LASTING_S = 40

@@ -17,7 +17,7 @@ from raftlog.storage.config import ReplicaSpec
 from raftlog.storage.snapshot_file import snapshot_path
 from simulator.environment.sim_cluster import broker_name
 from tests.broker.host_kit import Host
-from tests.broker.hosting.replica_repair_kit import (
+from tests.broker.hosting.hosting_kit import (
     RECORDS,
     check_all,
     damage,
@@ -27,7 +27,7 @@ from tests.broker.hosting.replica_repair_kit import (
     paths_of,
     restart,
 )
-from tests.broker.replication.disk_health_kit import status
+from tests.broker.replication.replication_kit import status
 
 
 def is_repaired(host: Host, broker_ids: Iterable[int]) -> Callable[[], bool]:

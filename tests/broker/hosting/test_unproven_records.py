@@ -11,19 +11,26 @@ from raftlog.client.admin.readiness import why_not_ready
 from raftlog.client.admin.topics import Admin
 from raftlog.record.consents import LASTING_S
 from raftlog.storage.repair.missing_records import _WatchedFile
-from tests.broker.archiving.cut_maker_kit import Cutting
+from tests.broker.archiving.archive_kit import Cutting
 from tests.broker.host_kit import TOPIC, Host
-from tests.broker.hosting.lost_everywhere_kit import accept, enable_setting
-from tests.broker.hosting.only_replica_kit import read_all
-from tests.broker.hosting.replica_repair_kit import restart
-from tests.broker.hosting.unproven_records_kit import RECORDS, count_copies, fill, restart_with_damage
-from tests.broker.hosting.unreadable_disks_kit import problems, scrub
+from tests.broker.hosting.hosting_kit import (
+    NEWEST_RECORDS,
+    accept,
+    count_copies,
+    enable_setting,
+    fill_newest_segment,
+    problems,
+    read_all,
+    restart,
+    restart_with_damage,
+    scrub,
+)
 
 
 @pytest.mark.quick_cases("1")
 @pytest.mark.parametrize("brokers", [1, 3])
 def test_health_says_at_once_that_unproven_records_may_be_intact(brokers: int) -> None:
-    with closing(fill(Host(7, brokers, internal_partitions=1))) as host:
+    with closing(fill_newest_segment(Host(7, brokers, internal_partitions=1))) as host:
         restart_with_damage(host, 10, 30)
         for _ in range(2):
             host.loop.run_for(5.0)
@@ -34,7 +41,7 @@ def test_health_says_at_once_that_unproven_records_may_be_intact(brokers: int) -
 
 
 def test_unproven_records_are_deleted_only_with_consent() -> None:
-    with closing(fill(Host(7, internal_partitions=1))) as host:
+    with closing(fill_newest_segment(Host(7, internal_partitions=1))) as host:
         restart_with_damage(host, 10, 30)
         host.produce(2)
         remaining = [*range(10), *range(32, host.count)]
@@ -53,7 +60,7 @@ def test_unproven_records_are_deleted_only_with_consent() -> None:
 
 @pytest.mark.slow
 def test_unproven_records_do_not_prevent_a_rolling_restart() -> None:
-    with closing(fill(Host(7, internal_partitions=1))) as host:
+    with closing(fill_newest_segment(Host(7, internal_partitions=1))) as host:
         restart_with_damage(host, 10, 30)
         for broker_id in range(3):
             restart(host, broker_id)
@@ -67,11 +74,11 @@ def test_unproven_records_do_not_prevent_a_rolling_restart() -> None:
 
 @pytest.mark.slow
 def test_the_setting_lets_consumers_skip_unproven_records_but_deletes_nothing() -> None:
-    with closing(fill(Host(7, internal_partitions=1))) as host:
+    with closing(fill_newest_segment(Host(7, internal_partitions=1))) as host:
         restart_with_damage(host, 10, 30)
         host.loop.run_for(LASTING_S + 90.0)
         enable_setting(host)
-        assert read_all(host) == ([*range(10), *range(32, RECORDS)], [])
+        assert read_all(host) == ([*range(10), *range(32, NEWEST_RECORDS)], [])
         host.loop.run_for(90.0)
         assert count_copies(host, 20) == 3
         assert [each.cause for each in accept(host)] == ["unproven"]
@@ -83,7 +90,7 @@ def test_archiving_waits_for_the_consent(brokers: int) -> None:
     with closing(Cutting(7, brokers)) as host:
         host.loop.run_for(5.0)
         host.cluster.store.is_away = True
-        fill(host)
+        fill_newest_segment(host)
         host.loop.call_later(0.1, setattr, host.cluster.store, "is_away", False)
         restart_with_damage(host, 10, 30)
         host.loop.run_for(120.0)
@@ -99,20 +106,20 @@ def test_archiving_waits_for_the_consent(brokers: int) -> None:
 @pytest.mark.quick_cases("1")
 @pytest.mark.parametrize("brokers", [1, 3])
 def test_after_a_scrub_only_the_damaged_records_are_lost(brokers: int) -> None:
-    with closing(fill(Host(7, brokers, internal_partitions=1))) as host:
+    with closing(fill_newest_segment(Host(7, brokers, internal_partitions=1))) as host:
         scrub(host)
         restart_with_damage(host, 10, 30)
         assert read_all(host)[1] == [(10, 12), (30, 32)]
 
 
 def test_a_corrupt_checksum_does_not_cost_the_next_record() -> None:
-    with closing(fill(Host(7, 1, internal_partitions=1))) as host:
+    with closing(fill_newest_segment(Host(7, 1, internal_partitions=1))) as host:
         log, disk = host.leader.log, host.cluster.disks[0]
         (entry,) = host.cluster.run(log.entries(20, 21, 1))
         path = log.segments[-1].path
         disk.flip(path, disk.content(path).index(entry.crc.to_bytes(4, "big")))
         restart_with_damage(host)
-        assert len(read_all(host)[0]) == RECORDS - 1
+        assert len(read_all(host)[0]) == NEWEST_RECORDS - 1
 
 
 @pytest.mark.slow
@@ -120,6 +127,6 @@ def test_a_corrupt_checksum_does_not_cost_the_next_record() -> None:
 def test_the_repair_does_not_read_each_unproven_record_separately(monkeypatch, owner, name) -> None:
     calls, original = [], getattr(owner, name)
     monkeypatch.setattr(owner, name, lambda *arguments: calls.append(name) or original(*arguments))
-    with closing(fill(Host(7, internal_partitions=1), 400, 10)) as host:
+    with closing(fill_newest_segment(Host(7, internal_partitions=1), 400, 10)) as host:
         restart_with_damage(host, 10, 390)
         assert 0 < len(calls) < 380

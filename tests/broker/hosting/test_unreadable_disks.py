@@ -13,9 +13,8 @@ from raftlog.storage.verify import verify
 from simulator.environment.sim_cluster import broker_name
 from simulator.faults.half_working import empty_caches
 from tests.broker.host_kit import Host
-from tests.broker.hosting.replica_repair_kit import RECORDS, check_all, filled, paths_of, restart
-from tests.broker.hosting.unreadable_disks_kit import problems, scrub
-from tests.broker.partitions.volume_repair_kit import compacted
+from tests.broker.hosting.hosting_kit import RECORDS, check_all, filled, paths_of, problems, restart, scrub
+from tests.broker.partitions.partition_kit import compacted
 
 
 @pytest.fixture

@@ -12,7 +12,7 @@ from raftlog.storage.segments.segment import Segment
 from raftlog.storage.volumes.volume_file import volume_path
 from simulator.environment.sim_cluster import broker_name
 from tests.broker.host_kit import TOPIC
-from tests.broker.partitions.compaction_kit import Compacted
+from tests.broker.partitions.partition_kit import Compacted
 
 
 @pytest.mark.slow

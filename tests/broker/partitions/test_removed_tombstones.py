@@ -6,7 +6,7 @@ import pytest
 
 from raftlog.broker.partitions.removed_tombstones import removed_tombstones
 from tests.broker.archiving.archive_kit import Site
-from tests.broker.partitions.compaction_kit import Compacted
+from tests.broker.partitions.partition_kit import Compacted
 
 SETTINGS = {"delete_retention_ms": 1000, "min_cleanable_dirty_ratio": 0.0}
 

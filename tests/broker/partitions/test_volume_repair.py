@@ -9,8 +9,7 @@ import pytest
 from raftlog.broker.partitions.volume_transfer import VolumeTransfer
 from raftlog.storage.volumes.check import check_volume
 from raftlog.storage.volumes.replica_volumes import ReplicaVolumes
-from tests.broker.partitions.compaction_kit import Compacted
-from tests.broker.partitions.volume_repair_kit import compacted, damage, first_volume
+from tests.broker.partitions.partition_kit import Compacted, compacted, damage, first_volume
 
 
 def are_whole(host: Compacted) -> bool:

@@ -11,7 +11,7 @@ from raftlog.record.frame import FrameKind
 from raftlog.storage.manifest import load_manifest, store_manifest
 from simulator.environment.sim_cluster import broker_name
 from tests.broker.host_kit import TOPIC, Host, prevent_repairs
-from tests.broker.replication.disk_health_kit import status
+from tests.broker.replication.replication_kit import status
 
 
 def stall(host: Host, broker_id: int, seconds: float) -> None:

@@ -12,7 +12,7 @@ from raftlog.record.codec import BatchBuilder, encode_batch
 from raftlog.record.find_time import find_time
 from raftlog.state.partition import SetLogStart
 from tests.broker.broker_kit import World, batch
-from tests.record.foreign_compression_kit import foreign
+from tests.record.record_kit import foreign
 
 TIMES = [1_000, 1_005, 1_002, 1_010, 1_010, 3_000_000]
 

@@ -29,7 +29,7 @@ from raftlog.console.server import Console
 from raftlog.testing import LocalCluster
 from raftlog.util.visible import visible
 from tests.console.browser.pages import Pages
-from tests.telemetry.addresses_and_commands_kit import split_by_bash
+from tests.telemetry.telemetry_kit import split_by_bash
 
 ASK_STATUS = """
 const told = arguments[0];

@@ -1,4 +1,6 @@
-"""Helpers that test_delta.py shares with other tests."""
+"""Helpers for a Delta table on disk. They are not in ``table_kit``, because one environment of
+``make lowest`` lacks deltalake.
+"""
 
 from __future__ import annotations
 

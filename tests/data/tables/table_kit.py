@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import json
+from typing import Any
+
 import pyarrow as pa
 
+import raftlog
 from raftlog.data.tables.attempts import Attempts
 from raftlog.data.tables.changes import Changes
 from raftlog.data.tables.positions import Place, Step
@@ -36,3 +40,11 @@ def step(start: int | None, end: int, group: str = "lake", topic_id: str = TOPIC
     """Return a Step that advances the topic's only partition from ``start`` to ``end``."""
     place = Place(topic_id, 0)
     return Step(group, {topic_id: "orders"}, {} if start is None else {place: start}, {place: end})
+
+
+def send(log: raftlog.Log, topic: str, *records: tuple[Any, Any]) -> None:
+    """Send (key, value) pairs as JSON. A value of None is sent as a tombstone."""
+    log.create_topic(topic, partitions=2, exist_ok=True)
+    with log.producer() as producer:
+        for key, value in records:
+            producer.send(topic, value and json.dumps(value).encode(), key=json.dumps(key).encode())

@@ -17,7 +17,7 @@ import raftlog
 from raftlog.errors import StaleOffsets
 from tests.archive import s3_servers
 from tests.data.tables.iceberg_kit import expire
-from tests.data.tables.kinds_of_tables_kit import send
+from tests.data.tables.table_kit import send
 
 pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.usefixtures("ray_data")]
 

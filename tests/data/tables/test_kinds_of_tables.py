@@ -20,8 +20,8 @@ from pyiceberg.catalog import load_catalog
 import raftlog
 from raftlog.errors import InvalidRecord
 from tests.archive import s3_servers
-from tests.data.tables.kinds_of_tables_kit import send
 from tests.data.tables.lake_kit import Lake
+from tests.data.tables.table_kit import send
 
 pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.usefixtures("ray_data")]
 

@@ -14,8 +14,7 @@ from raftlog.storage.journal.scan import scan_journal
 from raftlog.storage.manifest import load_manifest
 from raftlog.storage.store import BrokerStore
 from simulator.environment.disk import CrashMode, SimDisk
-from tests.storage.flush_interval_kit import CALM
-from tests.storage.storage_kit import DISK_ID, Writer, append, grow, run, spec, submit
+from tests.storage.storage_kit import CALM, DISK_ID, Writer, append, grow, run, spec, submit
 
 
 async def synced(random: Random | None = None) -> tuple[SimDisk, str, int, int]:

@@ -1,7 +1,8 @@
-"""Helpers that test_dead_letters.py shares with other tests."""
+"""Helpers that write and retry a queue's dead letters, and that restart and upgrade its cluster."""
 
 from __future__ import annotations
 
+from raftlog.state.metadata import FEATURE_LEVEL_MAX
 from tests.queues.queue_world import TOPIC
 
 DEAD = f"{TOPIC}.dead"
@@ -25,3 +26,18 @@ def dead(world, **options):
 
 def retry(world, letters="all"):
     return world.use(lambda log: log.retry_dead_letters(TOPIC, letters))
+
+
+def restart(world):
+    for broker_id in range(3):
+        world.cluster.stop_broker(broker_id)
+        world.restart_all()
+        world.run(world.broker(broker_id).ready(), f"broker-{broker_id}")
+
+
+def upgrade(world, monkeypatch):
+    monkeypatch.undo()
+    restart(world)
+    world.until(lambda: {each.level for each in world.image.brokers.values()} == {FEATURE_LEVEL_MAX})
+    world.use(lambda log: log.upgrade())
+    world.until(lambda: all(each.feature_level >= 8 for each in world.cluster.brokers.values()))

@@ -1,4 +1,4 @@
-"""Helpers that test_addresses_and_commands.py shares with other tests."""
+"""A helper that shows how a shell splits a suggested command."""
 
 from __future__ import annotations
 

@@ -1,14 +1,25 @@
-"""Helpers that test_foreign_compression.py shares with other tests."""
+"""Helpers that build batches as other clients would, including invalid ones."""
 
 from __future__ import annotations
 
 import gzip
+import struct
 
 import cramjam
 from aiokafka.codec import gzip_encode, snappy_encode
+from crc32c import crc32c
 
 from raftlog.record.batch import BATCH_HEADER_BYTES, Compression, UnsealedBatch
 from raftlog.record.codec import encode_batch
+
+
+def batch_of(records: bytes, count: int, *, attributes: int = 0, last_delta: int | None = None) -> bytes:
+    """Wrap arbitrary bytes in a batch with a valid CRC, as a malicious producer could."""
+    last = count - 1 if last_delta is None else last_delta
+    after = struct.pack(">hiqqqhii", attributes, last, 0, 0, -1, -1, -1, count)
+    crc = crc32c(records, crc32c(after))
+    return struct.pack(">qiibI", 0, 49 + len(records), -1, 2, crc) + after + records
+
 
 VALUES = [b"value %d" % number * 20 for number in range(3_000)]
 """The values are large enough to need several blocks in xerial's snappy framing."""

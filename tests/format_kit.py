@@ -1,4 +1,4 @@
-"""Helpers that test_layouts_doc.py shares with other tests."""
+"""Lists the stored structures and their fields, which tests compare with the documentation."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Helpers that test_forced_recovery.py shares with other tests."""
+"""A helper that forces the recovery of a simulated cluster."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Helpers that test_checker.py shares with other tests."""
+"""Histories with one fault each, which the simulator's checker must find."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Helpers that test_compaction.py shares with other tests."""
+"""A simulated cluster with a compacted topic, and helpers that damage its volumes."""
 
 from __future__ import annotations
 
@@ -8,8 +8,9 @@ from raftlog.client.consumer.core import ConsumerCore
 from raftlog.client.producer.core import ProducerCore
 from raftlog.config import DAY_MS, ConsumerConfig, ProducerConfig
 from raftlog.record.types import Record
+from raftlog.storage.volumes.volume_file import volume_path
 from tests.broker.host_kit import TOPIC
-from tests.broker.replication.reconfiguration_kit import Moving
+from tests.broker.replication.replication_kit import Moving
 
 VALUE_BYTES = 4000
 
@@ -76,3 +77,23 @@ class Compacted(Moving):
             return False
         logs = [self.replica(broker_id).log for broker_id in self.holders]
         return all(log.volumes.listed == logs[0].volumes.listed and log.start_offset >= end for log in logs)
+
+
+def compacted(seed: int) -> Compacted:
+    """Create a cluster whose replicas all serve the same compacted volumes."""
+    host = Compacted(seed)
+    host.put(30)
+    host.wait(lambda: host.are_compacted(200))
+    return host
+
+
+def first_volume(host: Compacted, broker_id: int) -> str:
+    """Return the path of the first volume of the broker's replica."""
+    log = host.replica(broker_id).log
+    return volume_path(log.spec.replica_id, log.volumes.listed[0])
+
+
+def damage(host: Compacted, broker_id: int, place: float) -> None:
+    """Flip a bit in the first volume. ``place`` is a fraction of the file's size."""
+    disk, path = host.cluster.disks[broker_id], first_volume(host, broker_id)
+    disk.flip(path, int(len(disk.content(path)) * place))

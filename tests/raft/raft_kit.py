@@ -1,4 +1,4 @@
-"""Helpers that test_amnesia.py shares with other tests."""
+"""A helper that builds a Raft group in which only two voters have a committed entry."""
 
 from __future__ import annotations
 

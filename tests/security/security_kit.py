@@ -1,4 +1,4 @@
-"""Helpers that test_all_requests.py shares with other tests."""
+"""An example of every native request, with the permissions that it needs."""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""Helpers that test_state_upgrade.py shares with other tests."""
+"""A helper for the tests that upgrade a processor's state."""
+
+from __future__ import annotations
 
 from raftlog.errors import ConfigError
 from raftlog.state.metadata import FEATURE_LEVEL_MAX

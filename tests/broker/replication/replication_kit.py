@@ -1,4 +1,4 @@
-"""Helpers that test_reconfiguration.py shares with other tests."""
+"""Helpers that move the replicas of a simulated cluster, write to them, and report their status."""
 
 from __future__ import annotations
 
@@ -7,9 +7,12 @@ from typing import Any
 from raftlog.broker.partitions.partition_replica import PartitionReplica
 from raftlog.client.producer.core import ProducerCore
 from raftlog.config import ProducerConfig
+from raftlog.net.connection import RpcConnection
+from raftlog.net.handshake import LocalIdentity
+from raftlog.net.rpc import BrokerStatusRequest, ReplicaRow
 from raftlog.state.image import Partition
 from raftlog.state.metadata_commands import AlterPartition, Command, TakeControl
-from simulator.environment.sim_cluster import broker_name
+from simulator.environment.sim_cluster import PORT, broker_name
 from tests.broker.host_kit import TOPIC, Host
 
 
@@ -114,3 +117,21 @@ def check_records(host: Host, count: int) -> None:
     records = host.consume()
     assert [record.offset for record in records] == list(range(count))
     assert [record.value.split(b":")[0] for record in records] == [b"%d" % number for number in range(count)]
+
+
+def status(host: Host, broker_id: int) -> list[ReplicaRow]:
+    """Return the topic's replicas from the broker's response to BrokerStatus."""
+
+    async def ask() -> list[ReplicaRow]:
+        client = host.client("operator")
+        host_name, port = broker_name(broker_id), PORT
+        local = LocalIdentity(host.cluster.plan.cluster_id, "client", client_id="operator")
+        connection = await RpcConnection.open(
+            client.runtime, host_name, port, local, host.cluster.plan.secret, purpose="control", timeout=5.0
+        )
+        answer, _ = await connection.call(BrokerStatusRequest([TOPIC]), timeout=5.0)
+        connection.close()
+        await client.close()
+        return list(answer.replicas)
+
+    return host.cluster.run(ask(), node="operator")

@@ -1,4 +1,4 @@
-"""Helpers that test_reconcile.py shares with other tests."""
+"""Helpers that build the metadata and the observations from which the controller decides."""
 
 from __future__ import annotations
 
@@ -6,13 +6,7 @@ from collections.abc import Collection
 
 from msgspec.structs import replace
 
-from raftlog.controller.reconcile import (
-    Action,
-    AssignReplicas,
-    Node,
-    ObservedCluster,
-    Policy,
-)
+from raftlog.controller.reconcile import Action, AssignReplicas, Node, ObservedCluster, Policy
 from raftlog.net.rpc_cluster import LedPartitionRow
 from raftlog.state.image import Broker, Partition, Topic
 from raftlog.state.metadata import MetadataState
