@@ -14,6 +14,7 @@ Results = dict[str, Any]
 Figures = dict[str, Any]
 
 PAGE_WIDTH: Final = 140
+HEADLINE_PARTS: Final = ("latency", "kafka", "pipeline", "peers", "failover")
 LATENCY_ROWS: Final = {
     "raftlog": "raftlog",
     "raftlog-kafka": "raftlog, Kafka client",
@@ -72,8 +73,8 @@ def ratio(ours: Sequence[float], theirs: Sequence[float]) -> float:
 def ratio_with_range(ours: Sequence[float], theirs: Sequence[float]) -> str:
     """Format the ratio of two medians, and the lowest and highest ratio within one round."""
     text = f"{ratio(ours, theirs):.2f}"
-    if len(ours) != len(theirs) or len(ours) == 1:
-        return text
+    if len(ours) == 1:
+        return f"{text} (one run)"
     rounds = [one / other for one, other in zip(ours, theirs, strict=True)]
     return f"{text} ({min(rounds):.2f}-{max(rounds):.2f})"
 
@@ -89,10 +90,15 @@ def paragraph(text: str) -> str:
     return textwrap.fill(text, PAGE_WIDTH, break_on_hyphens=False)
 
 
+def processor(conditions: Figures) -> str:
+    """Describe the cores on which a part was measured."""
+    name = re.sub(r"\((R|TM)\)| Processor| @", "", conditions["processor"])
+    return f"{conditions['cores']} cores of {name}"
+
+
 def machine(conditions: Figures) -> str:
-    """Describe the machine on which a part was measured."""
-    processor = re.sub(r"\((R|TM)\)| Processor| @", "", conditions["processor"])
-    return f"{conditions['cores']} cores of {processor}, syncs of {number(conditions['sync_ms'], 2)} ms"
+    """Describe the cores and the disk on which a part was measured."""
+    return f"{processor(conditions)}, syncs of {number(conditions['sync_ms'], 2)} ms"
 
 
 def section(part: str, content: Callable[[Figures], str]) -> Block:
@@ -114,38 +120,37 @@ def section(part: str, content: Callable[[Figures], str]) -> Block:
 
 
 def headline(results: Results) -> str:
-    """Return a table of the main figures, each with its machine."""
-    value_bytes = number(results["throughput"]["figures"]["value_bytes"], 1)
-    kafka_version = results["kafka"]["conditions"]["versions"]["Kafka"]
-    titles = {
-        "throughput": f"one Python process sends, or reads, JSON of {value_bytes} bytes",
-        "latency": "one record is replicated, synced and acknowledged",
-        "failover": "writes resume after the leader is killed, or falls silent",
-        "kafka": f"throughput beside Kafka {kafka_version} with the same client, if both sync, or neither",
-        "pipeline": "the pipeline above, for each core, counting one broker's time; one worker uses one core",
-    }
-    figures = {part: main_figure(part, results[part]["figures"]) for part in titles}
-    figures["pipeline"] += f", {lead_over_peers(results['peers']['figures'])}"
-    rows = [[title, figures[part], machine(results[part]["conditions"])] for part, title in titles.items()]
-    return table(["medians", "raftlog", "machine"], rows)
-
-
-def main_figure(part: str, figures: Figures) -> str:
-    """Return the figure of a part that the README shows."""
-    match part:
-        case "throughput":
-            rates = figures["rates"]["tcp"]
-            return f"{mid(rates['send'], 2)} or {mid(rates['poll'], 2)} records/s"
-        case "latency":
-            return f"{mid(figures['latency']['raftlog']['ack_p50_ms'], 2)} ms"
-        case "failover":
-            faults = figures["faults"]
-            return f"{mid(faults['killed']['stall_ms'], 2)} or {mid(faults['silent']['stall_ms'], 2)} ms"
-        case "kafka":
-            return f"{kafka_ratios(figures, 'synced')}, or {kafka_ratios(figures, 'unsynced')} times"
-        case _:
-            ours, theirs = (with_costs(figures["backlog"][name]) for name in ("raftlog", "flink"))
-            return f"{ratio_with_range(ours['per_core_s'], theirs['per_core_s'])} times Apache Flink"
+    """Return the README's figures, each beside one other system's, and the machine that measured them."""
+    latency, loads = results["latency"]["figures"]["latency"], results["kafka"]["figures"]["loads"]
+    acks = [latency[name]["ack_p50_ms"] for name in ("raftlog", "kafka-synced")]
+    writes, reads = (
+        [loads[load][name]["mb_per_s"] for name in ("raftlog-synced", "kafka-synced")]
+        for load in ("send-100", "consume")
+    )
+    backlog = results["pipeline"]["figures"]["backlog"]
+    beside_flink = [with_costs(backlog[name])["per_core_s"] for name in ("raftlog", "flink")]
+    library, *beside_library = closest_library(results["peers"]["figures"])
+    comparisons = [
+        ("one record is replicated, synced and acknowledged", "Kafka", acks, "ms"),
+        ("a Kafka client writes records of 100 bytes, synced", "Kafka", writes, "MB/s"),
+        ("a Kafka client reads them", "Kafka", reads, "MB/s"),
+        ("the window above, for each core", "Apache Flink", beside_flink, "records/s"),
+        ("the same on one partition", library, beside_library, "records/s"),
+    ]
+    rows = [
+        [title, f"{mid(ours, 2)} {unit}", f"{other}: {mid(theirs, 2)} {unit}"]
+        for title, other, (ours, theirs), unit in comparisons
+    ]
+    faults = results["failover"]["figures"]["faults"]
+    killed, silent = (mid(faults[name]["stall_ms"], 2) for name in ("killed", "silent"))
+    machines = " or ".join(sorted({processor(results[part]["conditions"]) for part in HEADLINE_PARTS}))
+    return "\n\n".join(
+        [
+            paragraph(f"These are medians, with all clients and servers on one machine: {machines}."),
+            table(["", "raftlog", "in the same run"], rows),
+            paragraph(f"Writes resume {killed} ms after a leader is killed, and {silent} ms after it hangs."),
+        ]
+    )
 
 
 def with_costs(rounds: Figures) -> Figures:
@@ -155,26 +160,16 @@ def with_costs(rounds: Figures) -> Figures:
     return {**rounds, "worker_us": own, "per_core_s": per_core}
 
 
-def lead_over_peers(figures: Figures) -> str:
-    """Compare raftlog's rate for each core with that of the Python library that comes closest to it."""
-    ratios = []
+def closest_library(figures: Figures) -> tuple[str, list[float], list[float]]:
+    """Return the Python library that comes closest to raftlog, and raftlog's and its rates for each core."""
+    pairs = []
     for backlog in figures["backlogs"]:
         rates = {name: with_costs(each)["per_core_s"] for name, each in backlog["rounds"].items()}
         ours = rates.pop("raftlog")
-        ratios += [(ratio(ours, theirs), name) for name, theirs in rates.items()]
-    lowest, name = min(ratios)
-    library = "Quix Streams" if name == "quix" else "Bytewax"
-    return f"{lowest:.1f} times {library}, the fastest Python library measured"
-
-
-def kafka_ratios(figures: Figures, durability: str) -> str:
-    """Return the range of raftlog's throughput divided by Kafka's, over all loads."""
-    loads = [figures["loads"][name] for name in LOAD_ROWS]
-    ratios = [
-        ratio(load[f"raftlog-{durability}"]["mb_per_s"], load[f"kafka-{durability}"]["mb_per_s"])
-        for load in loads
-    ]
-    return f"{min(ratios):.1f} to {max(ratios):.1f}"
+        pairs += [
+            ("Quix Streams" if name == "quix" else "Bytewax", ours, each) for name, each in rates.items()
+        ]
+    return min(pairs, key=lambda pair: ratio(*pair[1:]))
 
 
 # -- the manual
@@ -478,11 +473,11 @@ def peers(figures: Figures) -> str:
     tables = []
     for backlog in figures["backlogs"]:
         heading = f"{figures['records']:,} clicks, about {backlog['clicks_per_window']} in each window"
-        rows = [
-            [title, *(mid(with_costs(backlog["rounds"][name])[key]) for key in columns)]
-            for name, title in titles.items()
-        ]
-        tables.append(table([heading, *columns.values()], rows))
+        rounds = {name: with_costs(each) for name, each in backlog["rounds"].items()}
+        rows = [[title, *(mid(rounds[name][key]) for key in columns), ""] for name, title in titles.items()]
+        for row, name in zip(rows[1:], list(titles)[1:], strict=True):
+            row[-1] = ratio_with_range(rounds["raftlog"]["per_core_s"], rounds[name]["per_core_s"])
+        tables.append(table([heading, *columns.values(), "raftlog's lead for each core"], rows))
     return "\n\n".join(tables)
 
 
@@ -579,7 +574,7 @@ def queues(figures: Figures) -> str:
 
     def rows(digits: int, *keys: str) -> list[list[str]]:
         return [
-            [title, *(number(figures["queues"][name][key], digits) for key in keys)]
+            [title, *(mid(figures["queues"][name][key], digits) for key in keys)]
             for name, title in titles.items()
         ]
 
@@ -592,7 +587,7 @@ def queues(figures: Figures) -> str:
         ["from `put` until the task starts, lower is better", "median ms", "p99 ms"],
         rows(2, "start_p50_ms", "start_p99_ms"),
     )
-    ours, theirs = (number(figures["queues"][name]["put_per_s"]) for name in ("raftlog", "nats, synced"))
+    ours, theirs = (mid(figures["queues"][name]["put_per_s"]) for name in ("raftlog", "nats, synced"))
     bulk = paragraph(
         f"A caller that has many tasks need not wait for each. raftlog's `put_many` enqueues {ours} tasks a "
         f"second, and NATS {theirs} with up to 1,000 in flight."
@@ -639,7 +634,10 @@ def tables(figures: Figures) -> str:
 def scrubbing(figures: Figures) -> str:
     """Show what scrubbing adds to the latency of writes."""
     p99 = figures["p99_ms"]
-    rows = [[name, number(each), f"{each / p99['off']:.2f}"] for name, each in p99.items()]
+    rows = [
+        [name, mid(each), "" if name == "off" else ratio_with_range(each, p99["off"])]
+        for name, each in p99.items()
+    ]
     return table(["scrubbing", "p99 of a write, ms", "ratio"], rows)
 
 
@@ -729,7 +727,7 @@ def partitions(figures: Figures) -> str:
 
 
 BLOCKS: Final = {
-    "headline": Block(("latency", "throughput", "failover", "kafka", "pipeline", "peers"), headline),
+    "headline": Block(HEADLINE_PARTS, headline),
     "request-sizing": Block(("producers",), request_sizing),
     "latency": section("latency", latency),
     "throughput": section("throughput", throughput),

@@ -173,7 +173,7 @@ def measure(log: raftlog.Log, count: int, rounds: int) -> dict[str, Any]:
 def main() -> None:
     """Measure and report."""
     parser = arguments(__doc__)
-    parser.add_argument("--rounds", type=int, default=7)
+    parser.add_argument("--rounds", type=int, default=11)
     parser.add_argument("--records", type=int, default=40_000, help="in each round")
     options = parser.parse_args()
     with (

@@ -2,6 +2,7 @@
 
 Each copier is one process. In every round, it is suspended while Kafka receives a backlog, and is then timed
 until it has copied that backlog. The first rounds are not counted, so that the JVM can compile its code.
+In the counted rounds, the copiers take turns.
 """
 
 from __future__ import annotations
@@ -12,13 +13,16 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections import defaultdict
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from _ray import new_topic, own_cluster, wait_until
 from _records import orders
 from _report import arguments, show, spread, write
+from _rounds import Metrics, alternate
 from confluent_kafka import Producer
 from confluent_kafka.admin import AdminClient, NewTopic
 from contenders.base import cpu_seconds, free_ports
@@ -93,26 +97,35 @@ class Backlog:
             raise RuntimeError(f"{self._topic} has {count} records, expected {self._written}")
 
 
-def measure(
-    process: subprocess.Popen[bytes], backlog: Backlog, records: int, rounds: int
-) -> dict[str, list[float]]:
-    """Return the figures of each round."""
-    figures = defaultdict(list)
-    backlog.add(1000)
+def measure(process: subprocess.Popen[bytes], backlog: Backlog, records: int) -> Metrics:
+    """Let a copier work off one backlog, and return its figures."""
+    time.sleep(0.3)  # The last transaction must commit before the process is suspended.
+    process.send_signal(signal.SIGSTOP)
+    backlog.add(records)
+    began, cpu_s = time.perf_counter(), cpu_seconds([process.pid])
+    process.send_signal(signal.SIGCONT)
     backlog.wait()
-    for _ in range(rounds):
-        time.sleep(0.3)  # The last transaction must commit before the process is suspended.
-        process.send_signal(signal.SIGSTOP)
-        backlog.add(records)
-        began, cpu_s = time.perf_counter(), cpu_seconds([process.pid])
-        process.send_signal(signal.SIGCONT)
-        backlog.wait()
-        figures["per_s"].append(records / (time.perf_counter() - began))
-        figures["per_cpu_s"].append(records / (cpu_seconds([process.pid]) - cpu_s))
-        peak_kib = Path(f"/proc/{process.pid}/status").read_text().partition("VmHWM:")[2].split()[0]
-        figures["memory_mb"].append(int(peak_kib) * 1024 / 1e6)
-    backlog.check()
-    return figures
+    per_s, cpu_s = records / (time.perf_counter() - began), cpu_seconds([process.pid]) - cpu_s
+    peak_kib = Path(f"/proc/{process.pid}/status").read_text().partition("VmHWM:")[2].split()[0]
+    return {"per_s": per_s, "per_cpu_s": records / cpu_s, "memory_mb": int(peak_kib) * 1024 / 1e6}
+
+
+@contextmanager
+def copier(
+    command: list[Any], output: Path, backlog: Backlog, records: int, warm_ups: int
+) -> Iterator[Callable[[], Metrics]]:
+    """Start a copier, and yield a function that measures one round. Check the copy at the end."""
+    with running(command, output) as process:
+        try:
+            backlog.add(1000)
+            backlog.wait()
+            rates = [measure(process, backlog, records)["per_cpu_s"] for _ in range(warm_ups)]
+            print(f"{output.stem}, records per processor second while warming up:", *map(round, rates))
+            yield partial(measure, process, backlog, records)
+        except TimeoutError as error:
+            error.add_note(output.read_text()[-2000:])
+            raise
+        backlog.check()
 
 
 def main() -> None:
@@ -122,7 +135,7 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--warm-ups", type=int, default=16, help="uncounted rounds of MirrorMaker")
     options = parser.parse_args()
-    jars, copiers = build("kafka_programs")[0] / "jars", {}
+    jars = build("kafka_programs")[0] / "jars"
     with tempfile.TemporaryDirectory(prefix="raftlog-bench-") as name:
         programs, settings = Programs(folder := Path(name)), kafka_settings(folder)
         file, kafka = programs.write("kafka", settings), settings["advertised.listeners"].partition("://")[2]
@@ -140,19 +153,25 @@ def main() -> None:
                 f"{jars}/*",
                 "org.apache.kafka.connect.mirror.MirrorMaker",
             ]
-            for topic, command, warm_ups in (
-                ("mirror", [sys.executable, "-c", _PROGRAM, handle, kafka, "mirror"], 1),
-                ("mirrormaker", [*java, programs.write("mm2", _MIRROR_MAKER | servers)], options.warm_ups),
-            ):
-                backlog = Backlog(log, kafka, topic)
-                with running(command, folder / f"{topic}.txt") as process:
-                    try:
-                        found = measure(process, backlog, options.records, warm_ups + options.rounds)
-                    except TimeoutError as error:
-                        error.add_note((folder / f"{topic}.txt").read_text()[-2000:])
-                        raise
-                print(f"{topic}, records per processor second:", *map(round, found["per_cpu_s"]))
-                copiers[topic] = {key: values[warm_ups:] for key, values in found.items()}
+            ours = [sys.executable, "-c", _PROGRAM, handle, kafka, "mirror"]
+            theirs = [*java, programs.write("mm2", _MIRROR_MAKER | servers)]
+            with ExitStack() as stack:
+                rounds = {
+                    topic: stack.enter_context(
+                        copier(
+                            command,
+                            folder / f"{topic}.txt",
+                            Backlog(log, kafka, topic),
+                            options.records,
+                            warm_ups,
+                        )
+                    )
+                    for topic, command, warm_ups in (
+                        ("mirrormaker", theirs, options.warm_ups),
+                        ("mirror", ours, 1),
+                    )
+                }
+                copiers = alternate("copying", rounds, options.rounds)
     rows = [
         [name, *(f"{spread(it)['median']:,.0f}" for it in each.values())] for name, each in copiers.items()
     ]

@@ -8,7 +8,7 @@ NATS bucket or Redis.
 With ``--full``, raftlog's queue is measured again with a million finished tasks and 10,000 delayed tasks, to
 see whether they slow it down. Then a worker is killed, to see how soon another worker receives its task.
 
-    python bench/queues.py [--tasks N] [--workers N] [--waits N] [--only NAME]... [--full] [--json PATH]
+    python bench/queues.py [--tasks N] [--workers N] [--waits N] [--rounds N] [--only NAME]... [--full]
 
 Celery needs `pip install 'celery[redis]'` and redis-server on the PATH. Systems that are not installed are
 skipped.
@@ -17,7 +17,6 @@ skipped.
 from __future__ import annotations
 
 import asyncio
-import json
 import os
 import signal
 import struct
@@ -27,14 +26,17 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
+from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
+from statistics import median
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import nats_tasks
 import uvloop
 from _ray import new_topic, own_cluster, wait_until
 from _report import arguments, console, find_program, percentile, show, write
+from _rounds import Metrics, alternate
 from contenders.base import System, Unavailable, free_ports, listens
 from contenders.on_nats import NatsServers, connected, run
 
@@ -501,9 +503,17 @@ QUEUES: Final[dict[str, Callable[[], AbstractContextManager[Queue]]]] = {
 }
 
 
-def kept_results(path: Path | None) -> dict[str, Any]:
-    """Return the figures that are already in the file, of which ``--only`` replaces a part."""
-    return json.loads(path.read_text())["queues"] if path and path.exists() else {}
+def measure_one(name: str, tasks: int, workers: int, waits: int, *, is_full: bool) -> Any:
+    """Start a system, and measure one round. Return no figures if the system is not installed."""
+    console.print(name)
+    try:
+        if is_full and name == "raftlog":
+            full = measure_full(tasks, workers, waits)
+            return full | {"after_kill_s": median(full["after_kill_s"])}
+        return measure(QUEUES[name](), tasks, workers, waits)
+    except Unavailable as error:
+        console.print(f"{name}: {error}")
+        return {}
 
 
 def main() -> int:
@@ -515,32 +525,27 @@ def main() -> int:
     parser.add_argument("--tasks", type=int, default=100_000, help="that wait when the workers begin")
     parser.add_argument("--workers", type=int, default=8)
     parser.add_argument("--waits", type=int, default=500, help="tasks put one after another")
+    parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--only", action="append", choices=list(QUEUES))
     parser.add_argument("--full", action="store_true", help="raftlog also with a million tasks, and kills")
     options = parser.parse_args()
-    found = kept_results(options.json) if options.only else {}
+    runs: dict[str, Callable[[], Metrics]] = {}
     for name in options.only or QUEUES:
-        console.print(name)
         tasks = options.tasks // SLOWER if name.startswith("celery") else options.tasks
-        sizes = tasks, options.workers, options.waits
-        try:
-            is_full = options.full and name == "raftlog"
-            found[name] = measure_full(*sizes) if is_full else measure(QUEUES[name](), *sizes)
-        except Unavailable as error:
-            console.print(f"{name}: {error}")
-        result = {"tasks": options.tasks, "workers": options.workers, "queues": found}
-        write(options.json, result)
+        runs[name] = partial(measure_one, name, tasks, options.workers, options.waits, is_full=options.full)
+    found = {name: each for name, each in alternate("queues", runs, options.rounds).items() if each}
+    write(options.json, {"tasks": options.tasks, "workers": options.workers, "queues": found})
+    times, rates = (
+        ("start_p50_ms", "start_p99_ms"),
+        ("put_one_per_s", "put_per_s", "done_per_s", "results_per_s"),
+    )
     rows = [
         [
             name,
-            f"{one['start_p50_ms']:.2f}",
-            f"{one['start_p99_ms']:.2f}",
-            f"{one['put_one_per_s']:,.0f}",
-            f"{one['put_per_s']:,.0f}",
-            f"{one['done_per_s']:,.0f}",
-            f"{one['results_per_s']:,.0f}" if "results_per_s" in one else "",
+            *(f"{median(one[key]):.2f}" for key in times),
+            *(f"{median(one[key]):,.0f}" if key in one else "" for key in rates),
         ]
-        for name, one in sorted(found.items(), key=lambda each: list(QUEUES).index(each[0]))
+        for name, one in found.items()
     ]
     done = f"done/s by {options.workers} workers"
     columns = (

@@ -125,7 +125,7 @@ PARTS: Final = {
     "queues": Part(
         "queues.py --tasks 40000 --waits 300 --only raftlog --only 'nats, synced' "
         "--only 'celery, redis synced'",
-        "--tasks 4000 --waits 10 --workers 2",
+        "--tasks 4000 --waits 10 --workers 2 --rounds 1",
         ("ray", "NATS", "nats-py", "celery", "Redis"),
     ),
     "ray-data": Part("data.py", "--rounds 1 --records 8000", ("ray", *_KAFKA)),

@@ -21,6 +21,8 @@ from raftlog.actors.discovery import broker_actor
 from raftlog.storage import scrubber
 
 TURN_S: Final = 0.5
+PERIODS: Final = 4
+"""The run is divided into this many periods. Each has its own p99, which shows the spread."""
 RATES: Final = {
     "off": 0.0,
     "off again": 0.0,
@@ -50,9 +52,9 @@ def set_rate(actor: Any, bytes_per_s: float) -> None:
 def main() -> None:
     """Measure and report."""
     parser = arguments(__doc__)
-    parser.add_argument("--rounds", type=int, default=80)
+    parser.add_argument("--rounds", type=int, default=20, help="in each period")
     options = parser.parse_args()
-    latencies: dict[str, list[float]] = {name: [] for name in RATES}
+    latencies: dict[str, list[list[float]]] = {name: [[] for _ in range(PERIODS)] for name in RATES}
     with own_cluster() as log:
         actors = [broker_actor(CLUSTER, each.id) for each in log.describe_cluster().brokers]
         for topic in ("stored", "written"):
@@ -61,25 +63,19 @@ def main() -> None:
             for _ in range(40_000):
                 producer.send("stored", os.urandom(1000))
             producer.flush()
-            for _ in range(options.rounds):
+            for number in range(PERIODS * options.rounds):
                 for name in random.sample(list(RATES), len(RATES)):
                     ray.get([each.__ray_call__.remote(set_rate, RATES[name]) for each in actors])
                     end = time.perf_counter() + TURN_S
                     while (began := time.perf_counter()) < end:
                         producer.send("written", b"x" * 100).result()
-                        latencies[name].append(1000 * (time.perf_counter() - began))
-    p99 = {name: percentile(each, 99) for name, each in latencies.items()}
+                        latencies[name][number // options.rounds].append(1000 * (time.perf_counter() - began))
+    p99 = {name: [percentile(each, 99) for each in periods] for name, periods in latencies.items()}
     rows = [
-        [
-            name,
-            f"{len(each):,}",
-            f"{percentile(each, 50):.2f}",
-            f"{p99[name]:.2f}",
-            f"{p99[name] / p99['off']:.3f}",
-        ]
-        for name, each in latencies.items()
+        [name, f"{sum(map(len, latencies[name])):,}", *(f"{it:.2f}" for it in each)]
+        for name, each in p99.items()
     ]
-    show("Writes while scrubbing", ["scrubbing", "writes", "p50 ms", "p99 ms", "p99 ratio"], rows)
+    show("Writes while scrubbing", ["scrubbing", "writes", *["p99 ms"] * PERIODS], rows)
     write(options.json, {"p99_ms": p99})
 
 

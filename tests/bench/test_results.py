@@ -8,7 +8,7 @@ import _charts
 import page
 import pytest
 import run
-from _blocks import BLOCKS, LATENCY_ROWS, LOAD_ROWS, kafka_ratios, lead_over_peers, number, ratio_with_range
+from _blocks import BLOCKS, LATENCY_ROWS, LOAD_ROWS, closest_library, number, ratio_with_range
 from _conditions import ROOT
 
 TABLE = {"keys": 1000, "load": {"raftlog": {"keys_per_s": [412_345], "extra_bytes_per_key": [111]}}}
@@ -81,7 +81,7 @@ def test_a_failing_part_keeps_its_earlier_result_and_the_next_part_runs(
 
 def test_a_ratio_has_the_range_of_its_rounds():
     assert ratio_with_range([10, 30, 8], [5, 10, 8]) == "1.25 (1.00-3.00)"
-    assert ratio_with_range([10], [5]) == "2.00"
+    assert ratio_with_range([10], [5]) == "2.00 (one run)"
 
 
 @pytest.mark.parametrize("flag", ["--quick", "--draft"])
@@ -112,12 +112,7 @@ def test_text_outside_the_blocks_is_kept():
     assert page.fill(text, {"table": "new"}) == text.replace("old", "new")
 
 
-def test_the_range_beside_kafka_spans_the_ratios_of_the_medians():
-    assert kafka_ratios(kafka_figures(), "synced") == "1.0 to 1.5"
-    assert kafka_ratios(kafka_figures(), "unsynced") == "0.9 to 0.9"
-
-
-def test_the_lead_counts_the_broker_and_is_that_over_the_closest_library():
+def test_the_closest_library_is_chosen_over_all_backlogs_and_counts_the_broker():
     def backlog(**costs):
         return {
             "rounds": {
@@ -128,7 +123,7 @@ def test_the_lead_counts_the_broker_and_is_that_over_the_closest_library():
 
     first = backlog(raftlog=(10, 10), quix=(200, 0), bytewax=(80, 0))
     second = backlog(raftlog=(10, 10), quix=(200, 0), bytewax=(49, 1))
-    assert lead_over_peers({"backlogs": [first, second]}).startswith("2.5 times Bytewax")
+    assert closest_library({"backlogs": [first, second]}) == ("Bytewax", [50_000], [20_000])
 
 
 def test_each_table_names_its_own_machine():
