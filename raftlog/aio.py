@@ -193,7 +193,8 @@ class Log(
     PointMethods,
     ConsentMethods,
 ):
-    """A handle to a cluster. This is the async version of :class:`raftlog.Log`.
+    """A handle to a cluster. This is the async version of :class:`raftlog.Log`, which lists the methods by
+    purpose.
 
     Args:
         bootstrap: the information needed to connect to the cluster.

@@ -117,8 +117,8 @@ def start(
 
     Your shell expands ~ in the data directory, unless you quote it. Each node then expands ~ and variables
     itself, and a node that lacks a variable gets no broker. A relative path starts at the current directory.
-    It is rejected through Ray Client, where the default is the head's directory, and in a Ray job with a
-    working_dir, which Ray may delete.
+    Pass an absolute path if you connect through Ray Client, or run in a Ray job with a working_dir, which Ray
+    may delete. Through Ray Client, the default is the head's data directory.
 
     While an ephemeral cluster runs, starting one of the same name with a data directory or an archive fails.
     """

@@ -243,9 +243,6 @@ class ProcessSettings(TypedDict, total=False):
     - producer = {}: Additional settings for the producer.
     - actor_options = {}: Options of the workers' Ray actors, such as ``num_gpus``. With ``workers=1`` there
       is no actor.
-    - on_step = None: Called after each step of a batch: "polled", "transformed", "sent", "committed". For
-      tests that kill the process at that point. If a batch's calls overlap with the previous commit, its
-      "polled" follows that commit's "committed", when the calls may already have run.
     """
 
     semantics: Literal["at-most-once", "at-least-once", "exactly-once"]

@@ -26,6 +26,7 @@ from raftlog.client import settings as written_settings
 from raftlog.config import ConsumerConfig, ProcessConfig, ProducerConfig, QueueConfig, Settings
 from raftlog.processing.pipelines.stages import plan_stages
 from raftlog.record.queue_settings import STORED_NAMES
+from tools.reference.settings import TEST_HOOKS
 
 MODULE = Path(written_settings.__file__)
 BEGIN = "# -- written by tests/client/test_typed_settings.py, from the models in raftlog/config.py --\n"
@@ -97,6 +98,8 @@ def source() -> str:
             "",
         ]
         for field_name, field in fields.items():
+            if field_name in TEST_HOOKS:
+                continue
             text = f"- {field_name} = {'...' if field_name in model.matter_if_given else repr(field.default)}"
             if field_name in texts:
                 text += f": {texts[field_name]}"
@@ -144,7 +147,10 @@ def test_help_says_what_each_setting_does(log: Any, method: str, setting: str) -
 def test_signatures_list_the_settings_for_notebooks(log: Any, method: str, model: type[Settings]) -> None:
     """IPython autocompletes the arguments that appear in a signature."""
     found = inspect.signature(getattr(log, method)).parameters
-    defaults = {name: field.default for name, field in model.model_fields.items()}
+    defaults = {name: field.default for name, field in model.model_fields.items() if name not in TEST_HOOKS}
+    assert not any(
+        hook in found or hook in (inspect.getdoc(getattr(log, method)) or "") for hook in TEST_HOOKS
+    )
     defaults |= dict.fromkeys(model.matter_if_given, ...)
     assert {name: found[name].default for name in defaults if name in found} == defaults
     assert found["settings"].kind is inspect.Parameter.VAR_KEYWORD, (
@@ -165,7 +171,7 @@ def test_help_shows_no_default_that_behaves_differently_when_it_is_passed(method
 
 def displayed(method: str, model: type[Settings]) -> dict[str, Any]:
     found = inspect.signature(getattr(raftlog.Log, method)).parameters
-    return {name: found[name].default for name in model.model_fields}
+    return {name: found[name].default for name in model.model_fields if name not in TEST_HOOKS}
 
 
 @pytest.mark.parametrize(

@@ -32,10 +32,11 @@ from pydantic import TypeAdapter
 from pydantic.errors import PydanticInvalidForJsonSchema
 
 import raftlog
-from raftlog.config import Settings
+from raftlog.config import ProcessConfig, Settings
 from raftlog.environment import Environment
 from raftlog.errors import RaftlogError
 from raftlog.telemetry import catalogue
+from tools.reference.settings import TEST_HOOKS
 
 HERE = Path(__file__).parent
 FIRST_PATHS = {
@@ -214,10 +215,17 @@ def described(each: Any) -> dict[str, Any]:
 def arguments(each: Any) -> list[dict[str, Any]]:
     """Return the name, kind and default of each parameter."""
     try:
-        parameters = inspect.signature(each).parameters.values()
+        parameters = list(inspect.signature(each).parameters.values())
     # NameError comes from a struct with a TYPE_CHECKING-only type.
     except (TypeError, ValueError, NameError):
         return []
+    if parameters and "ProcessSettings" in str(parameters[-1].annotation):
+        # The signature does not show the hooks for tests, but ``**settings`` still accepts them.
+        defaults = {name: field.default for name, field in ProcessConfig.model_fields.items()}
+        parameters[-1:-1] = [
+            inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=defaults[name])
+            for name in TEST_HOOKS
+        ]
     return [
         {"name": one.name, "kind": one.kind.name}
         | ({} if one.default is one.empty else {"default": shown(one.default)})

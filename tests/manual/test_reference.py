@@ -6,6 +6,7 @@ import re
 
 import pytest
 
+import raftlog
 from raftlog.errors import RaftlogError
 from raftlog.telemetry import catalogue
 from raftlog.telemetry.problem_kinds import PROBLEM_KINDS
@@ -114,3 +115,8 @@ def test_a_docstring_becomes_markdown():
         *("**Raises:**", "- [`Busy`](#busy): later."),
     ]
     assert inline("<a> * _b_ [c] ``<*>``") == r"&lt;a> \* \_b_ \[c] `<*>`"
+
+
+def test_the_docstring_of_log_names_each_member_once():
+    members = [name for name in dir(raftlog.Log) if not name.startswith("_")]
+    assert sorted(re.findall(r"``(\w+)``", raftlog.Log.__doc__)) == members

@@ -235,7 +235,11 @@ def _section(entry: Entry, shown: list[Entry]) -> Iterator[str]:
     members = source.members(found)
     if "__init__" in members and "Args:" in found.docstring and entry.page != _TYPES:
         yield code(_signature(members["__init__"]._replace(name=found.name)))
-    yield prose(found.docstring, find)
+    text = found.docstring
+    if entry.title == _LOG:
+        # The docstring lists the members without roles, which would make `help()` hard to read.
+        text = re.sub(r"``(\w+)``", r":meth:`\1`", text)
+    yield prose(text, find)
     uses = [word for name, word in _PROTOCOLS.items() if name in members]
     yield f"Objects of this class support {', '.join(uses)}." if uses else ""
     fields = "\n".join(_fields(_public(found), find))

@@ -41,6 +41,8 @@ EFFECTIVE_STORED_SETTINGS: Final = (
     "flush.messages",
 )
 """Topic settings that are stored in Kafka's notation and, unlike the other stored ones, have an effect."""
+TEST_HOOKS: Final = ("on_step",)
+"""Settings that exist for raftlog's own tests. They keep working, but users are not shown them."""
 _DERIVED_DEFAULTS: Final = {
     ("producer", "acks"): '{default}, or 0 with `semantics="at-most-once"`',
     ("consumer", "enable_auto_commit"): '{default}, or true with `semantics="at-most-once"`',
@@ -177,6 +179,8 @@ def kafka_name_of(model: type[Settings], name: str) -> str:
 def _entries(place: str) -> Iterator[str]:
     model = MODELS[place]
     for name, field in model.model_fields.items():
+        if name in TEST_HOOKS:
+            continue
         default = as_text(
             model.unit_of(name), None if field.is_required() or field.default_factory else field.default
         )

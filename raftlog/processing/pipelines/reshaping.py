@@ -468,8 +468,9 @@ class _Reshaper:
                     cluster, str(stage.sink)
                 ):
                     raise self._mismatch(
-                        f"{stage.group} has no offsets in {sorted(origins)}, so the state of {later.group} "
-                        "was built from another source, or the topic was recreated"
+                        f"the state of {later.group} was not built from {sorted(origins)}, which "
+                        f"{stage.group} has never read: the pipeline's source has changed, or that topic "
+                        "was recreated"
                     )
                 topic = str(later.sink)
 

@@ -463,7 +463,7 @@ class ProcessLoop:
             # which. They fitted when they were checked, so the sink's size limit must have been lowered
             # since. Abort the transaction, so that the records are processed again and checked against the
             # new limit.
-            raise TransactionAborted(f"the topic of an output has changed: {error}") from error
+            raise TransactionAborted(f"the settings of an output's topic have changed: {error}") from error
         if not self._calls.policy.is_counting:
             outputs = list(item.all_outputs())
             try:
@@ -471,7 +471,9 @@ class ProcessLoop:
             except FailedResult:
                 # The topic has changed, which may affect all records. The repeated calls will fail their
                 # checks, and the failure policy decides about them.
-                raise TransactionAborted(f"the topic of an output has changed: {error}") from error
+                raise TransactionAborted(
+                    f"the settings of an output's topic have changed: {error}"
+                ) from error
         self._report.make_dead_letter(item, error, attempts=1)
         self._source.note_rejected(item, error)
 
