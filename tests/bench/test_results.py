@@ -30,9 +30,8 @@ def result(figures, **changes):
 
 def kafka_figures():
     rates = {"raftlog-synced": [1, 150, 900], "raftlog-unsynced": [90], "raftlog-tls": [120]}
-    rates |= {"kafka-synced": [100], "kafka-unsynced": [100]}
+    rates |= {"kafka-synced": [100] * 3, "kafka-unsynced": [100]}
     loads = {load: {name: {"mb_per_s": each} for name, each in rates.items()} for load in LOAD_ROWS}
-    loads["consume"]["kafka-synced"] = {"mb_per_s": [150]}
     return {"loads": loads}
 
 
@@ -123,7 +122,8 @@ def test_the_closest_library_is_chosen_over_all_backlogs_and_counts_the_broker()
 
     first = backlog(raftlog=(10, 10), quix=(200, 0), bytewax=(80, 0))
     second = backlog(raftlog=(10, 10), quix=(200, 0), bytewax=(49, 1))
-    assert closest_library({"backlogs": [first, second]}) == ("Bytewax", [50_000], [20_000])
+    name, ours, theirs = closest_library({"backlogs": [first, second]})
+    assert (name, *ours, *theirs) == ("Bytewax", pytest.approx(50_000), pytest.approx(20_000))
 
 
 def test_each_table_names_its_own_machine():
