@@ -10,14 +10,14 @@ import subprocess
 from tests.kubernetes.rig.machines import until
 from tests.machines.downloads import ROOT
 from tests.machines.hosts import LAPTOP, attempt, boot, on, start
-from tools.release.earlier import RELEASES
+from tools.release.earlier import LAST_RELEASE, RELEASES
 
 HEAD = 10
 MACHINES = (HEAD, 11, 12)
 RAY_UP = "cd raftlog && ray up --yes --log-style=pretty cluster.yaml"
 CHECK = "python ~/raftlog-checkout/deploy/machines/listed.py check"
-_TAGS = {"1.3": RELEASES["1.3.0"], "1.4": RELEASES["1.4.0"]}
-"""The releases whose cluster.yaml differs so much from today's that tests move a cluster from it."""
+_TAGS = {"1.3": RELEASES["1.3.0"], "1.4": RELEASES["1.4.0"], "last-release": LAST_RELEASE}
+"""The releases from which tests upgrade: the last one, and those whose cluster.yaml differs from today's."""
 
 
 def set_up_hosts() -> None:

@@ -30,7 +30,7 @@ SOAK_MINUTES: Final = 60
 KAFKA_APPLICATIONS: Final = ("flink-1.20", "flink-2.2", "flink-event-time", "spark", "debezium", "quix")
 SHORT_RUNS: Final = {
     "kubernetes": "test_1_installation or last_release",
-    "machines": "names_each_machine or commands_in_the_header or test_move_from",
+    "machines": "names_each_machine or commands_in_the_header or last_release",
 }
 """The tests of an installation and of the upgrade from the last release, on each platform."""
 
