@@ -6,7 +6,7 @@ import math
 import re
 import textwrap
 from collections.abc import Callable, Iterable, Sequence
-from statistics import median
+from statistics import median, mode
 from typing import Any, Final, NamedTuple
 
 Results = dict[str, Any]
@@ -97,19 +97,32 @@ def processor(conditions: Figures) -> str:
 
 
 def machine(conditions: Figures) -> str:
-    """Describe the cores and the disk on which a part was measured."""
-    return f"{processor(conditions)}, syncs of {number(conditions['sync_ms'], 2)} ms"
+    """Describe the machine on which a part was measured."""
+    return f"{processor(conditions)}, {conditions['memory_gb']} GB, Python {conditions['python']}"
+
+
+def usual_machine(results: Results) -> str:
+    """Describe the machine on which most parts were measured."""
+    return mode(machine(each["conditions"]) for each in results.values())
+
+
+def named_machine(results: Results) -> str:
+    """Return the sentence that names the machine for all tables."""
+    return paragraph(
+        f"Unless its note names another machine, a table was measured on {usual_machine(results)}."
+    )
 
 
 def section(part: str, content: Callable[[Figures], str]) -> Block:
-    """Return a block that shows the figures of one part, and ends with their machine, date and versions."""
+    """Return a block that shows the figures of one part, and ends with their date and conditions."""
 
     def render(results: Results) -> str:
         found = results[part]["conditions"]
         versions = ", ".join(f"{_NAMES.get(name, name)} {each}" for name, each in found["versions"].items())
+        other = "" if machine(found) == usual_machine(results) else f"{machine(found)}, "
         source = paragraph(
-            f"*`make bench ARGS={part}`, {found['date']}: {machine(found)}, {found['memory_gb']} GB, "
-            f"Python {found['python']}, {versions}.*"
+            f"*`make bench ARGS={part}`, {found['date']}: {other}"
+            f"syncs of {number(found['sync_ms'], 2)} ms, {versions}.*"
         )
         return f"{content(results[part]['figures'])}\n\n{source}"
 
@@ -727,6 +740,7 @@ def partitions(figures: Figures) -> str:
 
 
 BLOCKS: Final = {
+    "machine": Block(("latency",), named_machine),
     "headline": Block(HEADLINE_PARTS, headline),
     "request-sizing": Block(("producers",), request_sizing),
     "latency": section("latency", latency),

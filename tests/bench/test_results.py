@@ -126,10 +126,12 @@ def test_the_closest_library_is_chosen_over_all_backlogs_and_counts_the_broker()
     assert (name, *ours, *theirs) == ("Bytewax", pytest.approx(50_000), pytest.approx(20_000))
 
 
-def test_each_table_names_its_own_machine():
-    texts = page.render({"kafka": result(kafka_figures()), "table": result(TABLE, cores=64, sync_ms=3)})
-    assert "2 cores of x86_64, syncs of 0.20 ms" in texts["kafka"].replace("\n", " ")
-    assert "64 cores of x86_64, syncs of 3.0 ms" in texts["table"].replace("\n", " ")
+def test_a_table_names_its_machine_if_that_is_not_the_usual_one():
+    results = page.read_results(ROOT) | {"table": result(TABLE, cores=64, sync_ms=3)}
+    texts = {name: " ".join(text.split()) for name, text in page.render(results).items()}
+    assert "64 cores of x86_64, 8 GB, Python 3.11, syncs of 3.0 ms" in texts["table"]
+    assert f"{results['kafka']['conditions']['cores']} cores of" in texts["machine"]
+    assert "cores of" not in texts["kafka"]
 
 
 @pytest.mark.parametrize(("per_s", "cpu_us", "brokers"), [(8080, 160, 3), (3560, 360, 4), (8080, 1400, 6)])
