@@ -192,8 +192,8 @@ PROCESSING: Final = (
     _in_state(
         "a forwarded watermark overtakes an unfired timer of the state",
         "event_time.partition",
-        "min(self.watermark, first)",
-        "self.watermark",
+        "min(self.position, first)",
+        "self.position",
         partitions=1,
         batch_records=1,
     ),

@@ -44,6 +44,7 @@ def copy_run(step: Step, part: PartitionState) -> bool:
         return False
     run = OutputRun(columns.values[start:stop], keys, times[start:stop], headers, longest)
     part.note_time(source, max(run.times))
+    source.clock.note_run(run.times)
     source.pass_records(len(run))
     step.add(Item(records[-1], outputs=run, size=len(run)), len(run))
     return True

@@ -18,7 +18,10 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
+from msgspec import UNSET
+
 from raftlog.processing.event_time.idleness import BUFFERED_MS_MAX, Lookup
+from raftlog.processing.event_time.replay import SAMPLE_MAX, Replay
 from raftlog.processing.state.layout import Forwarded, InputProgress
 from raftlog.stateful import FOREVER, NEVER
 
@@ -52,11 +55,17 @@ class InputClock:
         lateness_ms: how far the watermark stays behind the records, or None if it does not follow them.
         idle_after_ms: the ``idle`` timeout, or None if silence does not advance this watermark.
         bound: see :attr:`Work.silence_bound`.
+        replay_batch: the stage's ``batch_records`` if the input needs a :class:`Replay`, and otherwise 0.
     """
 
     def __init__(
-        self, lateness_ms: int | None, idle_after_ms: int | None, bound: Callable[[int], int] | None = None
+        self,
+        lateness_ms: int | None,
+        idle_after_ms: int | None,
+        bound: Callable[[int], int] | None = None,
+        replay_batch: int = 0,
     ) -> None:
+        self._replay_batch: Final = replay_batch
         self._bound: Final = bound
         self.lateness_ms: Final = lateness_ms
         self._idle_after_ms: Final = idle_after_ms
@@ -105,6 +114,9 @@ class InputClock:
         """How many of the records that have ended that silence have not been dropped."""
         self.unapplied: Lookup | None = None
         """The latest lookup that found nothing to poll, if polled records were still waiting."""
+        self.replay: Replay | None = None
+        if saved.position is not UNSET:
+            self.begin_replay(saved.position)
         self.upstream: Forwarded | None = None
         if saved.upstream is not None:
             self.accept_forwarded(saved.upstream)
@@ -112,14 +124,17 @@ class InputClock:
     def progress(self, topic_id: str, offset: int) -> InputProgress:
         """Return what :meth:`restore` needs, for an input that has been processed up to ``offset``."""
         quiet = (None, 0) if self._idle_after_ms is None else (self.quiet_since_ms, self._idle_ms)
+        position = UNSET if self.replay is None else self.replay.position
         return InputProgress(
-            topic_id, offset, self.watermark, self.upstream, self.newest, *quiet, self.load_until
+            topic_id, offset, self.watermark, self.upstream, self.newest, *quiet, self.load_until, position
         )
 
     @property
     def limit(self) -> int:
         """The time up to which this input lets the partition's watermark advance."""
-        return NEVER if self.load_until else max(self.watermark, self._idle_limit)
+        if self.load_until:
+            return NEVER
+        return max(self.watermark, self._idle_limit) if self.replay is None else self.replay.position
 
     @property
     def is_idle(self) -> bool:
@@ -161,6 +176,8 @@ class InputClock:
         """Advance the watermark for a record with the time ``at``, and return whether it has moved."""
         if at > self.newest:
             self.newest = at
+        if self.replay is not None:
+            self.replay.times.append(at)
         if is_outlier or self.lateness_ms is None:
             return False
         # Cap the time at the worker's clock, so that a producer with a fast clock cannot advance the
@@ -207,6 +224,26 @@ class InputClock:
         if self.lateness_ms is None or watermark + self.lateness_ms > min(wall_ms, self.ceiling_ms):
             return FOREVER
         return watermark + self.lateness_ms
+
+    def note_run(self, times: Sequence[int]) -> None:
+        """Note all times of a run, after :meth:`note_record` has received only the highest one."""
+        if self.replay is not None:
+            self.replay.times.pop()
+            self.replay.times.extend(times[-SAMPLE_MAX:])
+
+    # -- replays ---------------------------------------------------------------------------------------------
+
+    def begin_replay(self, position: int = NEVER) -> None:
+        """Note that the input has a backlog of old records.
+
+        The position does not start at the watermark, because outliers may have raised that earlier.
+        """
+        if self.replay is None and self._replay_batch:
+            self.replay = Replay(position, self._replay_batch)
+
+    def end_replay(self) -> None:
+        """Note that the input has caught up."""
+        self.replay = None
 
     # -- lookups ---------------------------------------------------------------------------------------------
 

@@ -34,6 +34,8 @@ class Input:
         """Whether a lookup of the end has been applied since the partition was loaded."""
         self.stop: int | None = None
         """The offset at which a run with ``until`` stops reading."""
+        self.seen: tuple[int, float] | None = None
+        """For a regrouped input, its clock's limit, and when that was last seen to advance."""
         self.restore(saved)
 
     def restore(self, saved: InputProgress) -> None:
@@ -50,12 +52,20 @@ class Input:
         """The event times of waiting records, by offset, that were extracted early to check for an outlier.
         """
         self.has_lag = False
+        """Whether more records are about to arrive, so that a join must wait for them if none is waiting."""
+        self.level_offset = saved.offset
+        """The offset at which this input was last found not to be far ahead of a regrouped one."""
         self.has_unread = False
         """Whether the partition has more records to poll, beyond those in ``waiting``."""
         self.needs_successors = False
         """Whether the next record's timestamp is suspiciously far ahead, and more records must be polled to
         compare it with.
         """
+
+    @property
+    def has_caught_up(self) -> bool:
+        """Whether all records up to the latest known end have been processed."""
+        return not (self.has_lag or self.waiting)
 
     def receive(self, records: Iterable[Record], now_ms: int) -> None:
         """Append records that have been polled."""

@@ -156,7 +156,7 @@ class _Watch:
             # ``has_checked`` means that the mirror has reported that it is back. Its records can arrive
             # before that report, so freeze without the report too, unless this worker has a backlog. A mirror
             # that stays down must not keep the backlog's windows open for ever.
-            has_grace = self._has_grace and (has_checked or not (source.has_lag or source.waiting))
+            has_grace = self._has_grace and (has_checked or source.has_caught_up)
             grace_ms = self._observation.grace_ms(break_ms) if has_grace else 0
             source.clock.note_break(lookup.steady_ms, lookup.steady_ms + grace_ms, lookup)
         return _dated_back(lookup, note.complete_ms) if note.complete_ms else None

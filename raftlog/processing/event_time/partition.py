@@ -67,7 +67,11 @@ def _clock_for(work: Work, topic: str) -> InputClock:
     if (time := work.config.event_time) is None or topic in work.regrouped:
         return InputClock(None, None)
     bound = None if work.silence_bound is None else SilenceBound(*work.silence_bound)
-    return InputClock(time.lateness_ms, time.idle_ms, bound)
+    # An input needs a position if it may have to wait, and if the records behind its own watermark may still
+    # count. A stage with state and one input finds those records late in any order of reading.
+    may_wait = (time.forward and work.config.state is None) or (work.regrouped and not work.until_end)
+    replay_batch = work.config.batch_records if may_wait and time.lateness_ms is not None else 0
+    return InputClock(time.lateness_ms, time.idle_ms, bound, replay_batch)
 
 
 class PartitionState:
@@ -123,6 +127,8 @@ class PartitionState:
         """In a stage that forwards watermarks, whether more than a batch of old records is unread."""
         self.waits_for: int | None = None
         """The partition that has to catch up in event time before this one is polled again, if any."""
+        self.waits_for_input = False
+        """Whether an input that is far ahead waits for the stage that writes another input."""
         self.forwarded: Promise | None = None
         """What this worker has last written to the sink."""
         self.late: LateRecords | None = None
@@ -159,6 +165,23 @@ class PartitionState:
     def newest(self) -> int:
         """The highest event time so far."""
         return max(each.clock.newest for each in self.inputs)
+
+    @property
+    def position(self) -> int:
+        """The watermark, or the position of a replayed input if that is lower."""
+        return min(
+            [self.watermark, *(each.clock.replay.position for each in self.inputs if each.clock.replay)]
+        )
+
+    def note_step(self) -> None:
+        """Update the positions of the replayed inputs, after a step has processed records."""
+        for source in self.inputs:
+            if (replay := source.clock.replay) is not None:
+                replay.update(source.clock.watermark, source.clock.lateness_ms or 0)
+                # If records arrive steadily, some are waiting after every poll, so check here as well.
+                if source.has_caught_up:
+                    source.clock.end_replay()
+                self.follow_inputs()
 
     def note_clock(self, now_ms: int) -> None:
         """Record the wall-clock time. Without event time, the watermark follows the clock, and so moves back
@@ -292,7 +315,7 @@ class PartitionState:
         limits = [each.clock.promised_limit for each in self.inputs]
         mark, limit = (
             at - delay_ms if NEVER < at < FOREVER else at
-            for at in (min(self.watermark, first), min(first, *limits))
+            for at in (min(self.position, first), min(first, *limits))
         )
         if limit <= mark:
             return Promise(mark, None, self.has_ended)

@@ -427,13 +427,15 @@ class OwnedPartitions:
                 part.has_ended = all(self._has_upstream_ended(part, each) for each in part.inputs)
             else:
                 part.has_ended = all(self._has_stopped(each) and not each.waiting for each in part.inputs)
+            self._peers.follow_replays(part, now.wall_ms)
             part.follow_clock(now.wall_ms, quiet)
+            self._peers.align_inputs(part, now.wall_ms)
             if part.has_ended and self._work.drains:
                 part.drain()
         self._peers.advance_idle_partitions(now.wall_ms)
 
     def _has_upstream_ended(self, part: PartitionState, source: Input) -> bool:
-        if source.waiting or source.has_lag:
+        if not source.has_caught_up:
             return False
         clock = source.clock
         if FOREVER in (part.watermark, clock.watermark):

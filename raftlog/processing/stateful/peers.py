@@ -1,7 +1,8 @@
-"""Keeps the partitions of a stage close to each other in event time, if the stage forwards its watermarks.
+"""Keeps the partitions of a stage, and the inputs of a partition, close to each other in event time.
 
-The next stage closes windows by the lowest watermark, so it keeps everything that other partitions send
-beyond that time in memory. Two rules limit the distance when old records are replayed:
+If a stage forwards its watermarks, the next stage closes windows by the lowest one, so it keeps everything
+that other partitions send beyond that time in memory. A join does the same with its inputs. Three rules limit
+the distance when old records are replayed:
 
 - *An idle partition catches up.* Its own watermark advances only in real time, so an open window there would
   hold back the whole next stage for the window's full length. A worker that may rest (``forwarding``) also
@@ -9,6 +10,10 @@ beyond that time in memory. Two rules limit the distance when old records are re
 - *A partition that is far ahead waits.* All partitions are polled at the same number of records a second, so
   a sparse one would run ahead without limit. It waits only for a partition that is behind, has a backlog and
   is advancing, so nothing waits in a circle, or for a partition that is quiet, failing or without an owner.
+  Partitions are compared by their positions, which outliers do not raise (see ``event_time.replay``).
+- *An input that is far ahead waits for a regrouped one.* A join reads its inputs in the order of event time,
+  but an internal topic is often empty for a moment although the previous stage has a backlog. While that
+  stage is far behind and advancing, its topic counts as having unread records.
 
 The watermarks of other workers are read from the progress records that they commit to the state topic. The
 status reports that the coordinator keeps are not used, because they may be left over from before a rewind.
@@ -27,6 +32,7 @@ from raftlog.client.work.work import Work
 from raftlog.errors import RaftlogError
 from raftlog.processing.event_time.clock import combined
 from raftlog.processing.event_time.forwarding import may_rest
+from raftlog.processing.event_time.inputs import Input
 from raftlog.processing.event_time.partition import PartitionState
 from raftlog.processing.stateful.topic import StateTopic
 from raftlog.stateful import FOREVER, NEVER
@@ -44,7 +50,13 @@ hold back a live partition, with its early results, until another one has replay
 AHEAD_MS: Final = 60_000
 """The lead in event time that a partition may always have."""
 ADVANCING_S: Final = 10.0
-"""A partition is waited for only if its watermark was seen to advance within this time."""
+"""A partition or an input is waited for only if it was seen to advance within this time."""
+
+
+def _seen_again(seen: tuple[int, float], position: int, now: float) -> tuple[int, float]:
+    """Return the new position, and when it was last seen to advance, given the previous such pair."""
+    before, advanced_at = seen
+    return position, now if position > before else advanced_at
 
 
 class Peers:
@@ -60,11 +72,11 @@ class Peers:
         """
         self._reading: asyncio.Task[None] | None = None
         self._seen: dict[int, tuple[int, float]] = {}
-        """For each partition, its watermark, and when that was last seen to advance."""
+        """For each partition, its position, and when that was last seen to advance."""
         self._backlogged: set[int] = set()
         """The partitions of other workers that had a backlog at the latest read."""
         self._own_at_reads = deque[dict[int, int]]([{}], maxlen=3)
-        """The committed watermarks of this worker's partitions at the latest reads, oldest first."""
+        """The committed positions of this worker's partitions at the latest reads, oldest first."""
 
     def align(self, now_ms: int) -> None:
         """Update ``has_backlog`` and ``waits_for`` of the worker's partitions, between two steps."""
@@ -72,10 +84,10 @@ class Peers:
         if (time := work.config.event_time) is None or not time.forward:
             return
         for index, part in parts.items():
-            self._note_watermark(index, part.watermark, now)
-            unread = max((each.end if each.stop is None else each.stop) - each.offset for each in part.inputs)
-            is_live = part.watermark + (work.lateness_ms or 0) > now_ms - LIVE_MS
-            part.has_backlog = unread > work.config.batch_records and not is_live
+            self._note_position(index, part.position, now)
+            part.has_backlog = any(map(self._has_backlog, part.inputs)) and self._is_old(
+                part.position, now_ms
+            )
         own = [index for index, part in parts.items() if part.has_backlog]
         if own and len(parts) < self._topic.partitions:
             self._start_reading()
@@ -85,20 +97,60 @@ class Peers:
             if part.has_backlog and not any(
                 each.clock.load_until or each.needs_successors for each in part.inputs
             ):
-                # The progress of other workers is outdated, so compare it with an even older watermark of
+                # The progress of other workers is outdated, so compare it with an even older position of
                 # this partition. Otherwise workers that advance equally fast would keep waiting for each
                 # other.
-                earlier = min(part.watermark, self._own_at_reads[0].get(index, NEVER))
-                for mark, (lowest, slowest) in ((part.watermark, near), (earlier, far)):
+                earlier = min(part.position, self._own_at_reads[0].get(index, NEVER))
+                for mark, (lowest, slowest) in ((part.position, near), (earlier, far)):
                     if mark > lowest + AHEAD_MS:
                         part.waits_for = slowest
 
-    def _note_watermark(self, index: int, watermark: int, now: float) -> None:
-        before, advanced_at = self._seen.get(index, (FOREVER, -inf))
-        self._seen[index] = watermark, now if watermark > before else advanced_at
+    def follow_replays(self, part: PartitionState, now_ms: int) -> None:
+        """Begin or end the replay of each input, after a poll has updated its ``has_lag``."""
+        for source in part.inputs:
+            if source.has_caught_up or not self._is_old(source.clock.limit, now_ms):
+                source.clock.end_replay()
+            elif self._has_backlog(source):
+                source.clock.begin_replay()
+
+    def align_inputs(self, part: PartitionState, now_ms: int) -> None:
+        """Make the partition wait for its slowest regrouped input, if another input is far ahead of that."""
+        work, now = self._work, asyncio.get_running_loop().time()
+        # With ``until``, the previous stages have already ended, so their topics receive nothing more.
+        if len(part.inputs) == 1 or not work.regrouped or work.until_end or work.config.event_time is None:
+            return
+        regrouped = [each for each in part.inputs if each.is_regrouped]
+        for source in regrouped:
+            # Loading the partition counts as an advance. Otherwise the other inputs would be read to their
+            # ends while the previous stage is still starting.
+            source.seen = _seen_again(source.seen or (NEVER, now), source.clock.limit, now)
+        slowest = min(regrouped, key=lambda each: each.clock.limit)
+        assert slowest.seen is not None, "the loop above has set it"
+        lowest, advanced_at = slowest.seen
+        part.waits_for_input = False
+        for source in part.inputs:
+            if source.clock.limit <= lowest + AHEAD_MS or not self._is_old(source.clock.limit, now_ms):
+                source.level_offset = source.offset
+            # An input may lead by a batch of records, so that a few old ones are joined without delay.
+            elif (
+                source.waiting
+                and max(source.end, source.offset) - source.level_offset > work.config.batch_records
+            ):
+                part.waits_for_input = now - advanced_at < ADVANCING_S
+        slowest.has_lag |= part.waits_for_input
+
+    def _has_backlog(self, source: Input) -> bool:
+        end = source.end if source.stop is None else source.stop
+        return end - source.offset > self._work.config.batch_records
+
+    def _is_old(self, position: int, now_ms: int) -> bool:
+        return position + (self._work.lateness_ms or 0) <= now_ms - LIVE_MS
+
+    def _note_position(self, index: int, position: int, now: float) -> None:
+        self._seen[index] = _seen_again(self._seen.get(index, (FOREVER, -inf)), position, now)
 
     def _slowest(self, indexes: Iterable[int], now: float) -> tuple[int, int | None]:
-        """Return the lowest watermark of the advancing ones among these partitions, and its partition."""
+        """Return the lowest position of the advancing ones among these partitions, and its partition."""
         marks = ((self._seen[each][0], each) for each in indexes if now - self._seen[each][1] < ADVANCING_S)
         return min(marks, default=(FOREVER, None))
 
@@ -135,13 +187,13 @@ class Peers:
 
     async def _read_others(self) -> None:
         found, backlogged = {}, set()
-        self._own_at_reads.append({index: part.saved.watermark for index, part in self._parts.items()})
+        self._own_at_reads.append({index: part.saved.position for index, part in self._parts.items()})
         try:
             for index in [each for each in range(self._topic.partitions) if each not in self._parts]:
                 progress = await self._topic.last_progress(index)
                 found[index] = (NEVER, False) if progress is None else (progress.watermark, progress.is_idle)
                 if progress is not None and progress.has_backlog and index not in self._parts:
-                    self._note_watermark(index, progress.watermark, asyncio.get_running_loop().time())
+                    self._note_position(index, progress.position, asyncio.get_running_loop().time())
                     backlogged.add(index)
         except RaftlogError as error:
             log.info("group %s: cannot read the watermarks of other workers: %s", self._work.group, error)

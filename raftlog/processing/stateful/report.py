@@ -188,10 +188,11 @@ class TimeReport:
                 standstill = _Standstill(part.watermark, now, newest)
             standstill.note_newest(newest, now)
             self._standstills[part.index] = standstill
-            if part.waits_for is not None:
+            if part.waits_for is not None or part.waits_for_input:
                 standstill.since = now
                 self._ahead.add(part.index)
-                self.waiting_for[part.index] = f"{self._work.source[0]}[{part.waits_for}] to catch up"
+                peer = None if part.waits_for is None else f"{self._work.source[0]}[{part.waits_for}]"
+                self.waiting_for[part.index] = f"{peer or _holder_of(part)} to catch up"
             if self.updates_results and not standstill.has_steady_input(now):
                 continue  # a stall costs only memory, and only while records keep arriving
             if now - standstill.since >= STALLED_S and self._is_awaited(part):

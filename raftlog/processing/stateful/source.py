@@ -328,6 +328,7 @@ class StateSource:
     def _defer(self, step: Step) -> bool:
         """Add a step's items to the transaction, and return whether another step may precede the commit."""
         for part, some in step.items.items():
+            part.note_step()
             self._deferred.setdefault(part, []).extend(some)
             self._budget.spend(some, step.bulk_entries[part])
         state_bytes = sum(part.store.changed_bytes for part in self._deferred)

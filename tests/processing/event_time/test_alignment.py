@@ -26,7 +26,8 @@ class Replay(StateWorld):
 
     def note(self, record):
         self.calls += 1
-        self.minutes[record.partition] = record.timestamp_ms // MINUTE
+        if record.key == b"k":
+            self.minutes[record.partition] = record.timestamp_ms // MINUTE
         self.lead = max(self.lead, self.minutes[1] - self.minutes[0])
 
     def launch(self, workers, **settings):
@@ -50,6 +51,20 @@ def test_the_lead_of_a_sparse_partition_is_bounded(workers, lead_max):
         world.launch(workers)
         world.seconds_until(1200)
         assert world.lead <= lead_max  # without alignment, it reaches 160
+
+
+@pytest.mark.parametrize(("workers", "lead_max"), [(1, 12), (2, 60)])
+@pytest.mark.parametrize("wrong_minute", [0, 1_000_000])
+def test_a_partition_with_outliers_keeps_pace_with_the_others(workers, lead_max, wrong_minute):
+    with Replay(rate=20) as world:
+        world.fill(0, 200, 5)
+        world.fill(1, 23, 1)
+        world.write([(b"wrong", b"", wrong_minute * MINUTE)] * 2, partition=1)
+        world.fill(1, 177, 1, first=23)
+        world.launch(workers)
+        world.seconds_until(900)
+        assert world.lead <= lead_max
+        assert world.minutes[1] >= world.minutes[0] - 10
 
 
 @pytest.mark.parametrize("workers", [1, 2])

@@ -2,7 +2,7 @@
 
 Its partitions differ in density by a factor of 6. Several workers share them and are killed, and a
 stage with more partitions is added and removed. A rate limit on the first stage makes the replay take virtual
-time.
+time. With wrong dates among the records, waiting for other partitions makes no more records late.
 """
 
 import itertools
@@ -18,10 +18,12 @@ from raftlog.errors import RaftlogError, StateMismatch
 from raftlog.processing.pipelines.stages import plan_stages
 from raftlog.processing.sources.task_source import source_for
 from raftlog.processing.state.layout import PROGRESS_KEY
+from raftlog.processing.stateful.peers import Peers
 from tests.processing.pipelines.regroup_properties_kit import SETTINGS, rows_of_duckdb
 from tests.processing.stateful.state_kit import StateWorld
 
 MINUTE, MINUTES = 60_000, 300
+YEAR = 365 * 24 * 60 * MINUTE
 WINDOW = windows.tumbling("1m", agg.sum("v"))
 NARROW = regroup("in", key="k", name="keyed")
 WIDE = regroup(regroup("in", name="spread", partitions=4), key="k", name="keyed")
@@ -36,13 +38,19 @@ class Replay:
         self.densities = rng.sample([1, 6, rng.choice([1, 3])], 3)
         self.settings = SETTINGS | {"event_time": EventTime("1m")}
 
-    def write(self, first, minutes):
+    def write(self, first, minutes, errors=()):
+        """Write the records. In all partitions but one, a few times in a row are wrong by each error."""
         for partition, density in enumerate(self.densities):
             times = range(first * MINUTE, (first + minutes) * MINUTE, int(MINUTE / density))
             rows = [
                 (self.rng.randrange(2), self.rng.randrange(100), at + self.rng.randrange(MINUTE))
                 for at in times
             ]
+            for error in errors:
+                start = self.rng.randrange(len(rows) // 4, len(rows) - 10)
+                wrong = slice(start, start + self.rng.randint(1, 4))
+                if partition:  # if all watermarks were raised, the next stage would close all windows
+                    rows[wrong] = [(k, v, max(at + error, 0)) for k, v, at in rows[wrong]]
             self.rows += rows
             records = [(b"%d" % v, b'{"k":%d,"v":%d}' % (k, v), at) for k, v, at in rows]
             self.world.write(records, partition=partition)
@@ -112,3 +120,34 @@ def test_a_replay_equals_duckdb_and_keeps_few_windows_open(seed):
         run.run_until("drain", NARROW)
         assert world.records("g.late") == []
         assert run.results() == rows_of_duckdb({"a": run.rows}, SQL)
+
+
+def replay_with_outliers(seed, errors):
+    """Return the times of the late records, after checking that all other records have counted."""
+    with StateWorld(partitions=3, seed=seed) as world:
+        world.loop.lift_limits()
+        run = Replay(world, rng := random.Random(seed))
+        run.write(0, MINUTES // 4, errors)
+        for stage in [0] * (1 + seed % 3) + [1]:
+            run.start(stage)
+        world.loop.run_for(rng.uniform(6, 12))
+        run.start(run.kill("worker-0"))
+        world.loop.run_for(6)
+        for node in list(run.nodes):
+            run.kill(node)
+        run.run_until("drain", NARROW)
+        late = [each.timestamp_ms for each in world.records("g.late")]
+        counted = [row for row in run.rows if row[2] not in late]
+        assert run.results() == rows_of_duckdb({"a": counted}, SQL)
+        return late
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("seed", "errors"), [(0, [YEAR]), (1, [YEAR]), (2, [-YEAR, YEAR, 2 * YEAR]), (3, [50 * MINUTE, -YEAR])]
+)
+def test_waiting_makes_no_more_records_late(seed, errors, monkeypatch):
+    late = replay_with_outliers(seed, errors)
+    assert set(late) <= {0}, "only records that are dated back may be late"
+    monkeypatch.setattr(Peers, "align", lambda *_: None)
+    assert len(late) <= len(replay_with_outliers(seed, errors))
