@@ -65,12 +65,12 @@ from raftlog.environment import Environment, Transport
 from raftlog.errors import Closed, ConfigError
 from raftlog.processing.mirror.arguments import plan_mirror
 from raftlog.processing.mirror.destination import prepare_destination
-from raftlog.processing.pipelines.arguments import warn_if_actor_options
-from raftlog.processing.pipelines.stages import PlannedStage, plan_stages, with_batch_format
+from raftlog.processing.planning.arguments import warn_if_actor_options
+from raftlog.processing.planning.stages import PlannedStage, plan_stages, with_batch_format
 from raftlog.processing.sources.task_source import source_for
-from raftlog.processing.state_table import AioStateTable, StateFormat
+from raftlog.processing.state_lookup import AioStateTable, StateFormat
 from raftlog.processing.workers.aio_processing import AioProcessing as Processing
-from raftlog.processing.workers.pipeline import AioPipelineProcessing
+from raftlog.processing.workers.pipeline_handles import AioPipelineProcessing
 from raftlog.processing.workers.registry import register_processor
 from raftlog.queues.aio_queue import Queue
 from raftlog.queues.dead_letter_admin import DeadLetter, DeadLetterAdmin, LetterOutcome, Letters

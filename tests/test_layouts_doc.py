@@ -21,7 +21,7 @@ from raftlog.broker.replication import message_codec
 from raftlog.net import handshake, rpc
 from raftlog.net.catalogue import ONE_WAY, REQUESTS
 from raftlog.processing import joins
-from raftlog.processing.state import layout as state_layout
+from raftlog.processing.stored_state import layout as state_layout
 from raftlog.raft.types import AppendRequest, HardState
 from raftlog.record.volume import Volume
 from raftlog.state import groups

@@ -14,7 +14,7 @@ from pydantic.alias_generators import to_camel
 
 from raftlog import serde
 from raftlog.errors import ConfigError
-from raftlog.processing.state import values
+from raftlog.processing.stored_state import values
 from raftlog.util import json_values
 
 

@@ -28,7 +28,7 @@ from raftlog.errors import Closed, RequestTimeout
 from raftlog.net.network import ignore_exception
 from raftlog.processing.calling.caller import Caller, NeedsMainThread
 from raftlog.processing.failures.evidence import Findings
-from raftlog.processing.pipelines.stages import PlannedStage
+from raftlog.processing.planning.stages import PlannedStage
 from raftlog.processing.workers.gating import check_before_start, gated_outcome
 from raftlog.processing.workers.meter import Backlog, measure_backlog, renew_offsets, showing_progress
 from raftlog.processing.workers.outcome import Processing

@@ -73,7 +73,7 @@ from raftlog.net.rpc import (
 )
 from raftlog.net.rpc_queues import RUNNING
 from raftlog.net.rpc_transactions import OpenTransactionsRequest
-from raftlog.processing.state_table import window_results
+from raftlog.processing.state_lookup import window_results
 from raftlog.queues.dead_letter_admin import DeadLetter, LetterOutcome
 from raftlog.queues.running import FLUSH_GRACE_S
 from raftlog.queues.sync_work import WorkThreads

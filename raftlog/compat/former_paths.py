@@ -43,10 +43,10 @@ MOVED: Final = {
         "raftlog.client.processing", "raftlog.client.work", "dead_letters retries retry_later runner work"
     ),
     **_moved_between(
-        "raftlog.client.processing",
-        "raftlog.processing",
-        "group_reader item joins source state_table transaction_budget trials",
+        "raftlog.client.processing", "raftlog.processing", "group_reader item joins transaction_budget trials"
     ),
+    "raftlog.client.processing.source": "raftlog.processing.source_protocol",
+    "raftlog.client.processing.state_table": "raftlog.processing.state_lookup",
     **_moved_between(
         "raftlog.client.processing",
         "raftlog.processing.calling",
@@ -56,7 +56,7 @@ MOVED: Final = {
     **_moved_between(
         "raftlog.client.processing", "raftlog.processing.failures", "failure_policy failure_report"
     ),
-    **_moved_between("raftlog.client.processing", "raftlog.processing.pipelines", "arguments"),
+    **_moved_between("raftlog.client.processing", "raftlog.processing.planning", "arguments"),
     **_moved_between(
         "raftlog.client.processing", "raftlog.processing.sources", "crash_counts partition_source"
     ),
@@ -73,11 +73,13 @@ MOVED: Final = {
         "raftlog.client.processing.state", "raftlog.processing.event_time", "inputs partition window_bounds"
     ),
     **_moved_between(
-        "raftlog.client.processing.state", "raftlog.processing.state", "layout store values window_blocks"
+        "raftlog.client.processing.state",
+        "raftlog.processing.stored_state",
+        "layout store values window_blocks",
     ),
     **_moved_between(
         "raftlog.client.processing.state",
-        "raftlog.processing.stateful",
+        "raftlog.processing.stateful_stage",
         "advice commit drain failures ownership report source topic",
     ),
     **_moved_between("raftlog.client.processing.state", "raftlog.processing.windows", "window_operators"),
@@ -111,7 +113,11 @@ MOVED: Final = {
         "raftlog.processing.state", "raftlog.processing.windows", "named_windows panes window_operators"
     ),
     **_moved_between("raftlog.processing", "raftlog.processing.calling", "output_check regroup_functions"),
-    **_moved_between("raftlog.processing", "raftlog.processing.pipelines", "stages"),
+    **_moved_between("raftlog.processing", "raftlog.processing.planning", "stages"),
+    # The following modules have moved since release 1.6.
+    "raftlog.processing.pipelines.stages": "raftlog.processing.planning.stages",
+    "raftlog.processing.state.values": "raftlog.processing.stored_state.values",
+    "raftlog.processing.state_table": "raftlog.processing.state_lookup",
 }
 """Maps each former path of a released module to its current path. If a module has moved twice, its original
 path comes first.
@@ -122,6 +128,8 @@ _REMOVED_PACKAGES: Final = frozenset(
         "raftlog.client.processing.state",
         "raftlog.client.queue",
         "raftlog.client.sync",
+        "raftlog.processing.pipelines",
+        "raftlog.processing.state",
     }
 )
 """Packages that no longer exist. The import hook still resolves them, so that the moved modules can be

@@ -14,7 +14,7 @@ from typing import Any, Final
 from raftlog.processing.calling.calls import Calls
 from raftlog.processing.failures.pacer import PROBES_MAX
 from raftlog.processing.item import Item
-from raftlog.processing.source import WITNESS_RECORDS_MAX
+from raftlog.processing.source_protocol import WITNESS_RECORDS_MAX
 
 _VERDICT_LASTS_S: Final = 60.0
 """A verdict that is unused after this long is dropped, because another worker has received its record."""

@@ -1,5 +1,5 @@
-"""The parts of a pipeline's state that code outside the workers needs. ``processing/state/layout.py`` has the
-whole format.
+"""The parts of a pipeline's state that code outside the workers needs. ``processing/stored_state/layout.py``
+has the whole format.
 """
 
 from __future__ import annotations

@@ -15,7 +15,7 @@ from raftlog.client.work.dead_letters import replication_factor_like
 from raftlog.errors import ConfigError
 from raftlog.net.rpc import OFFSET_EARLIEST
 from raftlog.processing.growth.marker import describe, move_in
-from raftlog.processing.pipelines.internal_topics import Offsets, has_records, offsets_at
+from raftlog.processing.planning.internal_topics import Offsets, has_records, offsets_at
 from raftlog.record.pipeline_layout import internal_topic_of, pipeline_of, state_topic_of
 from raftlog.record.types import TopicPartition
 from raftlog.restoring.positions import progress_now

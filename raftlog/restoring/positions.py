@@ -18,8 +18,8 @@ from raftlog.client.admin.methods import CALL_TIMEOUT_S
 from raftlog.client.consumer.missed_tombstones import TombstoneWatch
 from raftlog.errors import DataNotFound, OffsetOutOfRange, StateMismatch, UnknownTopic
 from raftlog.net.rpc import READ_UNCOMMITTED, GroupOffset
-from raftlog.processing.state.layout import PROGRESS_KEY, InputProgress, Progress
-from raftlog.processing.stateful.topic import last_progress_record
+from raftlog.processing.stateful_stage.topic import last_progress_record
+from raftlog.processing.stored_state.layout import PROGRESS_KEY, InputProgress, Progress
 from raftlog.record.pipeline_layout import state_topic_of
 from raftlog.record.state_records import REPLAY_EFFECTS
 from raftlog.record.table_findings import TABLE_RANGE, TABLES_PREFIX, parse_former_ids, with_former_ids

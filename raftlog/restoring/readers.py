@@ -34,7 +34,7 @@ from raftlog.errors import (
 )
 from raftlog.net.rpc import GroupOffset, MemberRow
 from raftlog.processing.growth.marker import describe
-from raftlog.processing.state.layout import PROGRESS_KEY, Progress
+from raftlog.processing.stored_state.layout import PROGRESS_KEY, Progress
 from raftlog.record.pipeline_layout import pipeline_of_stage, state_topic_of
 from raftlog.record.state_records import REPLAY_EFFECTS
 from raftlog.record.table_findings import TABLES_PREFIX

@@ -16,7 +16,7 @@ from raftlog.client.consumer.compaction_check import compacted_beyond, is_compac
 from raftlog.client.consumer.offsets import OffsetFinder
 from raftlog.errors import OffsetOutOfRange, UnknownTopic
 from raftlog.net.rpc import OFFSET_EARLIEST, OFFSET_LATEST, READ_UNCOMMITTED, GroupOffset
-from raftlog.processing.state.layout import PROGRESS_KEY, Progress
+from raftlog.processing.stored_state.layout import PROGRESS_KEY, Progress
 from raftlog.record.codec import encode_batch
 from raftlog.record.pipeline_layout import state_topic_of
 from raftlog.record.table_findings import TABLES_PREFIX

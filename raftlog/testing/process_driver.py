@@ -23,8 +23,8 @@ from raftlog.processing.engine.step import Step
 from raftlog.processing.engine.verdicts import Verdicts
 from raftlog.processing.event_time.partition import PartitionState
 from raftlog.processing.item import Item
-from raftlog.processing.pipelines.arguments import describe_work
-from raftlog.processing.state_table import StateFormat
+from raftlog.processing.planning.arguments import describe_work
+from raftlog.processing.state_lookup import StateFormat
 from raftlog.record.codec import check_timestamp
 from raftlog.record.encoding import encode_key, encode_value
 from raftlog.record.rows import as_bytes

@@ -87,7 +87,7 @@ PROCESSING: Final = (
     ),
     _in_state(
         "loading state looks up the end before it fetches the offsets",
-        "stateful.topic",
+        "stateful_stage.topic",
         "committed = await member.committed(views)\n        end = await self._end_of(index)",
         "end = await self._end_of(index)\n        committed = await member.committed(views)",
         only_stalls_at="sent",
@@ -97,7 +97,7 @@ PROCESSING: Final = (
     ),
     _in_state(
         "a transaction with only timers stages no offsets",
-        "stateful.source",
+        "stateful_stage.source",
         "producer._manager.stage(self._commit.member, self._commit.offsets)",
         'if any(each.kind != "timer" for each in done):\n'
         "            producer._manager.stage(self._commit.member, self._commit.offsets)",
@@ -107,7 +107,7 @@ PROCESSING: Final = (
     ),
     _in_state(
         "a commit of state takes the member's identity after sending",
-        "stateful.source",
+        "stateful_stage.source",
         "stage(self._commit.member,",
         "stage(self._owned._consumer.member,",
         only_stalls_at="sending",
@@ -117,13 +117,13 @@ PROCESSING: Final = (
     ),
     _in_state(
         "loading state stops at the last stable offset",
-        "stateful.topic",
+        "stateful_stage.topic",
         "OffsetFinder(self._cluster, READ_UNCOMMITTED)\n        return await",
         "OffsetFinder(self._cluster)\n        return await",
     ),
     _in_state(
         "state survives losing and regaining a partition",
-        "stateful.ownership",
+        "stateful_stage.ownership",
         "part = self._parts[index] = task.result()",
         'part = self._parts[index] = vars(self).setdefault(f"kept {index}", task.result())',
         only_stalls_at="transformed",
@@ -132,7 +132,7 @@ PROCESSING: Final = (
     ),
     _in_state(
         "a rollback of state forgets fired timers",
-        "state.store",
+        "stored_state.store",
         "self._replace(address, old, entry)\n        self.clear_undo()",
         "self.entries.update({address: entry}) if entry else self._replace(address, old, entry)\n"
         "        self.clear_undo()",
@@ -163,13 +163,13 @@ PROCESSING: Final = (
     ),
     _in_state(
         "a deleted key of the state gets no tombstone",
-        "stateful.commit",
+        "stateful_stage.commit",
         "if entries.get(each) != old]",
         "if entries.get(each, old) != old]",
     ),
     _in_state(
         "state whose offsets have expired restarts its source",
-        "stateful.topic",
+        "stateful_stage.topic",
         "if committed is None or committed == stored.offset:",
         "if committed is None:\n"
         "            return msgspec.structs.replace(stored, offset=0)\n"
@@ -205,7 +205,7 @@ PROCESSING: Final = (
     ),
     _in_state(
         "an input of the state that is blocked by an open transaction counts as idle",
-        "stateful.ownership",
+        "stateful_stage.ownership",
         "OffsetFinder(self._cluster, READ_UNCOMMITTED)",
         "OffsetFinder(self._cluster)",
         idle="1s",

@@ -53,7 +53,7 @@ YEAR: Final = (
     ),
     Mutation(
         "year: a join keeps a row whose tombstone it has missed",
-        "raftlog.processing.stateful.ownership",
+        "raftlog.processing.stateful_stage.ownership",
         "core.on_missed_tombstones = self._on_missed_tombstones",
         "core.on_missed_tombstones = core.tombstones.accept",
         profile=_year("tables", "programs are stopped"),

@@ -19,7 +19,7 @@ from typing import Any, Final, Literal
 from raftlog import aio
 from raftlog.client.work.work import Output, Work
 from raftlog.errors import RaftlogError
-from raftlog.processing.pipelines.arguments import describe_work
+from raftlog.processing.planning.arguments import describe_work
 from raftlog.processing.sources.task_source import source_for
 from raftlog.record.types import Record
 from simulator.checks.observed_state import Violation

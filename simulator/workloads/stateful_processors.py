@@ -25,8 +25,8 @@ from raftlog.client.work.work import Output, Work
 from raftlog.errors import RaftlogError, TransactionAborted, UnknownGroup
 from raftlog.processing.calling.calls import Calls
 from raftlog.processing.item import Item
-from raftlog.processing.pipelines.arguments import describe_work
-from raftlog.processing.source import RejectedOutput
+from raftlog.processing.planning.arguments import describe_work
+from raftlog.processing.source_protocol import RejectedOutput
 from raftlog.processing.sources.state_retries import RetryingStateSource
 from raftlog.record.types import Record
 from raftlog.stateful import FOREVER, EventTime, KeyState, State

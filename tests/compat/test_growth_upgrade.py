@@ -7,7 +7,7 @@ import pytest
 from earlier_code import ROOT, code_of, run_with
 
 from raftlog import EventTime, agg, regroup, windows
-from raftlog.processing.pipelines.stages import plan_stages
+from raftlog.processing.planning.stages import plan_stages
 from raftlog.testing import LocalCluster
 
 WORKER = """

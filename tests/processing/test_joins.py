@@ -16,7 +16,7 @@ from raftlog import EventTime, Output, Record, joins, serde, windows
 from raftlog.errors import ConfigError, DeserializationError, NeedsUpgrade, ProcessingFailed, StateMismatch
 from raftlog.state.metadata import MetadataState
 from raftlog.testing import ProcessDriver
-from tests.processing.stateful.state_kit import StateWorld
+from tests.processing.stateful_stage.state_kit import StateWorld
 
 DAY_MS = 24 * 3600 * 1000
 NAMES = (["in", "right"], "out", "g")

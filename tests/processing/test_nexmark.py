@@ -17,7 +17,7 @@ from raftlog import EventTime, KeyState, Output, Record, State, aio, serde, wind
 from raftlog.errors import RaftlogError
 from simulator.environment.sim_cluster import broker_name
 from tests.client.transaction_kit import TransactionWorld
-from tests.processing.stateful.state_kit import read
+from tests.processing.stateful_stage.state_kit import read
 
 pytestmark = pytest.mark.slow
 

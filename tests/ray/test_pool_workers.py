@@ -19,7 +19,7 @@ from waiting import PATIENCE_S, until
 
 from raftlog.actors.options import processor_options
 from raftlog.actors.processors import ActorWorker
-from raftlog.processing.pipelines.arguments import describe_work
+from raftlog.processing.planning.arguments import describe_work
 from raftlog.processing.workers.supervisor import LoadFailed, WorkerLost
 
 BROKEN_ENVIRONMENT = {"runtime_env": {"working_dir": "file:///no/such/folder/code.zip"}}

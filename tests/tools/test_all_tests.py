@@ -221,7 +221,7 @@ def real_pieces_and_tree():
         ("constraints.txt", "unit-raft kubernetes machines jepsen-tls", ""),
         ("docs/process/windows.md", "static unit-manual", "unit-raft year-1 new-seeds kubernetes machines"),
         ("tests/raft/test_transfer.py", "static unit-raft", "unit-storage year-1 kubernetes-short"),
-        ("tests/processing/stateful/state_kit.py", "unit-processing unit-storage", "kubernetes"),
+        ("tests/processing/stateful_stage/state_kit.py", "unit-processing unit-storage", "kubernetes"),
         ("tests/raft/test_replication.py", "unit-raft unit-storage", "kubernetes"),  # another test runs it
         ("tests/conftest.py", "unit-raft ray-ray", "machines"),
         ("tests/machines/hosts.py", "machines machines-short", "kubernetes"),

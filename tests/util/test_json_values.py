@@ -16,7 +16,7 @@ import pytest
 
 from raftlog import serde
 from raftlog.errors import InvalidRecord, SerializationError
-from raftlog.processing.state import values
+from raftlog.processing.stored_state import values
 from raftlog.record.encoding import check_is_list, encode_result, encode_value
 from raftlog.serve import messages
 from raftlog.util import json_values

@@ -20,8 +20,8 @@ import msgspec
 from raftlog.client.work.runner import Raised
 from raftlog.errors import RecordTooLarge
 from raftlog.processing.engine.operator import Effect
-from raftlog.processing.state.store import Store
-from raftlog.processing.state.window_blocks import forms_in, with_forms
+from raftlog.processing.stored_state.store import Store
+from raftlog.processing.stored_state.window_blocks import forms_in, with_forms
 
 DISTINCT: Final = "agg.distinct"
 HELD: Final = "agg.held"

@@ -29,7 +29,7 @@ from raftlog.processing.calling.regroup_functions import CopyRecord
 from raftlog.processing.failures.evidence import blame, recheck
 from raftlog.processing.item import stored_record
 from raftlog.processing.private_copies import FreshValues, fixed_bytes
-from raftlog.processing.state.layout import WATERMARK_HEADER
+from raftlog.processing.stored_state.layout import WATERMARK_HEADER
 from raftlog.record.batch import BATCH_BYTES_LIMIT
 from raftlog.record.encoding import encode_key, encode_result, encode_value, has_fields, is_data_frame
 from raftlog.record.mirror_notes import MIRROR_HEADER

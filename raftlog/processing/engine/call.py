@@ -22,7 +22,7 @@ from raftlog.processing.engine.function import operator_for
 from raftlog.processing.engine.operator import LATE, Effect, Operator, Scope
 from raftlog.processing.event_time.partition import RETRIED_SLOT, PartitionState, TimerRecord
 from raftlog.processing.failures.evidence import blame, recheck
-from raftlog.processing.state.layout import MAIN, address_of, split_address
+from raftlog.processing.stored_state.layout import MAIN, address_of, split_address
 from raftlog.record.time_field import TimeField
 from raftlog.record.types import Record
 from raftlog.stateful import FOREVER, NEVER

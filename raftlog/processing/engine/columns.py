@@ -14,7 +14,7 @@ import msgspec
 from raftlog import serde as serdes
 from raftlog.client.work.work import Work
 from raftlog.errors import ConfigError, InvalidField
-from raftlog.processing.state.layout import WATERMARK_HEADER
+from raftlog.processing.stored_state.layout import WATERMARK_HEADER
 from raftlog.record.fields import PARSE_ERRORS, Field, FieldReader
 from raftlog.record.time_field import TimeField, are_milliseconds
 from raftlog.record.types import Record

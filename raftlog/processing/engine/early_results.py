@@ -12,7 +12,7 @@ from operator import itemgetter
 from raftlog.client.producer.headers import size_of
 from raftlog.processing.event_time.partition import PartitionState
 from raftlog.processing.item import Item, OutputRun
-from raftlog.processing.state.store import EarlyResult
+from raftlog.processing.stored_state.store import EarlyResult
 from raftlog.record.types import Record
 
 

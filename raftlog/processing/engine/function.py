@@ -11,8 +11,8 @@ from raftlog.processing.calling.regroup_functions import CopyRecord
 from raftlog.processing.engine.copying import copy_run
 from raftlog.processing.engine.operator import LATE, Operator, Scope
 from raftlog.processing.event_time.partition import PartitionState
-from raftlog.processing.state import values
-from raftlog.processing.state.layout import KEY_PREFIX, MAIN, NEW_FORMAT, OLD_FORMAT
+from raftlog.processing.stored_state import values
+from raftlog.processing.stored_state.layout import KEY_PREFIX, MAIN, NEW_FORMAT, OLD_FORMAT
 from raftlog.record.fields import Field
 from raftlog.record.state_records import NO_STATE as NO_STATE
 from raftlog.record.types import Record

@@ -11,8 +11,8 @@ from raftlog.client.work.runner import Raised
 from raftlog.client.work.work import Output, Work
 from raftlog.errors import InvalidRecord, RecordTooLarge
 from raftlog.processing.event_time.partition import PartitionState
-from raftlog.processing.state.layout import NEW_FORMAT, address_of, timer_of, value_of
-from raftlog.processing.state.store import Store
+from raftlog.processing.stored_state.layout import NEW_FORMAT, address_of, timer_of, value_of
+from raftlog.processing.stored_state.store import Store
 from raftlog.record.fields import Field
 from raftlog.record.types import Record
 from raftlog.stateful import KeyState, State

@@ -25,8 +25,8 @@ from raftlog.processing.engine.operator import Effect
 from raftlog.processing.engine.verdicts import CallId, call_id
 from raftlog.processing.event_time.partition import PartitionState, TimerRecord
 from raftlog.processing.item import Item
-from raftlog.processing.state.layout import forwarded_in, is_watermark, split_address, timer_of
-from raftlog.processing.state.store import Store
+from raftlog.processing.stored_state.layout import forwarded_in, is_watermark, split_address, timer_of
+from raftlog.processing.stored_state.store import Store
 from raftlog.record.types import Record
 from raftlog.stateful import FOREVER
 

@@ -36,8 +36,8 @@ from raftlog.processing.event_time.outliers import is_outlier
 from raftlog.processing.event_time.partition import PartitionState, TimerRecord
 from raftlog.processing.failures.evidence import Code, Success
 from raftlog.processing.item import Item
-from raftlog.processing.state.layout import KEY_PREFIX, NEW_FORMAT, forwarded_in, is_watermark
-from raftlog.processing.state.values import NeedsNewFormat
+from raftlog.processing.stored_state.layout import KEY_PREFIX, NEW_FORMAT, forwarded_in, is_watermark
+from raftlog.processing.stored_state.values import NeedsNewFormat
 from raftlog.record.pipeline_layout import late_topic_of
 from raftlog.record.types import Record
 from raftlog.stateful import FOREVER, NEVER

@@ -10,5 +10,5 @@ belongs.
 Each operator decides whether a record is late for that watermark, and then returns ``LATE``
 (``engine/operator.py``). A window's rule depends on its end, and a join's on its bounds.
 
-The parts that need the state topic are ``peers``, ``drain`` and ``report`` in the package ``stateful``.
+The parts that need the state topic are ``peers``, ``drain`` and ``report`` in ``stateful_stage``.
 """

@@ -22,7 +22,7 @@ from msgspec import UNSET
 
 from raftlog.processing.event_time.idleness import BUFFERED_MS_MAX, Lookup
 from raftlog.processing.event_time.replay import SAMPLE_MAX, Replay
-from raftlog.processing.state.layout import Forwarded, InputProgress
+from raftlog.processing.stored_state.layout import Forwarded, InputProgress
 from raftlog.stateful import FOREVER, NEVER
 
 JUMP_MS: Final = 3_600_000

@@ -14,7 +14,7 @@ from raftlog.client.work.work import Work
 from raftlog.processing.event_time.clock import highest
 from raftlog.processing.event_time.idleness import SilenceBound
 from raftlog.processing.event_time.partition import PartitionState, Promise
-from raftlog.processing.state.layout import Forwarded, Summary
+from raftlog.processing.stored_state.layout import Forwarded, Summary
 from raftlog.record.feature_levels import SUMMARY_LEVEL
 from raftlog.stateful import FOREVER
 

@@ -8,7 +8,7 @@ from typing import Final
 
 from raftlog.client.work.runner import Raised
 from raftlog.processing.event_time.clock import InputClock
-from raftlog.processing.state.layout import InputProgress
+from raftlog.processing.stored_state.layout import InputProgress
 from raftlog.record.types import Record, TopicPartition
 
 

@@ -13,8 +13,14 @@ from raftlog.client.work.work import Work
 from raftlog.processing.event_time.clock import InputClock, combined, highest
 from raftlog.processing.event_time.idleness import Lookup, Sightings, SilenceBound
 from raftlog.processing.event_time.inputs import Input
-from raftlog.processing.state.layout import CONVERTED_FORMAT, NEW_FORMAT, Forwarded, InputProgress, Progress
-from raftlog.processing.state.store import Store
+from raftlog.processing.stored_state.layout import (
+    CONVERTED_FORMAT,
+    NEW_FORMAT,
+    Forwarded,
+    InputProgress,
+    Progress,
+)
+from raftlog.processing.stored_state.store import Store
 from raftlog.record.time_status import LateRecords
 from raftlog.record.types import Record, TopicPartition
 from raftlog.stateful import FOREVER, NEVER

@@ -30,7 +30,7 @@ from raftlog.errors import (
 from raftlog.net.rpc import GroupRow, TopicRow
 from raftlog.processing.growth.marker import CHECK_S, PATIENCE_S, Move, describe, move_in, phase_in
 from raftlog.processing.growth.mover import Mover, Stopped
-from raftlog.processing.stateful.topic import STATE_CONFIG, sources_of_state
+from raftlog.processing.stateful_stage.topic import STATE_CONFIG, sources_of_state
 from raftlog.record.feature_levels import GROWTH_LEVEL
 from raftlog.record.partitioner import DefaultPartitioner
 from raftlog.record.pipeline_layout import pipeline_of, stage_of, state_topic_of

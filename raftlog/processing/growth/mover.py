@@ -23,8 +23,9 @@ from raftlog.errors import ConfigError, GroupNotEmpty, PermissionDenied, StateMi
 from raftlog.net.rpc import OFFSET_EARLIEST, OFFSET_LATEST, GroupOffset, GroupRow, OffsetFetchRequest
 from raftlog.net.rpc_cluster import AlterTopicRequest
 from raftlog.processing.growth.marker import ANNOUNCED, COPIED, COPYING, Move, describe, move_in, phase_in
-from raftlog.processing.pipelines.internal_topics import Offsets, offsets_at
-from raftlog.processing.state.layout import (
+from raftlog.processing.planning.internal_topics import Offsets, offsets_at
+from raftlog.processing.stateful_stage.topic import progress_by_partition, read_batches
+from raftlog.processing.stored_state.layout import (
     MOVED_HEADER,
     PANES_AND_GROWTH_FORMAT,
     PROGRESS_KEY,
@@ -36,7 +37,6 @@ from raftlog.processing.state.layout import (
     is_watermark,
     split_address,
 )
-from raftlog.processing.stateful.topic import progress_by_partition, read_batches
 from raftlog.record.partitioner import DefaultPartitioner
 from raftlog.record.pipeline_layout import stage_of
 from raftlog.record.state_records import NO_STATE

@@ -42,7 +42,7 @@ from raftlog.processing.mirror.destination import Stored, encode_copies, load_st
 from raftlog.processing.mirror.feed import Feed
 from raftlog.processing.mirror.kafka_client import Fetched
 from raftlog.processing.mirror.partition import CHECK_MS, MirroredPartition, require_accepted_topic
-from raftlog.processing.source import RejectedOutput
+from raftlog.processing.source_protocol import RejectedOutput
 from raftlog.record.losses import SKIPPED
 from raftlog.record.mirror_notes import Note
 from raftlog.record.types import Record, TopicPartition
@@ -78,7 +78,7 @@ def _without_times(note: Note | None) -> Note | None:
 
 
 class MirrorSource:
-    """A :class:`~raftlog.processing.source.Source` that copies Kafka's records."""
+    """A :class:`~raftlog.processing.source_protocol.Source` that copies Kafka's records."""
 
     def __init__(self, cluster: ClusterClient, work: Work, calls: Calls, mirror: Mirror) -> None:
         self._cluster = cluster

@@ -26,9 +26,9 @@ from raftlog.processing.calling.calls import Calls
 from raftlog.processing.failures.pacer import PROBES_MAX
 from raftlog.processing.group_reader import GroupReader
 from raftlog.processing.item import Item
-from raftlog.processing.source import POLL_S, WITNESS_BYTES_MAX, WITNESS_RECORDS_MAX, RejectedOutput
+from raftlog.processing.source_protocol import POLL_S, WITNESS_BYTES_MAX, WITNESS_RECORDS_MAX, RejectedOutput
 from raftlog.processing.sources.crash_counts import CrashCounts, WorkerDied
-from raftlog.processing.state.layout import is_watermark
+from raftlog.processing.stored_state.layout import is_watermark
 from raftlog.processing.transaction_budget import TransactionBudget
 from raftlog.record.types import Record, TopicPartition
 
@@ -46,8 +46,8 @@ _IS_DONE: Final = attrgetter("is_done")
 
 
 class PartitionSource:
-    """A :class:`~raftlog.processing.source.Source` that reads a consumer group's partitions, and marks
-    records as processed by committing their offsets.
+    """A :class:`~raftlog.processing.source_protocol.Source` that reads a consumer group's partitions, and
+    marks records as processed by committing their offsets.
     """
 
     def __init__(self, cluster: ClusterClient, work: Work, calls: Calls) -> None:

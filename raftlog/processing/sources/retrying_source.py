@@ -25,7 +25,7 @@ from raftlog.config import QueueConfig
 from raftlog.errors import RaftlogError, TransactionAborted, UnknownTopic
 from raftlog.processing.calling.calls import Calls
 from raftlog.processing.item import Item
-from raftlog.processing.source import POLL_S, RejectedOutput, Source
+from raftlog.processing.source_protocol import POLL_S, RejectedOutput, Source
 from raftlog.processing.sources.order_change import OrderGuard
 from raftlog.processing.sources.retry_topics import RetryTopic, RetryTopics, still_in_source
 from raftlog.processing.sources.task_results import send_task_results
@@ -81,7 +81,9 @@ class _RetryQueue:
 
 
 class RetryingSource:
-    """Wraps a :class:`~raftlog.processing.source.Source`, and mixes retried dead letters into its records."""
+    """Wraps a :class:`~raftlog.processing.source_protocol.Source`, and mixes retried dead letters into its
+    records.
+    """
 
     def __init__(self, cluster: ClusterClient, work: Work, calls: Calls, source: Source[Any]) -> None:
         self._cluster = cluster

@@ -29,10 +29,10 @@ from raftlog.net.rpc_queues import NO_WORKER
 from raftlog.processing.calling.calls import Calls
 from raftlog.processing.event_time.partition import RETRIED_SLOT, TimerRecord
 from raftlog.processing.item import Item
-from raftlog.processing.source import RejectedOutput
+from raftlog.processing.source_protocol import RejectedOutput
 from raftlog.processing.sources.order_change import OrderGuard
 from raftlog.processing.sources.retry_topics import RetryTopics, still_in_source
-from raftlog.processing.stateful.source import StateSource
+from raftlog.processing.stateful_stage.source import StateSource
 from raftlog.queues.browsing import QueuePartition
 from raftlog.record.partitioner import DefaultPartitioner
 from raftlog.record.runs import Runs
@@ -83,7 +83,7 @@ class StateRetries:
     async def read(self, place: TopicPartition, position: int) -> list[Record]:
         """Return the next retried dead letters of a source partition.
 
-        This method implements :data:`~raftlog.processing.stateful.source.ReadRetried`.
+        This method implements :data:`~raftlog.processing.stateful_stage.source.ReadRetried`.
         """
         self._supplied.pop(place, None)
         topic = self.topics.by_source.get(place.topic)

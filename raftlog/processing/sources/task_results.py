@@ -8,7 +8,7 @@ from raftlog.client.producer.aio_producer import Producer
 from raftlog.errors import Busy, RaftlogError, UnknownTopic
 from raftlog.processing.calling.output_check import is_unrelated_to_record
 from raftlog.processing.item import Item
-from raftlog.processing.source import RejectedOutput
+from raftlog.processing.source_protocol import RejectedOutput
 from raftlog.queues.core import QueueCore
 from raftlog.queues.task import Task
 

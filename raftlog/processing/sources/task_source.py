@@ -27,7 +27,7 @@ from raftlog.processing.calling.calls import Calls
 from raftlog.processing.item import Item
 from raftlog.processing.mirror.arguments import Mirror
 from raftlog.processing.mirror.source import MirrorSource
-from raftlog.processing.source import POLL_S, WITNESS_RECORDS_MAX, RejectedOutput, Source
+from raftlog.processing.source_protocol import POLL_S, WITNESS_RECORDS_MAX, RejectedOutput, Source
 from raftlog.processing.sources.partition_source import PartitionSource
 from raftlog.processing.sources.retrying_source import RetryingSource
 from raftlog.processing.sources.state_retries import RetryingStateSource
@@ -61,7 +61,7 @@ def _trial_of(record: Record) -> tuple[Hashable, Item[Task]]:
 
 
 class TaskSource:
-    """A :class:`~raftlog.processing.source.Source` for ``order="none"`` or ``"key"``."""
+    """A :class:`~raftlog.processing.source_protocol.Source` for ``order="none"`` or ``"key"``."""
 
     def __init__(self, cluster: ClusterClient, work: Work, calls: Calls) -> None:
         self._cluster = cluster

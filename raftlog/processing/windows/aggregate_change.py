@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from raftlog.processing.aggregates.aggregates import UNKNOWN
 from raftlog.processing.engine.operator import Operator
-from raftlog.processing.state.window_blocks import forms_in, with_forms
+from raftlog.processing.stored_state.window_blocks import forms_in, with_forms
 from raftlog.processing.windows.named_windows import IDENTITY_START, NamedWindows
 from raftlog.record.fields import name_of
 

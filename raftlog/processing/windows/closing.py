@@ -20,9 +20,9 @@ from raftlog.processing.engine.early_results import keep_latest
 from raftlog.processing.engine.step import Step
 from raftlog.processing.event_time.partition import PartitionState, TimerRecord
 from raftlog.processing.item import Item, OutputRun
-from raftlog.processing.state.layout import MAIN, SLOT_PREFIX, split_address, timer_of
-from raftlog.processing.state.store import EarlyResult
-from raftlog.processing.state.window_blocks import json_of_all, split_json
+from raftlog.processing.stored_state.layout import MAIN, SLOT_PREFIX, split_address, timer_of
+from raftlog.processing.stored_state.store import EarlyResult
+from raftlog.processing.stored_state.window_blocks import json_of_all, split_json
 from raftlog.record.types import Record
 
 if TYPE_CHECKING:

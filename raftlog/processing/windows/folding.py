@@ -25,9 +25,9 @@ from raftlog.processing.engine.columns import Columns
 from raftlog.processing.engine.step import Step
 from raftlog.processing.event_time.partition import PartitionState
 from raftlog.processing.item import Item
-from raftlog.processing.state.layout import SLOT_PREFIX, address_of, time_slot, timer_of
-from raftlog.processing.state.store import Store
-from raftlog.processing.state.window_blocks import (
+from raftlog.processing.stored_state.layout import SLOT_PREFIX, address_of, time_slot, timer_of
+from raftlog.processing.stored_state.store import Store
+from raftlog.processing.stored_state.window_blocks import (
     Bounds,
     bounds_in,
     decode_windows,

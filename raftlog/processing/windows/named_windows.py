@@ -19,8 +19,8 @@ from raftlog.processing.aggregates.aggregates import result_of
 from raftlog.processing.engine.operator import LATE, Scope
 from raftlog.processing.engine.step import Step
 from raftlog.processing.event_time.partition import PartitionState
-from raftlog.processing.state.layout import address_of, time_slot
-from raftlog.processing.state.store import Store
+from raftlog.processing.stored_state.layout import address_of, time_slot
+from raftlog.processing.stored_state.store import Store
 from raftlog.processing.windows.folding import FixedFolder, SessionFolder
 from raftlog.processing.windows.updating import update_each
 from raftlog.processing.windows.window_operators import (

@@ -37,9 +37,9 @@ from raftlog.processing.engine.columns import Columns
 from raftlog.processing.engine.operator import LATE, Effect, Scope, entry_too_large
 from raftlog.processing.engine.step import Step
 from raftlog.processing.event_time.partition import PartitionState
-from raftlog.processing.state.layout import NEW_FORMAT, PANES_AND_GROWTH_FORMAT, address_of, time_slot
-from raftlog.processing.state.store import Store
-from raftlog.processing.state.window_blocks import (
+from raftlog.processing.stored_state.layout import NEW_FORMAT, PANES_AND_GROWTH_FORMAT, address_of, time_slot
+from raftlog.processing.stored_state.store import Store
+from raftlog.processing.stored_state.window_blocks import (
     Rows,
     bounds_in,
     entry_of,

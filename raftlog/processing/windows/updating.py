@@ -15,8 +15,8 @@ from raftlog.processing.engine.operator import entry_too_large
 from raftlog.processing.engine.step import Step
 from raftlog.processing.event_time.partition import PartitionState
 from raftlog.processing.item import Item
-from raftlog.processing.state import values
-from raftlog.processing.state.layout import KEY_PREFIX, NEW_FORMAT, SLOT_PREFIX, is_watermark
+from raftlog.processing.stored_state import values
+from raftlog.processing.stored_state.layout import KEY_PREFIX, NEW_FORMAT, SLOT_PREFIX, is_watermark
 from raftlog.processing.windows.closing import keep_early_results
 from raftlog.record.types import Record
 from raftlog.stateful import FOREVER

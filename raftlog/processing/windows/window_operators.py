@@ -22,16 +22,22 @@ from raftlog.processing.engine.step import Step
 from raftlog.processing.event_time.partition import PartitionState
 from raftlog.processing.event_time.window_bounds import bounds_at
 from raftlog.processing.private_copies import IMMUTABLE, copy_of, fingerprint, fixed_bytes
-from raftlog.processing.state import values
-from raftlog.processing.state.layout import (
+from raftlog.processing.stored_state import values
+from raftlog.processing.stored_state.layout import (
     MAIN,
     NEW_FORMAT,
     SLOT_PREFIX,
     address_of,
     time_slot,
 )
-from raftlog.processing.state.store import Store
-from raftlog.processing.state.window_blocks import BlockCodec, Rows, by_end, empty_block, entry_start_of
+from raftlog.processing.stored_state.store import Store
+from raftlog.processing.stored_state.window_blocks import (
+    BlockCodec,
+    Rows,
+    by_end,
+    empty_block,
+    entry_start_of,
+)
 from raftlog.processing.windows.closing import close_all_keys, close_each
 from raftlog.processing.windows.updating import update_each
 from raftlog.record.encoding import encode_key

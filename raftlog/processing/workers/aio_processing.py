@@ -14,8 +14,8 @@ from raftlog.client.work.work import ProcessStats, Work
 from raftlog.compat.former_paths import pickled_under_original_path, register_original_path
 from raftlog.errors import RequestTimeout
 from raftlog.processing.calling.caller import Caller
-from raftlog.processing.pipelines.stages import PlannedStage
-from raftlog.processing.source import MakeSource
+from raftlog.processing.planning.stages import PlannedStage
+from raftlog.processing.source_protocol import MakeSource
 from raftlog.processing.workers.gating import gated_outcome
 from raftlog.processing.workers.meter import showing_progress
 from raftlog.processing.workers.outcome import STOP_S, log_failure

@@ -7,7 +7,7 @@
       |          | write a dead letter        | a step fails
       +------------- give the records back ---+
 
-A :class:`~raftlog.processing.source.Source` supplies the records. To *finish* a record is to commit
+A :class:`~raftlog.processing.source_protocol.Source` supplies the records. To *finish* a record is to commit
 its offset or acknowledge its task. With *exactly-once*, one transaction writes the outputs and dead letters
 and finishes the records. The transaction begins only after ``fn`` has returned, so slow user code does not
 keep it open, and nothing has to be undone if ``fn`` raises. With *at-least-once*, all outputs are
@@ -59,12 +59,12 @@ from raftlog.processing.failures.failure_report import (
 )
 from raftlog.processing.growth.growing import Grower
 from raftlog.processing.item import Item, OutputRun
-from raftlog.processing.pipelines.internal_topics import Trimmer
-from raftlog.processing.pipelines.reshaping import prepare_pipeline
-from raftlog.processing.pipelines.stage_start import check_destinations, write_start
-from raftlog.processing.pipelines.stages import PlannedStage
-from raftlog.processing.source import POLL_S, MakeSource, RejectedOutput
-from raftlog.processing.stateful.source import StateSource
+from raftlog.processing.planning.internal_topics import Trimmer
+from raftlog.processing.planning.reshaping import prepare_pipeline
+from raftlog.processing.planning.stage_start import check_destinations, write_start
+from raftlog.processing.planning.stages import PlannedStage
+from raftlog.processing.source_protocol import POLL_S, MakeSource, RejectedOutput
+from raftlog.processing.stateful_stage.source import StateSource
 from raftlog.processing.windows.window_operators import Window
 from raftlog.processing.workers.gating import check_before_start, join_gate
 from raftlog.processing.workers.meter import Meter, measure_backlog

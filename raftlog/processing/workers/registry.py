@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from raftlog.client.work.registry import register
-from raftlog.processing.pipelines.stages import PlannedStage
+from raftlog.processing.planning.stages import PlannedStage
 
 _CODE_SETTINGS: Final = (
     "value_deserializer",

@@ -16,7 +16,7 @@ from raftlog.errors import InvalidRecord, RaftlogError, UnknownTopic
 from raftlog.net.rpc import OFFSET_LATEST
 from raftlog.processing.calling.output_check import is_unrelated_to_record
 from raftlog.processing.item import Item, OutputRun
-from raftlog.processing.source import RejectedOutput
+from raftlog.processing.source_protocol import RejectedOutput
 from raftlog.record.timed_rows import TimedRows
 from raftlog.record.types import Headers
 

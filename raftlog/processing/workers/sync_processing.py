@@ -15,8 +15,8 @@ from raftlog.client.work.work import ProcessStats, Work
 from raftlog.errors import RequestTimeout
 from raftlog.processing.calling.caller import Caller
 from raftlog.processing.failures.evidence import Findings
-from raftlog.processing.pipelines.stages import PlannedStage
-from raftlog.processing.source import MakeSource
+from raftlog.processing.planning.stages import PlannedStage
+from raftlog.processing.source_protocol import MakeSource
 from raftlog.processing.workers.gating import gated_outcome
 from raftlog.processing.workers.meter import showing_progress
 from raftlog.processing.workers.outcome import Processing

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from raftlog.client.admin import topics
-from tests.processing.stateful.state_kit import StateWorld
+from tests.processing.stateful_stage.state_kit import StateWorld
 
 
 def test_a_topic_is_created_although_a_newer_response_overtakes_its_own(monkeypatch):

@@ -10,7 +10,7 @@ import pytest
 import raftlog
 from raftlog import EventTime, State
 from raftlog.errors import ConfigError
-from tests.processing.stateful.state_kit import COUNT, ON_TIME, StateWorld, count
+from tests.processing.stateful_stage.state_kit import COUNT, ON_TIME, StateWorld, count
 
 COMPACT = {"cleanup_policy": "compact"}
 KEYS = [b"k%d" % number for number in range(20)]

@@ -16,7 +16,7 @@ from waiting import until
 from raftlog import aio
 from raftlog.config import ConsumerConfig
 from raftlog.errors import Closed, ConfigError
-from raftlog.processing.pipelines.arguments import describe_work
+from raftlog.processing.planning.arguments import describe_work
 from raftlog.testing import LocalCluster
 from tests.client.group_kit import GROUP, TOPIC, GroupWorld
 

@@ -9,7 +9,7 @@ import pytest
 from raftlog.record import partitioner
 from raftlog.record.partitioner import DefaultPartitioner
 from tests.client.fake_cluster import TOPIC
-from tests.processing.stateful.state_kit import StateWorld
+from tests.processing.stateful_stage.state_kit import StateWorld
 
 
 @pytest.mark.parametrize("rule", ["murmur2_random", "consistent_random"])

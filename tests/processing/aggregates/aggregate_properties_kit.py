@@ -15,7 +15,7 @@ from raftlog.processing.engine.step import Step
 from raftlog.processing.engine.verdicts import Verdicts
 from raftlog.processing.event_time.partition import PartitionState
 from raftlog.processing.item import Item, OutputRun
-from raftlog.processing.pipelines.arguments import describe_work
+from raftlog.processing.planning.arguments import describe_work
 
 START_MS = 1_600_000_000_000
 AGGREGATES = {

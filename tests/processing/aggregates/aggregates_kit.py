@@ -6,7 +6,7 @@ import pytest
 
 from raftlog import EventTime, windows
 from raftlog.testing import ProcessDriver
-from tests.processing.stateful.state_kit import StateWorld
+from tests.processing.stateful_stage.state_kit import StateWorld
 
 TIME = EventTime("1s", "at")
 

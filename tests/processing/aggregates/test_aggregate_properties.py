@@ -20,7 +20,7 @@ from tests.processing.aggregates.aggregate_properties_kit import (
     window_of,
     without_shortcuts,
 )
-from tests.processing.stateful.state_kit import StateWorld
+from tests.processing.stateful_stage.state_kit import StateWorld
 
 
 @pytest.mark.slow
@@ -159,7 +159,7 @@ def test_workers_that_crash_and_rebalance(seed, monkeypatch):
         rows.append((b"%d-0" % index, b'{"at":%d,"x":1,"order":{"cents":1},"user":"u"}' % at, at))
     arguments = rng, partitions, window_of(shape, ALL), EventTime("300ms", "at")
     fast_state, *fast = run_with_crashes(*arguments)
-    monkeypatch.setattr("raftlog.processing.stateful.source.StateCall", without_shortcuts)
+    monkeypatch.setattr("raftlog.processing.stateful_stage.source.StateCall", without_shortcuts)
     plain_state, *plain = run_with_crashes(*arguments)
     assert fast_state == plain_state != {}
     for ours, theirs in zip(fast, plain, strict=True):

@@ -9,13 +9,13 @@ import pytest
 
 from raftlog import EventTime, Record, agg, joins, regroup, windows
 from raftlog.errors import ConfigError, InvalidField, ProcessingFailed, StateMismatch
-from raftlog.processing.pipelines.arguments import describe_work
-from raftlog.processing.pipelines.stages import plan_stages
-from raftlog.processing.state_table import StateFormat, window_results
+from raftlog.processing.planning.arguments import describe_work
+from raftlog.processing.planning.stages import plan_stages
+from raftlog.processing.state_lookup import StateFormat, window_results
 from raftlog.serde import string
 from raftlog.testing import ProcessDriver
 from tests.processing.aggregates.aggregates_kit import TIME, encoded, result, rows, values_of, world
-from tests.processing.stateful.state_kit import StateWorld
+from tests.processing.stateful_stage.state_kit import StateWorld
 
 __all__ = ["world"]
 

@@ -13,7 +13,7 @@ from raftlog.errors import RecordTooLarge
 from raftlog.processing.aggregates import held_sets, hyperloglog
 from raftlog.processing.aggregates.aggregates import result_of
 from raftlog.processing.engine.call import StateCall
-from raftlog.processing.state import values
+from raftlog.processing.stored_state import values
 from tests.processing.aggregates.aggregate_properties_kit import Engine, compare, seeds
 from tests.processing.aggregates.aggregates_kit import encoded, result
 

@@ -14,7 +14,7 @@ import pytest
 from raftlog import State
 from raftlog.errors import ConfigError
 from raftlog.testing import LocalCluster
-from tests.processing.stateful.state_kit import StateWorld
+from tests.processing.stateful_stage.state_kit import StateWorld
 
 
 def test_a_hung_call_is_named_and_stalls_only_its_own_partition(caplog):

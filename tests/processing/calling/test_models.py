@@ -17,7 +17,7 @@ import pytest
 from raftlog.client.work.work import Output, ProcessStats
 from raftlog.config import ProcessConfig
 from raftlog.errors import ConfigError, InvalidRecord, ProcessingFailed
-from raftlog.processing.pipelines.arguments import describe_work
+from raftlog.processing.planning.arguments import describe_work
 from raftlog.processing.workers.meter import Meter, showing_progress
 from raftlog.record.types import Record
 from raftlog.testing import LocalCluster

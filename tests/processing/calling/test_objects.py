@@ -14,8 +14,8 @@ import pytest
 import raftlog
 from raftlog import EventTime, Output, State, serde, windows
 from raftlog.errors import ConfigError, InvalidRecord
-from raftlog.processing.pipelines.arguments import describe_work
-from tests.processing.stateful.state_kit import StateWorld
+from raftlog.processing.planning.arguments import describe_work
+from tests.processing.stateful_stage.state_kit import StateWorld
 
 
 class Order(pydantic.BaseModel):

@@ -8,7 +8,7 @@ import pytest
 
 from raftlog import EventTime, Output, State, joins, serde, windows
 from raftlog.testing import ProcessDriver
-from tests.processing.stateful.state_kit import StateWorld
+from tests.processing.stateful_stage.state_kit import StateWorld
 
 VALUES = [b"0", b"1", b"2"]
 BUFFER, HEADERS, OBJECT = bytearray(1), [], {}

@@ -15,7 +15,7 @@ from raftlog import EventTime, Output, State, agg, serde, windows
 from raftlog.errors import InvalidRecord, SerializationError
 from raftlog.processing.calling.output_check import InvalidReturnValue
 from raftlog.testing import ProcessDriver
-from tests.processing.stateful.state_kit import StateWorld
+from tests.processing.stateful_stage.state_kit import StateWorld
 
 JSON = {"value_deserializer": serde.json, "value_serializer": serde.json}
 

@@ -19,7 +19,7 @@ from tests.processing.aggregates.aggregate_properties_kit import (
     window_of,
     without_shortcuts,
 )
-from tests.processing.stateful.state_kit import StateWorld
+from tests.processing.stateful_stage.state_kit import StateWorld
 
 KINDS = {
     "aggregates": ([ALL], {}),

@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from raftlog.processing.state.timers import TimerQueue
+from raftlog.processing.stored_state.timers import TimerQueue
 
 
 @pytest.mark.parametrize("seed", range(3))

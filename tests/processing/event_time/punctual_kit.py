@@ -3,7 +3,7 @@
 import pytest
 
 from raftlog import EventTime, agg, windows
-from tests.processing.stateful.state_kit import StateWorld
+from tests.processing.stateful_stage.state_kit import StateWorld
 
 IDLE = EventTime("1s", idle="5s")
 NAMED = windows.tumbling("1s", agg.count())

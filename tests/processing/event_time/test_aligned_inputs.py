@@ -6,11 +6,11 @@ from dataclasses import replace
 import pytest
 
 from raftlog import EventTime, aio, joins, regroup
-from raftlog.processing.pipelines.stages import plan_stages
+from raftlog.processing.planning.stages import plan_stages
 from raftlog.processing.sources.task_source import source_for
-from raftlog.processing.state.layout import PROGRESS_KEY
-from raftlog.processing.stateful.peers import ADVANCING_S
-from tests.processing.stateful.state_kit import StateWorld
+from raftlog.processing.stateful_stage.peers import ADVANCING_S
+from raftlog.processing.stored_state.layout import PROGRESS_KEY
+from tests.processing.stateful_stage.state_kit import StateWorld
 
 pytestmark = pytest.mark.slow
 

@@ -3,8 +3,8 @@
 import pytest
 
 from raftlog import EventTime
-from raftlog.processing.stateful.peers import ADVANCING_S, Peers
-from tests.processing.stateful.state_kit import StateWorld
+from raftlog.processing.stateful_stage.peers import ADVANCING_S, Peers
+from tests.processing.stateful_stage.state_kit import StateWorld
 
 pytestmark = pytest.mark.slow
 

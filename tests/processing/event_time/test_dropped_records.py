@@ -6,7 +6,7 @@ import json
 import pytest
 
 from raftlog import EventTime, agg, regroup, windows
-from tests.processing.stateful.state_kit import StateWorld
+from tests.processing.stateful_stage.state_kit import StateWorld
 
 pytestmark = pytest.mark.slow
 

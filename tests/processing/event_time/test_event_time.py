@@ -9,13 +9,13 @@ import raftlog
 from raftlog import EventTime, Output, State, joins, serde, windows
 from raftlog.errors import ConfigError, NeedsUpgrade, StateMismatch
 from raftlog.processing.engine.function import KeyedFunction
-from raftlog.processing.pipelines.arguments import describe_work
-from raftlog.processing.state.store import Store
-from raftlog.processing.stateful.topic import StateTopic
+from raftlog.processing.planning.arguments import describe_work
+from raftlog.processing.stateful_stage.topic import StateTopic
+from raftlog.processing.stored_state.store import Store
 from raftlog.state.metadata import MetadataState
 from raftlog.stateful import FOREVER
 from tests.processing.event_time.event_time_kit import DAY, at
-from tests.processing.stateful.state_kit import COUNT, ON_TIME, StateWorld, count
+from tests.processing.stateful_stage.state_kit import COUNT, ON_TIME, StateWorld, count
 
 FORWARD = EventTime(0, forward=True)
 UPSTREAM = EventTime("upstream")

@@ -10,12 +10,12 @@ from raftlog import EventTime, agg, regroup, windows
 from raftlog.processing.event_time.clock import InputClock, highest
 from raftlog.processing.event_time.forwarding import Forwarder
 from raftlog.processing.event_time.partition import Promise
-from raftlog.processing.pipelines.arguments import describe_work
-from raftlog.processing.state.layout import Forwarded, InputProgress, Summary, forwarded_in
+from raftlog.processing.planning.arguments import describe_work
+from raftlog.processing.stored_state.layout import Forwarded, InputProgress, Summary, forwarded_in
 from raftlog.record.feature_levels import SUMMARY_LEVEL
 from raftlog.state.metadata import MetadataState
 from raftlog.stateful import FOREVER, NEVER
-from tests.processing.stateful.state_kit import COUNT, ON_TIME, StateWorld
+from tests.processing.stateful_stage.state_kit import COUNT, ON_TIME, StateWorld
 
 WORK = describe_work("in", "out", "g", lambda record: None, None, {"event_time": EventTime(0, forward=True)})
 

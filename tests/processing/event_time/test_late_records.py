@@ -8,7 +8,7 @@ from raftlog import EventTime, State, agg, joins, regroup, serde, windows
 from raftlog.errors import ProcessingFailed
 from raftlog.testing import ProcessDriver
 from tests.processing.event_time.event_time_kit import at
-from tests.processing.stateful.state_kit import COUNT, StateWorld
+from tests.processing.stateful_stage.state_kit import COUNT, StateWorld
 
 
 @pytest.fixture

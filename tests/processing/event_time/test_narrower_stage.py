@@ -5,7 +5,7 @@ import pytest
 
 from raftlog import EventTime, agg, regroup, windows
 from raftlog.processing.event_time.forwarding import Forwarder
-from tests.processing.stateful.state_kit import StateWorld
+from tests.processing.stateful_stage.state_kit import StateWorld
 
 pytestmark = pytest.mark.slow
 

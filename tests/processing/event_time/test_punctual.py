@@ -7,12 +7,12 @@ import pytest
 
 from raftlog import EventTime, State, agg, joins, regroup, windows
 from raftlog.processing.event_time.idleness import Observation, Sightings
-from raftlog.processing.pipelines.arguments import describe_work
-from raftlog.processing.stateful import ownership
+from raftlog.processing.planning.arguments import describe_work
+from raftlog.processing.stateful_stage import ownership
 from raftlog.testing import ProcessDriver
 from tests.processing.event_time.event_time_kit import DAY, at
 from tests.processing.event_time.punctual_kit import IDLE, NAMED, counted, stop_broker, world
-from tests.processing.stateful.state_kit import COUNT, ON_TIME
+from tests.processing.stateful_stage.state_kit import COUNT, ON_TIME
 
 __all__ = ["world"]
 

@@ -18,7 +18,7 @@ from raftlog import EventTime, Output, agg, regroup, windows
 from raftlog.errors import RaftlogError, StateMismatch
 from raftlog.restoring.empty_rewind import EmptyRewind
 from simulator.environment.sim_cluster import broker_name
-from tests.processing.pipelines.regroup_properties_kit import (
+from tests.processing.planning.regroup_properties_kit import (
     KEYS,
     PARTITIONS,
     SETTINGS,
@@ -26,7 +26,7 @@ from tests.processing.pipelines.regroup_properties_kit import (
     number,
     rows_of_duckdb,
 )
-from tests.processing.stateful.state_kit import StateWorld
+from tests.processing.stateful_stage.state_kit import StateWorld
 
 DAY = 86_400_000
 IDLE_S = 6

@@ -15,12 +15,12 @@ import pytest
 
 from raftlog import EventTime, agg, aio, regroup, windows
 from raftlog.errors import RaftlogError, StateMismatch
-from raftlog.processing.pipelines.stages import plan_stages
+from raftlog.processing.planning.stages import plan_stages
 from raftlog.processing.sources.task_source import source_for
-from raftlog.processing.state.layout import PROGRESS_KEY
-from raftlog.processing.stateful.peers import Peers
-from tests.processing.pipelines.regroup_properties_kit import SETTINGS, rows_of_duckdb
-from tests.processing.stateful.state_kit import StateWorld
+from raftlog.processing.stateful_stage.peers import Peers
+from raftlog.processing.stored_state.layout import PROGRESS_KEY
+from tests.processing.planning.regroup_properties_kit import SETTINGS, rows_of_duckdb
+from tests.processing.stateful_stage.state_kit import StateWorld
 
 MINUTE, MINUTES = 60_000, 300
 YEAR = 365 * 24 * 60 * MINUTE

@@ -6,12 +6,12 @@ import pytest
 
 from raftlog import EventTime, Output, agg, regroup, windows
 from raftlog.processing.event_time.idleness import SilenceBound
-from raftlog.processing.pipelines.stages import plan_stages
-from raftlog.processing.state.layout import forwarded_in
+from raftlog.processing.planning.stages import plan_stages
+from raftlog.processing.stored_state.layout import forwarded_in
 from raftlog.state.metadata import MetadataState
 from raftlog.testing import ProcessDriver
 from tests.processing.event_time.event_time_kit import DAY, at
-from tests.processing.stateful.state_kit import COUNT, StateWorld
+from tests.processing.stateful_stage.state_kit import COUNT, StateWorld
 
 HOUR = DAY // 24
 START = 19_000 * DAY

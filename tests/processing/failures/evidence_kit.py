@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.processing.stateful.state_kit import StateWorld
+from tests.processing.stateful_stage.state_kit import StateWorld
 
 
 class World(StateWorld):

@@ -9,7 +9,7 @@ from collections import Counter
 import pytest
 
 from raftlog import EventTime, Output, State
-from tests.processing.stateful.state_kit import StateWorld
+from tests.processing.stateful_stage.state_kit import StateWorld
 
 MODES = {
     "plain": {},

@@ -16,7 +16,7 @@ import pytest
 
 from raftlog import EventTime, State, joins, windows
 from raftlog.processing.failures.pacer import PAUSE_MAX_S
-from tests.processing.stateful.state_kit import StateWorld
+from tests.processing.stateful_stage.state_kit import StateWorld
 
 KINDS = ("plain", "batch", "filter", "webhooks", "state", "timers", "window", "join", "as of")
 TRAFFIC = {"busy": (1.0, 3), "quiet": (9.0, 1), "bursts": (30.0, 40)}

@@ -13,13 +13,13 @@ from raftlog import State
 from raftlog.client.work.patience import NETWORK_WAIT_S
 from raftlog.errors import ProcessingFailed
 from raftlog.processing.calling.caller import Caller
-from raftlog.processing.pipelines.arguments import describe_work
+from raftlog.processing.planning.arguments import describe_work
 from raftlog.processing.sources.task_source import source_for
 from raftlog.processing.workers.meter import measure_backlog, renew_offsets
 from raftlog.processing.workers.process_loop import ProcessLoop
 from raftlog.processing.workers.supervisor import Report, Supervisor
 from tests.processing.failures.situations import SITUATIONS, Result, Service, manual_table
-from tests.processing.stateful.state_kit import StateWorld
+from tests.processing.stateful_stage.state_kit import StateWorld
 
 WAYS = {
     "function": {},

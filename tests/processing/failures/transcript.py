@@ -23,7 +23,7 @@ from raftlog.processing.calling.calls import Calls
 from raftlog.processing.calling.output_check import OutputCheck
 from raftlog.processing.failures.evidence import Findings
 from raftlog.processing.item import Item
-from raftlog.processing.pipelines.arguments import describe_work
+from raftlog.processing.planning.arguments import describe_work
 from simulator.environment.loop import SimLoop
 from tests.raft.transcript import Block, parse
 

@@ -10,10 +10,10 @@ import pytest
 
 from raftlog import KeyState, Record, State, aio, regroup
 from raftlog.processing.growth import marker, mover
-from raftlog.processing.pipelines.stages import plan_stages
+from raftlog.processing.planning.stages import plan_stages
 from raftlog.processing.sources.task_source import source_for
 from raftlog.restoring.empty_rewind import EmptyRewind
-from tests.processing.stateful.state_kit import StateWorld
+from tests.processing.stateful_stage.state_kit import StateWorld
 
 INTERNAL = "raftlog.stage.g.in.regrouped"
 KEYS = [b"key-%d" % number for number in range(24)]

@@ -16,9 +16,9 @@ from raftlog.client.admin.health.groups import stalled_groups
 from raftlog.errors import ConfigError, GroupNotEmpty, NeedsUpgrade, StateMismatch
 from raftlog.processing.growth import growing, mover
 from raftlog.processing.growth.growing import Grower
-from raftlog.processing.pipelines.stages import plan_stages
+from raftlog.processing.planning.stages import plan_stages
 from raftlog.processing.sources.task_source import source_for
-from raftlog.processing.state_table import StateFormat
+from raftlog.processing.state_lookup import StateFormat
 from raftlog.processing.workers import process_loop
 from raftlog.record.partitioner import murmur2
 from raftlog.state.metadata import MetadataState

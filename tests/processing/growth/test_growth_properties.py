@@ -13,8 +13,8 @@ import pytest
 from raftlog import EventTime, KeyState, Output, Record, State, agg, joins, regroup, windows
 from raftlog.processing.growth import mover
 from tests.processing.growth.growth_kit import QUICK, Interruption
-from tests.processing.pipelines.regroup_properties_kit import number, rows_of_duckdb
-from tests.processing.stateful.state_kit import StateWorld
+from tests.processing.planning.regroup_properties_kit import number, rows_of_duckdb
+from tests.processing.stateful_stage.state_kit import StateWorld
 
 KEYS = 12
 TIME = EventTime("3s", idle="2s")

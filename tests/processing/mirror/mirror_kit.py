@@ -3,7 +3,7 @@
 from raftlog.client.admin import health
 from raftlog.errors import RaftlogError
 from simulator.environment.outside_kafka import SETTINGS, OutsideKafka
-from tests.processing.stateful.state_kit import StateWorld
+from tests.processing.stateful_stage.state_kit import StateWorld
 
 GROUP = "raftlog.mirror.in"
 

@@ -10,11 +10,11 @@ from raftlog import EventTime, State, joins, serde, windows
 from raftlog.client.work import dead_letters
 from raftlog.client.work.retries import retry_topic_for
 from raftlog.processing.failures import failure_report
-from raftlog.processing.pipelines.arguments import describe_work
+from raftlog.processing.planning.arguments import describe_work
 from raftlog.processing.workers.meter import measure_backlog
 from tests.processing.failures.failures_kit import MODES, Pipeline, cases
 from tests.processing.sources.retries_kit import echo, numbers
-from tests.processing.stateful.state_kit import StateWorld
+from tests.processing.stateful_stage.state_kit import StateWorld
 
 RETRIES = "raftlog.retry.g.in"
 

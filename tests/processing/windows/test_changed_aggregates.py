@@ -8,11 +8,11 @@ import pytest
 
 from raftlog import EventTime, agg, windows
 from raftlog.errors import ProcessingFailed, StateMismatch
-from raftlog.processing.state_table import StateFormat
+from raftlog.processing.state_lookup import StateFormat
 from raftlog.processing.windows.aggregate_change import AggregateChange
 from tests.processing.aggregates.aggregate_properties_kit import seeds
 from tests.processing.aggregates.aggregates_kit import TIME, encoded, rows, values_of, world
-from tests.processing.stateful.state_kit import StateWorld
+from tests.processing.stateful_stage.state_kit import StateWorld
 
 __all__ = ["world"]
 
@@ -141,7 +141,9 @@ class Model:
 def test_aggregates_change_at_random_moments(seed, monkeypatch):
     rng, versions, now = random.Random(seed), [], 10_000
     kind, *shape = [("tumbling", "1s"), ("hopping", "1s", "125ms"), ("session", "150ms")][seed % 3]
-    monkeypatch.setattr("raftlog.processing.stateful.source.REWRITTEN_BYTES_MAX", rng.choice([1, 1 << 20]))
+    monkeypatch.setattr(
+        "raftlog.processing.stateful_stage.source.REWRITTEN_BYTES_MAX", rng.choice([1, 1 << 20])
+    )
     monkeypatch.setattr(windows, "STEPS_MIN", rng.choice([8, 9]))  # with or without panes
     models, time = [Model(kind), Model(kind)], EventTime("1s")
     with StateWorld(len(models)) as world:

@@ -10,8 +10,8 @@ from raftlog import EventTime, Record, agg, windows
 from raftlog.client.producer.routes import DEFAULT_MESSAGE_BYTES_MAX
 from raftlog.errors import InvalidField, RecordTooLarge
 from raftlog.processing.engine.call import StateCall
-from raftlog.processing.state.layout import NEW_FORMAT, PANES_AND_GROWTH_FORMAT
-from raftlog.processing.state_table import StateFormat
+from raftlog.processing.state_lookup import StateFormat
+from raftlog.processing.stored_state.layout import NEW_FORMAT, PANES_AND_GROWTH_FORMAT
 from raftlog.processing.windows.aggregate_change import AggregateChange
 from raftlog.state.metadata import MetadataState
 from raftlog.testing import ProcessDriver
@@ -25,7 +25,7 @@ from tests.processing.aggregates.aggregate_properties_kit import (
     window_of,
 )
 from tests.processing.aggregates.every_aggregate_kit import EVERY
-from tests.processing.stateful.state_kit import StateWorld
+from tests.processing.stateful_stage.state_kit import StateWorld
 
 SHAPES = [(800, 100, 0), (1500, 100, 30), (33_000, 500, 0)]
 MERGED = {name: each for name, each in EVERY.items() if name != "distinct"}

@@ -16,9 +16,9 @@ from raftlog.processing.engine.call import StateCall
 from raftlog.processing.engine.step import Step
 from raftlog.processing.engine.verdicts import Verdicts
 from raftlog.processing.event_time.partition import PartitionState
-from raftlog.processing.pipelines.arguments import describe_work
-from raftlog.processing.state.layout import NEW_FORMAT, OLD_FORMAT, split_address, value_of
-from raftlog.processing.state.window_blocks import open_windows
+from raftlog.processing.planning.arguments import describe_work
+from raftlog.processing.stored_state.layout import NEW_FORMAT, OLD_FORMAT, split_address, value_of
+from raftlog.processing.stored_state.window_blocks import open_windows
 
 HOUR = 3_600_000
 TEXT = serde.Serde(lambda items: json.dumps(items).encode(), json.loads)

@@ -16,7 +16,7 @@ from raftlog.errors import TransactionAborted
 from raftlog.processing import transaction_budget
 from raftlog.processing.sources import crash_counts
 from raftlog.processing.workers.process_loop import ProcessLoop
-from tests.processing.stateful.state_kit import StateWorld
+from tests.processing.stateful_stage.state_kit import StateWorld
 from tests.processing.workers.process_loop_kit import STEPS
 
 BATCH = 5

@@ -9,7 +9,7 @@ from raftlog.client.work.gate import describe_error
 from raftlog.deployment.observed import storable
 from raftlog.processing.workers.replacements import reason_of
 from raftlog.util.visible import redact_secrets
-from tests.processing.stateful.state_kit import StateWorld
+from tests.processing.stateful_stage.state_kit import StateWorld
 
 SECRET = "S3cretS3cretS3cret"
 

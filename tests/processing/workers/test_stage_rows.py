@@ -14,7 +14,7 @@ from raftlog.client.admin.stages import by_pipeline, describe_stages
 from raftlog.errors import ProcessingFailed
 from raftlog.processing.calling.regroup_functions import CopyRecord, Filtered
 from raftlog.processing.workers.status_reporter import name_of_function
-from tests.processing.stateful.state_kit import StateWorld
+from tests.processing.stateful_stage.state_kit import StateWorld
 
 
 async def slow_model(record):

@@ -16,7 +16,7 @@ from raftlog.client.work.protocol import VARIABLE, Instruction, JobIdentity
 from raftlog.client.work.work import ProcessStats
 from raftlog.errors import ProcessingFailed, UnknownTopic
 from raftlog.processing.failures.evidence import Findings
-from raftlog.processing.pipelines.arguments import describe_work
+from raftlog.processing.planning.arguments import describe_work
 from raftlog.processing.workers.meter import Backlog
 from raftlog.processing.workers.supervisor import LoadFailed, Report, Supervisor, WorkerLost
 from simulator.environment.sim_cluster import SimCluster

@@ -1,0 +1,588 @@
+"""Lets a pipeline continue where it was after a ``regroup`` has been added or removed, or rejects the change.
+
+Every worker of every stage runs this migration before it joins its group, so no stage reads anything until
+the whole pipeline is migrated. Each step can be repeated, because workers race each other and may be killed.
+A change is rejected before its first step, so the previous program can still run.
+
+The topic of a removed stage may still have unprocessed records. These never block the change, which may be
+the rollback of a failed deploy. They are outputs of a function that the program no longer has, so no other
+stage can process them. There are two cases:
+
+- If no record has succeeded in the next stage, the removed stage is *taken back*: its sources are read again
+  from the offsets at which it began (see ``stage_start``).
+- Otherwise, there is no way to tell which source records the unprocessed records came from. The topic is then
+  *kept* for a later program that has the stage again. Meanwhile, the pipeline's group stores the position in
+  the topic, and ``health`` reports the topic. A topic is also kept if it has dead letters, which could be
+  neither listed nor reported without it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Final
+
+from raftlog.client.admin.dead_letter_counts import count_dead_letters
+from raftlog.client.admin.groups import GroupAdmin
+from raftlog.client.admin.methods import CALL_TIMEOUT_S
+from raftlog.client.admin.queues import QueueAdmin
+from raftlog.client.admin.stages import describe_kept
+from raftlog.client.admin.topics import Admin
+from raftlog.client.cluster.cluster_client import ClusterClient
+from raftlog.client.cluster.coordinators import GROUPS_TOPIC
+from raftlog.client.work.dead_letters import dead_letter_topic_for
+from raftlog.client.work.retries import is_listed, retry_topic_for
+from raftlog.client.work.work import Stage, Work
+from raftlog.errors import (
+    ConfigError,
+    GroupNotEmpty,
+    StateMismatch,
+    UnknownGroup,
+    UnknownPartition,
+    UnknownQueue,
+    UnknownTopic,
+)
+from raftlog.net.rpc import (
+    OFFSET_EARLIEST,
+    OFFSET_LATEST,
+    DeleteOffsetsRequest,
+    TopicRow,
+)
+from raftlog.processing.engine.function import operator_for
+from raftlog.processing.growth.growing import Grower, needed_move
+from raftlog.processing.growth.marker import describe, move_in
+from raftlog.processing.planning.internal_topics import (
+    Offsets,
+    committed_in,
+    create_internal_topics,
+    dead_lettered,
+    has_records,
+    is_untouched,
+    offsets_at,
+    partitions_for,
+)
+from raftlog.processing.planning.stage_start import Start, read_start
+from raftlog.processing.planning.stages import PlannedStage
+from raftlog.processing.stateful_stage.topic import (
+    StateTopic,
+    sources_of_state,
+    stored_partitioner,
+    stored_progress,
+)
+from raftlog.record.pipeline_layout import (
+    PipelineLayout,
+    internal_topic_of,
+    pipeline_of,
+    stage_of,
+    state_topic_of,
+)
+from raftlog.record.state_records import REPLAY_EFFECTS
+from raftlog.record.types import TopicPartition
+from raftlog.util.commands import shell_command
+
+log = logging.getLogger("raftlog.client")
+
+_RETRY_S: Final = 0.5
+_WARNING_S: Final = 60.0
+
+
+@dataclass(slots=True)
+class _Survey:
+    """A snapshot of the pipeline's stages and topics, as they are stored in the cluster.
+
+    Comparing two snapshots shows whether another worker has added or removed a stage in between.
+    """
+
+    topics: dict[str, TopicRow] = field(compare=False)
+    removed: list[str]
+    """The stages that have an internal topic, but are not in the program."""
+    read: dict[str, set[str]] = field(default_factory=dict)
+    """For each current or removed stage, the topics in which its group has committed offsets."""
+    running: set[str] = field(default_factory=set, compare=False)
+    """The stages whose consumer groups have running workers."""
+    moving: set[str] = field(default_factory=set)
+    """The stages that have begun to grow, and have not finished."""
+    sizes: list[int] = field(default_factory=list)
+    """The number of partitions of each internal topic and state topic."""
+
+
+@dataclass(slots=True)
+class _Plan:
+    """The changes that adapt the pipeline's stored offsets and topics to the program's current stages."""
+
+    moved: list[tuple[str, str]]
+    """The topics that have moved from one remaining stage to another, as (former reader's group, topic)
+    pairs.
+    """
+    positions: dict[str, Offsets] = field(default_factory=dict)
+    """The offsets at which to continue in each topic that is now read by a different stage, or by no stage.
+    """
+    obsolete: list[str] = field(default_factory=list)
+    """The dead-letter topics to delete, because their records are all resolved or will be read again from
+    their source.
+    """
+    warnings: list[str] = field(default_factory=list)
+    kept: set[str] = field(default_factory=set)
+    removed: list[str] = field(default_factory=list)
+    """The stages to remove, ordered from the end of the pipeline towards its sources."""
+
+    def hand_over(self, topic: str, offsets: Offsets) -> None:
+        """Record the offsets at which a topic's former reader stopped. If there were several readers, keep
+        the lowest offset of each partition.
+        """
+        known = self.positions.get(topic, offsets)
+        self.positions[topic] = {
+            place: min(at, known[place]) for place, at in offsets.items() if place in known
+        }
+
+
+async def prepare_pipeline(
+    cluster: ClusterClient, work: Work, grower: Grower, is_stopped: Callable[[], bool]
+) -> bool:
+    """Adapt the pipeline's groups and internal topics to the stages and the partitions that the program has
+    now. Return False if the worker is stopped before that is done.
+
+    Raises:
+        StateMismatch: the change would lose a stage's state, or would apply that state to a different input.
+        UnknownTopic: a source does not exist.
+    """
+    reshaper, clock = _Reshaper(cluster, work), asyncio.get_running_loop().time
+    if not work.stages and not await reshaper.has_other_offsets():
+        return True
+    warn_at: float | None = clock() + _WARNING_S
+    while not is_stopped():
+        survey = await reshaper.survey()
+        try:
+            await reshaper.check_partitioner()
+            if survey.moving:
+                # Finish the move first, even if this program lacks its stage. Half-moved state is of no use.
+                await grower.finish(min(survey.moving))
+                continue
+            plan = await reshaper.plan(survey)
+            # Another worker may have deleted offsets or topics while the plan was being made. Apply changes
+            # only if a second look at the cluster shows the same pipeline.
+            if not (plan.positions or plan.removed) or await reshaper.survey() == survey:
+                await reshaper.apply(survey, plan)
+                await grower.grow()
+                return not is_stopped()
+        except GroupNotEmpty as error:
+            if warn_at is not None and clock() >= warn_at:
+                warn_at = None
+                log.warning("group %s: waiting to add or remove a stage: %s", work.pipeline, error)
+            await asyncio.sleep(_RETRY_S)
+        except (ConfigError, StateMismatch, UnknownGroup, UnknownPartition, UnknownTopic):
+            # The error may only mean that another worker has changed the pipeline in the meantime. Raise it
+            # if the pipeline is unchanged, and otherwise plan again.
+            if await reshaper.survey() == survey:
+                raise
+    return False
+
+
+async def preview_pipeline(cluster: ClusterClient, stages: Sequence[PlannedStage]) -> list[str]:
+    """Check that a new version of a pipeline can continue from its stored offsets and state, without changing
+    anything.
+
+    Return the warnings to show to the user who is deploying it.
+
+    Raises:
+        ConfigError, NeedsUpgrade, StateMismatch, UnknownTopic: a worker would stop with this error.
+    """
+    reshaper = _Reshaper(cluster, stages[-1].work)
+    has_stages = len(stages) > 1 or await reshaper.has_other_offsets()
+    while True:
+        survey = await reshaper.survey() if has_stages else None
+        warnings: list[str] = []
+        try:
+            if survey is not None:
+                # This is only a preview, so ignore the old version's workers. They will have stopped before
+                # the plan is applied.
+                survey.running.clear()
+                await reshaper.check_partitioner()
+                await reshaper.plan(survey)
+                warnings = await reshaper.preview_growth(survey)
+            for work, function in stages:
+                if work.config.is_stateful:
+                    is_moving = survey is not None and work.group in survey.moving
+                    topic = StateTopic(cluster, work, operator_for(work, function))
+                    warnings += await topic.preview(is_moving=is_moving)
+        except (ConfigError, StateMismatch, UnknownGroup, UnknownPartition, UnknownTopic):
+            # Other workers of the new version may already be adding or removing stages, which can cause this
+            # error. Raise it only if the pipeline is unchanged, and otherwise check again.
+            if survey is None or await reshaper.survey() == survey:
+                raise
+        else:
+            return warnings
+
+
+class _Reshaper:
+    def __init__(self, cluster: ClusterClient, work: Work) -> None:
+        self._cluster = cluster
+        self._work = work
+        self._groups = GroupAdmin(cluster)
+        self._stages = work.stages or (Stage(work.group, work.source, work.sink),)
+        self._sources = {each.group: each.source for each in self._stages}
+        self._wanted = {name for each in self._stages for name in each.source}
+
+    def _is_internal(self, topic: str) -> bool:
+        return pipeline_of(topic) == self._work.pipeline
+
+    # -- the stored pipeline ---------------------------------------------------------------------------------
+
+    async def has_other_offsets(self) -> bool:
+        """Return whether the group has offsets in a topic that it no longer reads. If it has none, the
+        pipeline cannot have had ``regroup`` stages before.
+        """
+        # A worker that reads through a task queue needs no group coordinator. If the internal topic for
+        # groups does not exist yet, skip the lookup, which would create that topic.
+        if self._work.config.order != "partition" and not await is_listed(self._cluster, GROUPS_TOPIC):
+            return False
+        row = await describe(self._cluster, self._work.group)
+        if row is None or not row.offsets:
+            return False
+        views = [await self._cluster.topic(name, timeout=CALL_TIMEOUT_S) for name in self._work.source]
+        return not {each.topic_id for each in row.offsets} <= {view.topic_id for view in views}
+
+    async def survey(self) -> _Survey:
+        """Look up the pipeline's stages in the cluster, and the topics in which each stage has offsets."""
+        for name in sorted(self._wanted - {*self._work.internal_topics}):
+            await self._cluster.topic(name, timeout=CALL_TIMEOUT_S)
+        rows = await self._cluster.list_topics(timeout=CALL_TIMEOUT_S)
+        names = {row.topic_id: row.name for row in rows}
+        stored = PipelineLayout.find(self._work.pipeline, set(names.values())).stages
+        removed = [each for each in stored if internal_topic_of(each) not in self._wanted]
+        survey = _Survey({row.name: row for row in rows}, removed)
+        for group in (*self._sources, *removed):
+            row = await describe(self._cluster, group)
+            offsets = [] if row is None else row.offsets
+            survey.read[group] = {names[each.topic_id] for each in offsets if each.topic_id in names}
+            if row is not None and row.members:
+                survey.running.add(group)
+            if move_in(row) is not None:
+                survey.moving.add(group)
+        own = (*map(internal_topic_of, stored), *map(state_topic_of, self._sources))
+        survey.sizes = [len(survey.topics[name].partitions) for name in own if name in survey.topics]
+        return survey
+
+    # -- the plan --------------------------------------------------------------------------------------------
+
+    async def plan(self, survey: _Survey) -> _Plan:
+        """Decide which offsets to move and which stages to remove, without changing anything yet.
+
+        Raises:
+            GroupNotEmpty: workers of the former program are still running.
+            ConfigError, StateMismatch: the change is rejected.
+        """
+        left = [
+            (group, topic)
+            for group, sources in self._sources.items()
+            for topic in sorted(survey.read[group].difference(sources))
+            if topic in self._wanted or self._is_internal(topic)
+        ]
+        plan = _Plan([(group, topic) for group, topic in left if topic in self._wanted])
+        # Collect the groups that lose a source topic in this change, because their workers must stop first.
+        # Ignore a source that is only left over from a stage that an earlier deploy removed.
+        changed = {group for group, topic in left if topic in self._wanted or survey.read[stage_of(topic)]}
+        if busy := sorted({*changed, *survey.removed} & survey.running):
+            raise GroupNotEmpty(f"group {busy[0]!r} still has workers of the former program", members=[])
+        await self._check_order(survey)
+        for group, topic in left:
+            if topic in await sources_of_state(self._cluster, group):
+                raise self._lost_state(group, topic)
+            plan.hand_over(topic, await committed_in(self._cluster, group, topic))
+        waiting = list(survey.removed)
+        while waiting:
+            read = {topic for each in waiting for topic in survey.read[each]}
+            waiting.remove(stage := min(waiting, key=partial(_writes_one_of, read)))
+            await self._plan_removal(survey, plan, stage)
+        for each in self._stages[:-1]:
+            if each.sink in survey.topics:
+                await self._check_origins(survey, each)
+            else:
+                await self._plan_addition(survey, plan, each)
+        await self.preview_growth(survey)
+        return plan
+
+    async def preview_growth(self, survey: _Survey) -> list[str]:
+        """Return a notice for each stage that will grow. Raise ConfigError or NeedsUpgrade if one cannot."""
+        stages = [each for each in self._stages if each.group not in survey.moving]
+        moves = [await needed_move(self._cluster, each, survey.topics) for each in stages]
+        return [
+            f"group {each.group} grows from {each.former} to {each.target} partitions, and keeps them after "
+            "a rollback"
+            for each in moves
+            if each is not None
+        ]
+
+    async def check_partitioner(self) -> None:
+        """Raise StateMismatch if a ``regroup`` would send keys to other partitions than hold their state."""
+        given = self._work.producer_config().partitioner
+        for group in self._work.groups_with_state:
+            if not any(map(self._is_internal, self._sources[group])):
+                continue
+            if (stored := await stored_partitioner(self._cluster, group)) not in (None, given):
+                raise self._mismatch(
+                    f"the keys in the state of group {group} were placed by the partitioner {stored!r}, but "
+                    f"this pipeline has {given!r}, which would send them to other partitions",
+                    f"to keep the state, pass producer={{'partitioner': {stored!r}}}, and let a second "
+                    "log.process copy the results to a topic that needs another partitioner; otherwise ",
+                )
+
+    async def _check_order(self, survey: _Survey) -> None:
+        """Reject a program that changes ``order`` and adds or removes a ``regroup`` at the same time. A task
+        queue and a stage cannot take over each other's positions.
+        """
+        pipeline = self._work.pipeline
+        problem = f"group {pipeline} cannot change its order and its stages in one step"
+        advice = "first run it once with order='partition' and without regroup"
+        if self._work.config.order != "partition" and any(survey.read[each] for each in survey.removed):
+            raise ConfigError(problem, hint=advice)
+        added = [each for each in self._stages[:-1] if each.sink not in survey.topics]
+        for topic in [name for each in added for name in each.source if not self._is_internal(name)]:
+            with suppress(UnknownQueue):
+                await QueueAdmin(self._cluster).describe_queue(topic, pipeline)
+                delete = shell_command(
+                    "raftlog queues delete", topic, group=pipeline, cluster=self._cluster.name
+                )
+                raise ConfigError(problem, hint=f"{advice}, and then run {delete}")
+
+    async def _plan_removal(self, survey: _Survey, plan: _Plan, stage: str) -> None:
+        """Add the removal of a stage to the plan.
+
+        Decide whether the stage's output topic is deleted or kept, and at which offsets reading continues in
+        its sources. ``plan`` must already contain the offsets of the downstream stage that read the output
+        topic.
+        """
+        cluster, topic = self._cluster, internal_topic_of(stage)
+        position = await offsets_at(cluster, topic, OFFSET_EARLIEST) | plan.positions.pop(topic, {})
+        in_state = await sources_of_state(cluster, stage)
+        is_unfinished = await has_records(cluster, topic, position)
+        plan.removed.append(stage)
+        has_letters = await self._has_dead_letters(survey, topic)
+        has_work = bool(in_state) or is_unfinished or has_letters
+        start = await self._way_back(survey, topic, position) if has_work else None
+        if not has_work or (start is not None and not start.has_older_dead_letters):
+            plan.obsolete.append(dead_letter_topic_for(topic))
+        if start is not None:
+            plan.warnings.append(
+                f"group {self._work.pipeline}: the input of the removed stage {stage} is read again. If that "
+                "stage has written dead letters, remove them, because retrying them would repeat results"
+            )
+            for name in start.offsets.keys() & survey.topics.keys() & {*self._wanted, *start.inherited}:
+                plan.hand_over(name, start.offsets_in(name))
+            return
+        if in_state:
+            raise self._lost_state(stage, min(in_state))
+        if is_unfinished:
+            if not any(position.values()) and await read_start(cluster, topic):
+                # Offset 0 holds no data, but a note of where the removed stage began to read its input. Move
+                # the position past the note, so that it is deleted. The input must not be read again, and a
+                # later attempt to remove the stage might do that if it found the note.
+                position[TopicPartition(topic, 0)] = 1
+            plan.kept.add(stage)
+            plan.positions[topic] = position
+            plan.warnings.append(": ".join(describe_kept(topic, self._cluster.name)))
+        elif has_letters:
+            plan.kept.add(stage)
+            plan.positions[topic] = await offsets_at(cluster, topic, OFFSET_LATEST)
+            plan.warnings.append(
+                f"group {self._work.pipeline}: {topic} has dead letters, whose retries are processed only by "
+                "a version that has its stage"
+            )
+        for name in sorted(survey.read[stage]):
+            plan.hand_over(name, await committed_in(cluster, stage, name))
+
+    async def _has_dead_letters(self, survey: _Survey, topic: str) -> bool:
+        """Return whether an internal topic may have dead letters, including any that are being retried."""
+        counted = await count_dead_letters(self._cluster)
+        letters = survey.topics.get(dead_letter_topic_for(topic))
+        is_unknown = letters is not None and not counted.covers([letters.topic_id])
+        if is_unknown or any(each.topic == topic for each in counted.counts):
+            return True
+        for group in survey.read:
+            if (name := retry_topic_for(group, topic)) in survey.topics:
+                with suppress(UnknownQueue):
+                    if (await QueueAdmin(self._cluster).describe_queue(name, group)).size:
+                        return True
+        return False
+
+    async def _way_back(self, survey: _Survey, topic: str, position: Offsets) -> Start | None:
+        """Return the source offsets at which a removed stage began, if the pipeline can read from there again
+        without repeating or losing a record. Otherwise return None.
+        """
+        if (start := await read_start(self._cluster, topic)) is None:
+            return None
+        # The stage's input may be read again only if none of the stage's outputs has been processed
+        # downstream, or results would be duplicated. Outputs that were dead-lettered downstream gave no
+        # result, so ``failed`` exempts them, unless the user has retried dead letters.
+        is_retried = any(retry_topic_for(group, topic) in survey.topics for group in survey.read)
+        failed = (
+            () if is_retried or start.has_older_dead_letters else await dead_lettered(self._cluster, topic)
+        )
+        if not await is_untouched(self._cluster, topic, position, failed):
+            return None
+        for name in start.offsets:
+            if name in survey.topics:
+                if survey.topics[name].topic_id.hex() != start.topic_ids[name]:
+                    return None
+                first = await offsets_at(self._cluster, name, OFFSET_EARLIEST)
+                if any(first.get(place, 0) > at for place, at in start.offsets_in(name).items()):
+                    return None
+            elif not self._is_internal(name):
+                # The user has deleted this source topic, so its records cannot be read again. Internal topics
+                # are exempt: they are missing only if an earlier, interrupted attempt at this change has
+                # deleted them.
+                return None
+        return start
+
+    async def _plan_addition(self, survey: _Survey, plan: _Plan, stage: Stage) -> None:
+        """Plan where a new stage starts to read.
+
+        If an existing stage has offsets in one of the new stage's sources, the new stage starts at those
+        offsets.
+        """
+        for topic in [each for each in stage.source if each not in plan.positions]:
+            for group in [each for each in self._sources if topic in survey.read[each]]:
+                plan.hand_over(topic, await committed_in(self._cluster, group, topic))
+
+    async def _check_origins(self, survey: _Survey, stage: Stage) -> None:
+        """Raise StateMismatch if a stage has no offsets in its sources, but a later stage has state that was
+        built from this stage's earlier output.
+
+        If the stage started anyway, that state would mix records of different topics, or count records twice.
+        """
+        cluster, origins = self._cluster, self._origins(stage.group, self._sources)
+        if origins & self._origins(stage.group, survey.read):
+            return
+        if origins & {name for each in await stored_progress(cluster, stage.group) for name in each.inputs}:
+            # The group's offsets have expired, but the stage's state also stores its position, so the stage
+            # can continue from there.
+            return
+        topic = str(stage.sink)
+        for later in self._stages:
+            if topic in later.source:
+                if topic in await sources_of_state(cluster, later.group) and not await is_untouched(
+                    cluster, str(stage.sink)
+                ):
+                    raise self._mismatch(
+                        f"the state of {later.group} was not built from {sorted(origins)}, which "
+                        f"{stage.group} has never read: the pipeline's source has changed, or that topic "
+                        "was recreated"
+                    )
+                topic = str(later.sink)
+
+    def _origins(self, group: str, sources: Mapping[str, Iterable[str]]) -> set[str]:
+        """Return the user's topics whose records reach the stage ``group``, directly or through earlier
+        stages.
+
+        ``sources`` maps each stage to the topics that it reads.
+        """
+        others = {each: names for each, names in sources.items() if each != group}
+        return {
+            origin
+            for name in sources.get(group, ())
+            for origin in (self._origins(stage_of(name), others) if self._is_internal(name) else [name])
+        }
+
+    def _lost_state(self, group: str, topic: str) -> StateMismatch:
+        return self._mismatch(
+            f"the stages of group {self._work.pipeline} have changed, so the state that {group} has built "
+            f"from {topic!r} cannot carry over",
+            "if a function has only got another stage name, pass its former name= to regroup; otherwise ",
+        )
+
+    def _mismatch(self, problem: str, first_advice: str = "") -> StateMismatch:
+        current, earliest = (
+            shell_command("raftlog groups rewind", self._work.pipeline, to=to, cluster=self._cluster.name)
+            for to in ("current", "earliest")
+        )
+        return StateMismatch(
+            problem,
+            hint=f"{first_advice}stop all workers; then, to continue with empty state, which leaves the open "
+            f"windows incomplete, run {current}; or, to process the sources again, run {earliest}; "
+            + REPLAY_EFFECTS,
+        )
+
+    # -- the change ------------------------------------------------------------------------------------------
+
+    async def apply(self, survey: _Survey, plan: _Plan) -> None:
+        """Carry out the plan. New offsets are committed before old offsets and topics are deleted, so that an
+        interrupted attempt can be repeated.
+        """
+        await self._delete_unfit_state(survey, plan)
+        new_stages = {each.group for each in self._stages[:-1] if each.sink not in survey.topics}
+        newly_kept = {internal_topic_of(each) for each in plan.kept if survey.read[each]}
+        for topic, offsets in sorted(plan.positions.items()):
+            # If no stage reads the topic any more, store its position in the pipeline's main group, so that a
+            # later version of the program can continue there.
+            readers = [group for group, sources in self._sources.items() if topic in sources]
+            for group in readers or [self._work.pipeline]:
+                if offsets and (
+                    topic not in survey.read[group] or group in new_stages or topic in newly_kept
+                ):
+                    await self._groups._commit(group, dict(offsets.items()), CALL_TIMEOUT_S)
+        # Create the topics only after committing the offsets, because other workers start a new stage as soon
+        # as its topic exists.
+        await self._create_topics(survey)
+        kept = sorted(internal_topic_of(each) for each in plan.kept)
+        former = [(each.group, topic) for each in self._stages[:-1] for topic in kept]
+        for group, topic in (*plan.moved, *former):
+            if topic in survey.read[group]:
+                row = survey.topics[topic]
+                places = [(row.topic_id, index) for index in range(len(row.partitions))]
+                await self._groups._call(
+                    group, partial(DeleteOffsetsRequest, group_id=group, partitions=places)
+                )
+        for topic in kept:
+            await Admin(self._cluster).delete_records(topic, dict(plan.positions[topic].items()))
+        # Delete upstream stages first, so that the change can be resumed after a crash. For stages A -> B,
+        # the group of B records how much of A's output has been read. If B were deleted first, the next
+        # attempt could not tell whether A's output has been fully processed.
+        for stage in reversed(plan.removed):
+            await self._groups._delete_stage(stage, CALL_TIMEOUT_S, keeps_records=stage in plan.kept)
+        for topic in filter(survey.topics.__contains__, plan.obsolete):
+            with suppress(UnknownTopic):
+                await Admin(self._cluster).delete_topic(topic)
+        for warning in plan.warnings:
+            log.warning("%s", warning)
+
+    async def _create_topics(self, survey: _Survey) -> None:
+        """Create the internal topics, and commit initial offsets in them for the stages that read them.
+
+        If a later version of the program has no ``regroup``, these offsets show it that the group has had
+        stages.
+        """
+        await create_internal_topics(self._cluster, self._work, survey.topics)
+        already_read = {topic for topics in survey.read.values() for topic in topics}
+        for stage in reversed(self._stages):
+            for topic in filter(self._is_internal, stage.source):
+                if topic not in already_read:
+                    # GroupNotEmpty means that another worker has already joined the group. That is fine,
+                    # because that worker set the same offsets before it joined.
+                    with suppress(GroupNotEmpty):
+                        await self._groups._reset_stage(stage.group, topic, "earliest")
+
+    async def _delete_unfit_state(self, survey: _Survey, plan: _Plan) -> None:
+        """Delete a stage's state topic if it holds no state, and its partition count differs from that of the
+        stage's new sources.
+        """
+        for stage in self._stages if plan.moved or plan.removed else ():
+            name = state_topic_of(stage.group)
+            if name in survey.topics and not survey.read[stage.group].issuperset(stage.source):
+                count = partitions_for(self._work, stage, survey.topics)
+                if len(survey.topics[name].partitions) == count or await sources_of_state(
+                    self._cluster, stage.group
+                ):
+                    continue
+                # Fetch the state topic's metadata again, because another worker may already have recreated
+                # the topic with the right number of partitions.
+                rows = (await self._cluster.metadata([name], timeout=CALL_TIMEOUT_S)).topics
+                if any(len(row.partitions) != count for row in rows):
+                    await Admin(self._cluster).delete_topic(name)
+
+
+def _writes_one_of(topics: set[str], stage: str) -> bool:
+    return internal_topic_of(stage) in topics

@@ -1,0 +1,447 @@
+"""Turns the arguments of ``log.process`` into the stages that ``regroup`` asks for. This module does no I/O.
+
+Each stage is an ordinary processor. It forwards its watermarks through its internal topic.
+"""
+
+from __future__ import annotations
+
+import logging
+import re
+import zlib
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from functools import partial
+from itertools import count
+from typing import Any, Final, NamedTuple
+
+from raftlog.client.work.work import COUNTERS, ProcessStats, Stage, Work
+from raftlog.compat.former_paths import pickled_under_original_path, register_original_path
+from raftlog.config import ProcessConfig
+from raftlog.errors import ConfigError, InvalidTopic
+from raftlog.processing.calling.caller import is_async, is_callable_class
+from raftlog.processing.calling.regroup_functions import CopyRecord, Filtered
+from raftlog.processing.engine.operator import Operator
+from raftlog.processing.event_time.idleness import SilenceBound
+from raftlog.processing.planning.arguments import check_signature, describe_work
+from raftlog.processing.transaction_budget import SHORT_PACE_MS
+from raftlog.processing.windows.named_windows import NamedWindows
+from raftlog.processing.windows.window_operators import Window
+from raftlog.record.pipeline_layout import (
+    STAGE_PREFIX,
+    internal_topic_of,
+    pipeline_of,
+    stage_group,
+    topics_of_stage,
+)
+from raftlog.regrouping import Regrouped, Source, sources_of
+from raftlog.serde import deserializer_of, serializer_of
+from raftlog.stateful import EventTime
+from raftlog.util.extras import importing
+from raftlog.util.names import validate_topic_name
+
+log = logging.getLogger("raftlog.client")
+
+_SHARED: Final = frozenset(
+    {"semantics", "retries", "retry_delay", "time_limit", "on_error", "dead_letters", "failures_max"}
+    | {"batch_records", "batch_bytes", "batch_ms", "transaction_timeout_ms", "consumer", "producer"}
+    | {"value_deserializer", "inherit_metadata", "on_step"}
+)
+"""The settings of ``log.process`` that apply to every stage. All others apply only to the last stage."""
+PACE_MS: Final = 250
+"""The commit interval of stages that only feed a window. The delay hardly matters, because results wait for
+the window's end.
+"""
+_OF_LAST_STAGE: Final = ("records_in", "records_out", "succeeded", "timers_fired")
+
+
+@pickled_under_original_path
+class PlannedStage(NamedTuple):
+    """What is needed to start one stage."""
+
+    work: Work
+    function: Callable[..., Any]
+
+
+def plan_stages(
+    source: Source,
+    sink: str | None,
+    group: str,
+    fn: Callable[..., Any],
+    until: str | None,
+    settings: Mapping[str, Any],
+    *,
+    actors: tuple[int, int] | None = None,
+    is_autoscaled: bool = False,
+) -> list[PlannedStage]:
+    """Validate the arguments of ``log.process``, and return its stages. The last one runs ``fn``.
+
+    Raises:
+        ConfigError, InvalidTopic.
+    """
+    if isinstance(group, str) and group.startswith(STAGE_PREFIX):
+        raise ConfigError(f"groups that begin with {STAGE_PREFIX!r} are reserved for regroup, got {group!r}")
+    describe = partial(describe_work, until=until, actors=actors, is_autoscaled=is_autoscaled)
+    sources = sources_of(source)
+    if len(plain := [each for each in sources if isinstance(each, str)]) == len(sources):
+        return _paced([PlannedStage(describe(plain, sink, group, fn, settings=settings), fn)])
+    given = ProcessConfig._by_field_name(dict(settings))
+    planner = _Planner(group, given, describe, taken=set())
+    planner.check(sources)
+    topics = planner.add_sources(sources, fn, feeds_table=False)
+    if (time := planner.time) is not None:
+        given = {**given, "event_time": _time_for(sources, time, forward=time.forward, hold_ms=time.hold_ms)}
+    planned = [*planner.planned, PlannedStage(describe(topics, sink, group, fn, settings=given), fn)]
+    stages = (*planner.stages, _stage_of(planned[-1].work, sources))
+    planner.warn_of_second_decoding(sources, given.get("value_deserializer"))
+    names = tuple(planner.key_functions.items())
+    shared: dict[str, Any] = {
+        "stages": stages,
+        "key_functions": names,
+        "groups_with_state": tuple(work.group for work, _ in planned if work.config.state is not None),
+        "lateness_ms": time and time.lateness_ms,
+        "ends_watermarks": not (time and time.forward),
+    }
+    return _paced([PlannedStage(replace(work, **shared), each) for work, each in _bounded(planned)])
+
+
+def with_batch_format(
+    stages: list[PlannedStage], batch_format: str | None, schema: Any, record_columns: Sequence[str] | None
+) -> list[PlannedStage]:
+    """Return the stages, with the last one passing columns to its function if ``batch_format`` is set.
+
+    Raises:
+        ConfigError: These arguments of ``log.process`` are invalid, or conflict with its settings.
+    """
+    *earlier, (work, function) = stages
+    if schema is None and record_columns is not None:
+        raise ConfigError("record_columns requires schema")
+    if batch_format is None:
+        if schema is not None:
+            raise ConfigError(
+                "schema requires batch_format: to decode single records, pass value_deserializer"
+            )
+        return stages
+    if work.config.batch_size is None:
+        raise ConfigError("batch_format requires batch_size, such as batch_size=64")
+    if work.config.value_deserializer is not None or work.config.value_serializer is not None:
+        raise ConfigError(
+            "with batch_format, schema decodes the values and the results are written as JSON, so "
+            "value_deserializer and value_serializer cannot be passed"
+        )
+    with importing("Log.process(batch_format=...)", "data"):
+        from raftlog.data.column_batches import ColumnBatches
+    columns = ColumnBatches(stages[0].work.source, batch_format, schema, record_columns)
+    return [*earlier, PlannedStage(replace(work, columns=columns), function)]
+
+
+def _bounded(planned: Sequence[PlannedStage]) -> list[PlannedStage]:
+    """Return the stages, with a tumbling window's bound on silence in the stateless stages that feed it."""
+    stages = [planned[-1]]
+    for work, function in reversed(planned[:-1]):
+        bound = next(each.silence_bound for each, _ in stages if work.sink in each.source)
+        time, own = work.config.event_time, None
+        if bound is not None and time is not None and work.config.state is None:
+            own = *bound[:3], SilenceBound(*bound).hold_ms + time.hold_ms
+        stages.append(PlannedStage(replace(work, silence_bound=own), function))
+    return stages[::-1]
+
+
+def _stage_of(work: Work, sources: Sequence[str | Regrouped], *, feeds_table: bool = False) -> Stage:
+    partitions = max(each.partitions or 0 if isinstance(each, Regrouped) else 0 for each in sources)
+    is_stateful = work.config.is_stateful and partitions > 0
+    return Stage(work.group, work.source, work.sink, feeds_table, partitions, is_stateful)
+
+
+def _paced(planned: Sequence[PlannedStage]) -> list[PlannedStage]:
+    """Return the stages, with a longer commit interval wherever the delay does not matter.
+
+    A transaction costs as much as thousands of records, and a worker that has caught up would otherwise begin
+    one for each record. The delay does not matter in stages whose outputs only feed a window's final results.
+    A join, and a window with ``early="batch"``, have a short interval, because someone may be waiting for
+    their outputs. The stages before them keep committing at once, and so do all other stages.
+    """
+    stages: list[PlannedStage] = []
+    may_wait = {planned[-1].work.sink}
+    for work, function in reversed(planned):
+        is_patient = isinstance(function, CopyRecord) or (
+            isinstance(function, Window) and not function._early
+        )
+        is_awaited = isinstance(function, Operator) and (function.is_join or function.batches_results)
+        pace_ms = 0.0
+        if is_patient and work.sink in may_wait and not work.until_end:
+            may_wait.update(work.source)
+            pace_ms = PACE_MS
+        elif is_awaited and not work.until_end:
+            pace_ms = SHORT_PACE_MS
+        if "batch_ms" in work.config.model_fields_set:
+            pace_ms = min(work.config.batch_ms, pace_ms)
+        stages.append(PlannedStage(replace(work, pace_s=pace_ms / 1000), function))
+    return stages[::-1]
+
+
+@dataclass(slots=True)
+class _Planner:
+    """Builds the list of a pipeline's ``regroup`` stages, with upstream stages first."""
+
+    group: str
+    settings: Mapping[str, Any]
+    describe: Callable[..., Work]
+    taken: set[str]
+    unnamed: Counter[str] = field(default_factory=Counter)
+    """For each default stage name, the number of unnamed stages that would get that name."""
+    planned: tuple[PlannedStage, ...] = ()
+    stages: tuple[Stage, ...] = ()
+    key_functions: dict[str, str] = field(default_factory=dict)
+    """The name of each internal topic's key function. See :attr:`Work.key_functions`."""
+
+    @property
+    def time(self) -> EventTime | None:
+        time = self.settings.get("event_time")
+        if not (time is None or isinstance(time, EventTime)):
+            raise ConfigError(f"event_time must be a raftlog.EventTime, got {time!r}")
+        return time
+
+    def check(self, sources: Sequence[str | Regrouped]) -> None:
+        """Reject settings and sources that do not work with ``regroup``.
+
+        Also reserve the stage names that the user has chosen.
+        """
+        if self.settings.get("order", "partition") != "partition":
+            raise ConfigError(f"regroup requires order='partition', got {self.settings['order']!r}")
+        for each in _walk(sources):
+            if isinstance(each, str):
+                if pipeline_of(each) == self.group:
+                    raise ConfigError(
+                        f"{each!r} is an internal topic of this pipeline, and not a valid source"
+                    )
+            elif each.name is None:
+                self.unnamed.update({_base_name(each), _name_with_function(each)})
+            elif (name := _with_field(each.name, each)) in self.taken:
+                raise ConfigError(f"each regroup of a pipeline needs its own name, got {name!r} twice")
+            else:
+                self.taken.add(name)
+
+    def add_sources(
+        self, sources: Sequence[str | Regrouped], reader: object, *, feeds_table: bool
+    ) -> tuple[str, ...]:
+        """Add a stage for each ``regroup`` in ``sources``, and return the names of the topics to read.
+
+        ``reader`` is the function that processes these sources.
+        """
+        if isinstance(reader, NamedWindows) and _has_early_results(sources):
+            raise ConfigError(
+                "named aggregates cannot read a window with early=True, because they would add each early "
+                "result as well as the final one",
+                hint="remove early=True, or keep only the final results with regroup(source, where=...)",
+            )
+        table = reader.table_input if isinstance(reader, Operator) else None
+        return tuple(
+            each if isinstance(each, str) else self._add(each, feeds_table=feeds_table or index == table)
+            for index, each in enumerate(sources)
+        )
+
+    def _add(self, node: Regrouped, *, feeds_table: bool) -> str:
+        topics = self.add_sources(node.source, node.fn, feeds_table=feeds_table)
+        name = self._default_name(node) if node.name is None else _with_field(node.name, node)
+        group = stage_group(self.group, name)
+        sink = internal_topic_of(group)
+        try:
+            for topic in topics_of_stage(group):
+                validate_topic_name(topic)
+        except InvalidTopic as error:
+            raise ConfigError(
+                f"regroup names its topic after the group and the stage: {error.message}",
+                hint="choose another group, or pass a shorter name= to regroup",
+            ) from None
+        _check_functions(node)
+        function = CopyRecord(node.key, node.where) if node.fn is None else node.fn
+        work = self.describe(topics, sink, group, function, settings=self._settings_of(node, name))
+        if node.fn is not None and node.where is not None:
+            function = Filtered(function, node.where)
+        names = [_function_name(node)]
+        if node.fn is None and node.key is None:
+            names = [self.key_functions.get(each, "") for each in topics]
+        if any(names):
+            self.key_functions[sink] = " and ".join(sorted(filter(None, names)))
+        self.planned += (PlannedStage(work, function),)
+        self.stages += (_stage_of(work, node.source, feeds_table=feeds_table),)
+        return sink
+
+    def warn_of_second_decoding(self, sources: Sequence[str | Regrouped], reader: Any) -> None:
+        """Warn if a stage writes its outputs with its own serializer, but they are read by an unrelated
+        deserializer.
+
+        That deserializer, ``reader``, may apply a conversion to values that have already been converted.
+        """
+        for node in (each for each in sources if isinstance(each, Regrouped)):
+            own = node.settings.get("value_deserializer", self.settings.get("value_deserializer"))
+            # Check the stages that feed this one too. Their outputs are normally read by this stage's
+            # deserializer, ``own``. If this stage has no function, it passes them on as raw bytes, so they
+            # are read by ``reader`` instead.
+            self.warn_of_second_decoding(node.source, reader if node.fn is None else own)
+            writer = node.settings.get("value_serializer")
+            if writer is not None and reader is not None and not _are_one_serde(writer, reader):
+                log.warning(
+                    "group %s: the outputs of the regroup of %s are written by its own value_serializer, but "
+                    "read by the value_deserializer %s, so any conversion in that deserializer is applied to "
+                    "them again. If the function only chooses a key, use regroup(source, key=function). "
+                    "Otherwise give regroup its own value_deserializer, and pass one serde both as its "
+                    "value_serializer and as the value_deserializer of log.process",
+                    *(self.group, _base_name(node), getattr(reader, "__name__", type(reader).__name__)),
+                )
+
+    def _default_name(self, node: Regrouped) -> str:
+        base = _base_name(node)
+        if self.unnamed[base] > 1:
+            base = _name_with_function(node)
+        total = self.unnamed[base]
+        # Stages with the same base name are numbered "-1of2", "-2of2" and so on. With plain "-1" and "-2",
+        # inserting a stage would shift the numbers, and a stage could inherit the state and topic of another.
+        # With the total in the name, all of them get new names instead.
+        suffix = "" if total == 1 else f"of{total}"
+        names = (base if number == total == 1 else f"{base}-{number}{suffix}" for number in count(1))
+        self.taken.add(name := next(each for each in names if each not in self.taken))
+        if name.startswith(f"{base}-1of"):
+            # A chosen name gets the key's fields appended, so it cannot equal a default name that has fields.
+            present = ", ".join(repr(f"{base}-{number}{suffix}") for number in range(1, total + 1))
+            keeping = f". To keep the present state, name them {present} from first to last, inner ones first"
+            log.warning(
+                "group %s: %d regroup stages are called %s, and differ only by their position. If you "
+                "reorder them, they swap their state and their waiting records. Pass name= to each%s",
+                *(self.group, total, base, "" if isinstance(node.key, tuple) else keeping),
+            )
+        return name
+
+    def _settings_of(self, node: Regrouped, stage_name: str) -> dict[str, Any]:
+        given, time = self.settings, self.time
+        settings = {name: value for name, value in given.items() if name in _SHARED}
+        serialize = getattr(given.get("value_deserializer"), "serialize", None)
+        if serialize is not None and callable(node.fn) and not isinstance(node.fn, Window):
+            settings["value_serializer"] = partial(_serialized, serialize)
+        if given.get("transactional_id") is not None:
+            settings["transactional_id"] = f"{given['transactional_id']}-{stage_name}"
+        # Of the user's actor options, ``regroup`` stages inherit only ``runtime_env``. If they inherited all
+        # options, each stage would reserve the GPUs that only the last stage needs.
+        if "runtime_env" in (options := given.get("actor_options") or {}):
+            settings["actor_options"] = {"runtime_env": options["runtime_env"]}
+        settings |= node.settings
+        if time is not None:
+            settings["event_time"] = _time_for(node.source, time, forward=True, hold_ms=node.hold_ms)
+        if callable(node.fn) and not isinstance(node.fn, Window | Operator):
+            settings["inherit_metadata"] = True
+        return settings
+
+
+def _check_functions(node: Regrouped) -> None:
+    """Raise ConfigError unless the ``key`` and ``where`` functions of a ``regroup`` can be called with a
+    record.
+    """
+    for argument, function in (("key", node.key), ("where", node.where)):
+        if callable(function):
+            problem = f"{argument} must be a regular function that takes a record, got {function!r}"
+            if not _is_regular(function):
+                raise ConfigError(problem)
+            check_signature(function, [None], {}, problem)
+    if node.where is not None and node.fn is not None and not _is_regular(node.fn):
+        raise ConfigError(
+            f"with where, fn must be a regular function, got {node.fn!r}",
+            hint="filter in a stage of its own, as in regroup(regroup(source, where=...), fn)",
+        )
+
+
+def _is_regular(function: object) -> bool:
+    return not (isinstance(function, Window | Operator) or is_callable_class(function) or is_async(function))
+
+
+def _are_one_serde(writer: Any, reader: Any) -> bool:
+    return bool(
+        getattr(writer, "deserialize", None) == deserializer_of(reader)
+        or getattr(reader, "serialize", None) == serializer_of(writer)
+    )
+
+
+def _base_name(node: Regrouped) -> str:
+    topic = next(each for each in _walk(node.source) if isinstance(each, str)).replace(".", "-")
+    return _with_field(topic, node)
+
+
+def _with_field(name: str, node: Regrouped) -> str:
+    """Append the key's fields to a stage's name, so that regrouping by other fields creates a new stage
+    instead of reusing the old state.
+    """
+    return f"{name}-by-{_as_name('-and-'.join(node.key))}" if isinstance(node.key, tuple) else name
+
+
+def _name_with_function(node: Regrouped) -> str:
+    """Return a stage name that includes its function's name, so that stages on the same topic keep their
+    names when they are reordered.
+    """
+    function = _function_name(node)
+    return _base_name(node) + (f"-{_as_name(function)}" if function else "")
+
+
+def _function_name(node: Regrouped) -> str:
+    """Return the name of the function that computes a stage's keys, or "" for a lambda or no function."""
+    name = str(getattr(node.key if node.fn is None else node.fn, "__name__", ""))
+    return name if name.isidentifier() else ""
+
+
+def _as_name(text: str) -> str:
+    name = text.replace(".", "-")
+    return name if re.fullmatch(r"[a-zA-Z0-9_-]{1,60}", name) else f"{zlib.crc32(text.encode()):08x}"
+
+
+def _walk(sources: Sequence[str | Regrouped]) -> Iterator[str | Regrouped]:
+    for each in sources:
+        yield each
+        if isinstance(each, Regrouped):
+            yield from _walk(each.source)
+
+
+def _has_early_results(sources: Sequence[str | Regrouped]) -> bool:
+    """Return whether any of these sources passes on a window's early (non-final) results unfiltered."""
+    stages = (each for each in sources if isinstance(each, Regrouped))
+    return any(
+        each.fn._early
+        if isinstance(each.fn, Window)
+        else each.fn is None and each.where is None and _has_early_results(each.source)
+        for each in stages
+    )
+
+
+def _time_for(
+    sources: Sequence[str | Regrouped], time: EventTime, *, forward: bool, hold_ms: int
+) -> EventTime:
+    """Return the EventTime settings for a stage. The user's lateness and timestamp function apply only to
+    stages that read the user's own topics.
+    """
+    hold = f"{hold_ms}ms"
+    if not any(isinstance(each, str) for each in sources):
+        return EventTime("upstream", forward=forward, hold=hold)
+    lateness = "upstream" if time.lateness_ms is None else f"{time.lateness_ms}ms"
+    idle = None if time.idle_ms is None else f"{time.idle_ms}ms"
+    return EventTime(lateness, time.timestamp, idle, forward, hold)
+
+
+@pickled_under_original_path
+def _serialized(serialize: Callable[[Any], bytes], value: Any) -> bytes:
+    return value if isinstance(value, bytes) else serialize(value)
+
+
+def combined_stats(started: Sequence[ProcessStats], stages: int) -> ProcessStats:
+    """Combine the counters of a pipeline's started stages. ``stages`` is the total number of stages.
+
+    The record counts, the rate and the watermarks are taken from the last stage. The other counters are
+    summed.
+    """
+    total = replace(started[-1]) if len(started) == stages else ProcessStats()
+    for name in (*COUNTERS, "workers"):
+        if name not in _OF_LAST_STAGE:
+            setattr(total, name, sum(getattr(each, name) for each in started))
+    lags = [each.lag for each in started if each.lag is not None]
+    total.lag = sum(lags) if len(lags) == len(started) else None
+    return total
+
+
+register_original_path(__name__)

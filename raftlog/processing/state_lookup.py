@@ -1,0 +1,282 @@
+"""``log.state``: a table that follows the state topic of a pipeline, and hides the format of that topic."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterable
+from functools import partial
+from typing import Any, Final
+
+import msgspec
+
+from raftlog import serde as serdes
+from raftlog.client.cluster.cluster_client import ClusterClient
+from raftlog.client.cluster.process_client import HasProcessClient
+from raftlog.client.consumer import aio_table, sync_table
+from raftlog.client.consumer.table_view import Format, RowBuilder, Rows
+from raftlog.compat.former_paths import pickled_under_original_path, register_original_path
+from raftlog.errors import ConfigError, StateMismatch
+from raftlog.processing.aggregates.aggregates import TAG_START, result_of
+from raftlog.processing.engine.function import FUNCTION, NO_STATE
+from raftlog.processing.stored_state import layout, values
+from raftlog.processing.stored_state.window_blocks import open_windows
+from raftlog.processing.windows.named_windows import IDENTITY_START
+from raftlog.processing.windows.panes import FIRST_PANE, stored_window
+from raftlog.record.pipeline_layout import state_topic_of
+from raftlog.record.types import Record
+from raftlog.stateful import NEVER, check_serde
+
+WINDOW_IDENTITIES: Final = ("tumbling(", "hopping(", "session(", IDENTITY_START)
+
+
+class _Owner(msgspec.Struct):
+    """The fields of a progress record that say how to read the entries."""
+
+    version: int
+    identity: str | None = None
+    partitions: int = 0
+    watermark: int = NEVER
+    growth: layout.Growth | None = None
+
+
+class _NamedBlocks(dict[bytes, Any]):
+    """A row of the state table whose values are accumulators of named aggregates, and not yet results.
+
+    The row has the window's stored description, because copies of a table share their rows, and only one copy
+    reads that description.
+    """
+
+    __slots__ = ("identity",)
+
+    def __init__(self, blocks: Any = (), identity: str | None = None) -> None:
+        super().__init__(blocks)
+        self.identity: Final = identity
+
+
+@pickled_under_original_path
+class StateFormat(Format):
+    """Decodes the state of a group. The arguments are those of :meth:`raftlog.Log.state`.
+
+    A row holds a key's encoded value, or with ``windows`` a dict of the encoded value in each of its slots.
+    """
+
+    follows_recreated_topic = False  # after a rewind, every key would silently seem to be absent
+
+    def __init__(
+        self, group: str, windows: bool, serde: serdes.Serde[Any] | None, key_serde: serdes.Serde[Any] | None
+    ) -> None:
+        if not isinstance(group, str) or not group:
+            raise ConfigError(f"group must be a non-empty string, got {group!r}")
+        used = serdes.json if serde is None else check_serde(serde)
+        decode = partial(_decode_windows, used) if windows else values.serde_for(used).deserialize
+        super().__init__(state_topic_of(group), decode, key_serde)
+        self._arguments = group, windows, serde, key_serde
+        self._group = group
+        self._has_windows = windows
+        self._new_row: Callable[[Any], dict[bytes, Any]] = dict
+
+    def __reduce__(self) -> tuple[type[StateFormat], tuple[Any, ...]]:
+        return StateFormat, self._arguments
+
+    def new_builder(self) -> RowBuilder:
+        """Return what turns the state topic's records into rows."""
+        return _StateBuilder(self)
+
+    def memory_of(self, value: Any) -> int:
+        """Return the bytes of memory that the value of a row takes."""
+        parts = (*value, *value.values()) if self._has_windows else ()
+        return sys.getsizeof(value) + sum(map(sys.getsizeof, parts))
+
+    def check_identity(self, identity: str | None) -> None:
+        """Choose how to decode the state, based on the stored description of the operator that wrote it.
+
+        Raise ConfigError if that operator does not match the arguments of ``log.state``. ``identity`` is None
+        for state that was written by release 1.1.
+        """
+        if identity is None:
+            return
+        if not (is_window := identity.startswith(WINDOW_IDENTITIES)) and identity != FUNCTION:
+            raise ConfigError(
+                f"group {self._group} runs {identity}, but only windows and functions with state have values "
+                "to look up"
+            )
+        if is_window != bool(self._has_windows):
+            raise ConfigError(
+                f"group {self._group} runs {identity if is_window else 'a function, and no window'}",
+                hint=f"pass windows={is_window}",
+            )
+        self._new_row = (
+            partial(_NamedBlocks, identity=identity) if identity.startswith(IDENTITY_START) else dict
+        )
+
+    def apply(self, rows: Rows, entries: Iterable[tuple[bytes, bytes | None]]) -> None:
+        """Apply changed entries. Each row is replaced at once, because other threads may be reading it."""
+        changed: Rows = {}
+        for address, entry in entries:
+            value = layout.value_of(entry)
+            if not self._has_windows:
+                changed[address[len(layout.KEY_PREFIX) :]] = value
+                continue
+            key, slot = layout.split_address(address)
+            if key not in changed:
+                changed[key] = self._new_row(rows.get(key, ()))
+            if value is None:
+                changed[key].pop(slot, None)
+            else:
+                changed[key][slot] = value
+        for key, row in changed.items():
+            if row is None or row == {}:
+                rows.pop(key, None)
+            else:
+                rows[key] = row
+
+
+def _decode_windows(serde: serdes.Serde[Any], blocks: Any) -> list[dict[str, Any]]:
+    is_named = type(blocks) is _NamedBlocks
+    has_panes = is_named and blocks.identity is not None and max(blocks) >= FIRST_PANE
+    found = stored_window(blocks.identity).open_windows(blocks) if has_panes else open_windows(blocks, serde)
+    return [
+        {"start": start, "end": end, "value": result_of(value) if is_named else value}
+        for start, end, value in found
+    ]
+
+
+def window_results(record: Record) -> bytes | None:
+    """Return the open windows in a record of a state topic as JSON, or None if it has no readable windows."""
+    if not (record.key and record.value and record.key.startswith(layout.SLOT_PREFIX)):
+        return None
+    blocks = {layout.split_address(record.key)[1]: layout.value_of(record.value)}
+    # Windows that use ``raftlog.agg`` store intermediate values, such as a sum and a count for a mean, which
+    # must be converted to results. Recognize such a record by the type tag in its JSON.
+    if TAG_START in record.value:
+        blocks = _NamedBlocks(blocks)
+    try:
+        return values.as_json(_decode_windows(serdes.json, blocks))
+    except Exception:  # noqa: BLE001  the record may belong to a join or a serde, or hold anything at all
+        return None
+
+
+class _StateBuilder(RowBuilder):
+    """Applies the records of each transaction together, at the progress record that ends them."""
+
+    def __init__(self, state_format: StateFormat) -> None:
+        super().__init__()
+        self._format = state_format
+        self._pending: dict[int, dict[bytes, bytes | int | None]] = {}
+        """For each partition, the entries that have changed since its latest progress record. An entry that
+        has moved away has its new partition as its value.
+        """
+        self._latest: dict[int, _Owner] = {}
+        """The latest progress record of each partition that has had one."""
+        self._unfinished: set[int] = set()
+        """The partitions that have not been read up to the end of the latest move."""
+        self._partitions = 0
+        self._homes: dict[bytes, int] = {}
+        """The partition that has last written each entry. It is kept only while a move is unfinished."""
+        self._leaving: dict[int, list[bytes]] = {}
+        """For each new partition that has not been read up to the end of its move, the entries moved to it.
+        """
+
+    @property
+    def is_consistent(self) -> bool:
+        """Whether each partition with entries has had a progress record. Compaction may remove that record
+        while the table loads, in favour of one beyond the end that the table has looked up.
+        """
+        return self._pending.keys() <= self._latest.keys()
+
+    def apply(self, records: list[Record]) -> None:
+        """Apply the next records.
+
+        Raises:
+            ConfigError, StateMismatch: the topic does not hold the kind of state that is expected.
+        """
+        for record in records:
+            if (address := record.key or b"") == layout.PROGRESS_KEY:
+                self._latest[record.partition] = owner = self._checked_progress(record)
+                changes = self._pending.pop(record.partition, {})
+                self._format.apply(self.rows, self._in_order(record.partition, owner, changes))
+            elif address.startswith(layout.KEY_PREFIX):
+                has_moved = record.headers and record.headers[0][0] == layout.MOVED_HEADER
+                entry = int(record.headers[0][1] or 0) if has_moved else record.value or None
+                self._pending.setdefault(record.partition, {})[address] = entry
+            else:
+                raise _foreign(record)
+
+    def _in_order(
+        self, index: int, owner: _Owner, changes: dict[bytes, bytes | int | None]
+    ) -> list[tuple[bytes, bytes | None]]:
+        """Return the changes to apply for one transaction of a partition.
+
+        When a stage has grown, a moved entry is in two partitions, which are read in any order. The new
+        partition always has the higher index, so the old one must neither overwrite nor delete its entry.
+        """
+        homes, applied = self._homes, []
+        for address, entry in changes.items():
+            if isinstance(entry, int):
+                self._leaving.setdefault(entry, []).append(address)
+            elif not homes or homes.get(address, index) <= index:
+                applied.append((address, entry))
+        if owner.growth is None:
+            return applied
+        if owner.partitions > self._partitions:
+            self._partitions, self._unfinished = owner.partitions, set(range(owner.partitions))
+        if owner.partitions == self._partitions and owner.growth.is_finished:
+            self._unfinished.discard(index)
+        homes.update((address, index) for address, _ in applied)
+        # An entry that has left stays visible until its new partition has all its copies. If it is not among
+        # them, it was deleted there, and compaction has removed both the copy and the tombstone.
+        for child in [each for each in self._leaving if self._has_all_copies(each)]:
+            applied += [(each, None) for each in self._leaving.pop(child) if homes.get(each, 0) < child]
+        if not self._unfinished:
+            homes.clear()
+        return applied
+
+    def _has_all_copies(self, index: int) -> bool:
+        growth = self._latest[index].growth if index in self._latest else None
+        return growth is not None and (growth.is_finished or index < growth.former)
+
+    def _checked_progress(self, record: Record) -> _Owner:
+        try:
+            owner = msgspec.json.decode(record.value or b"", type=_Owner)
+        except msgspec.DecodeError:
+            raise _foreign(record) from None
+        if owner.version > layout.PANES_AND_GROWTH_FORMAT:
+            raise StateMismatch(
+                f"{record.topic!r} has format version {owner.version}, but this release reads "
+                f"{layout.PANES_AND_GROWTH_FORMAT}",
+                hint="install the newer release of raftlog",
+            )
+        # A move also writes progress records to partitions that have never run, and so have no operator.
+        if not (owner.growth and owner.identity == NO_STATE and owner.watermark == NEVER):
+            self._format.check_identity(owner.identity)
+        return owner
+
+
+def _foreign(record: Record) -> StateMismatch:
+    return StateMismatch(
+        f"{record.topic}[{record.partition}] has a record at offset {record.offset} that no pipeline wrote",
+        hint="use log.table for a topic that is not the state of a pipeline",
+    )
+
+
+@pickled_under_original_path
+class StateTable(sync_table.Table):
+    """The table of :meth:`raftlog.Log.state`."""
+
+    def __init__(self, log: HasProcessClient, state_format: StateFormat, table_id: str | None = None) -> None:
+        super().__init__(log, state_format.topic, table_id=table_id)
+        self._format = state_format
+
+    def __reduce__(self) -> tuple[type[sync_table.Table], tuple[Any, ...]]:
+        return StateTable, (self._log, self._format, self._id)
+
+
+class AioStateTable(aio_table.Table):
+    """The table of :meth:`raftlog.aio.Log.state`."""
+
+    def __init__(self, cluster: ClusterClient, state_format: StateFormat) -> None:
+        super().__init__(cluster, state_format.topic, None, None)
+        self._format = state_format
+
+
+register_original_path(__name__)

@@ -1,0 +1,197 @@
+"""Builds the errors for state that does not fit, each of which names the commands to run."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from raftlog.client.work.work import Work
+from raftlog.errors import ConfigError, StateMismatch
+from raftlog.processing.stored_state.layout import Forwarded, forwarded_in
+from raftlog.record.state_records import REPLAY_EFFECTS
+from raftlog.record.types import Record, TopicPartition
+from raftlog.util.commands import shell_command
+
+
+class Advice:
+    """The errors of one pipeline, whose state is in the topic ``state_topic``."""
+
+    def __init__(self, work: Work, state_topic: str, cluster: str) -> None:
+        self._cluster = cluster
+        self._work = work
+        self._group = work.group
+        self._state_topic = state_topic
+        self._delete_group = shell_command("raftlog groups delete", work.group, cluster=cluster)
+        self._delete_state = shell_command("raftlog topics delete", state_topic, cluster=cluster)
+        self._rewind_to_point = shell_command(
+            "raftlog groups rewind", work.pipeline, to_point="POINT", cluster=cluster
+        )
+
+    def _rewind(self, to: str) -> str:
+        return shell_command("raftlog groups rewind", self._work.pipeline, to=to, cluster=self._cluster)
+
+    def start_over(self, problem: str, *, is_state_deleted: bool = False) -> StateMismatch:
+        """Build the error for state that must be rebuilt."""
+        if self._work.stages:
+            return StateMismatch(
+                f"the state of group {self._group} cannot be used: {problem}",
+                hint=f"to rebuild it from the start of the sources, stop all workers and run "
+                f"{self._rewind('earliest')}; {REPLAY_EFFECTS}",
+            )
+        first = "" if is_state_deleted else f"run {self._delete_state}, "
+        return StateMismatch(
+            f"the state of group {self._group} cannot be used: {problem}",
+            hint=f"to rebuild it from the start of the source, stop all workers, {first}and, if the group "
+            f"exists, run {self._delete_group}; {REPLAY_EFFECTS}",
+        )
+
+    def deleted(self, problem: str, topic: str, *, is_state: bool) -> StateMismatch:
+        """Build the error for a source or a state topic that has been deleted."""
+        error = self.start_over(problem, is_state_deleted=is_state)
+        is_own = is_state or topic in self._work.regrouped
+        undo = (
+            self._rewind_to_point
+            if is_own
+            else shell_command("raftlog topics restore", topic, cluster=self._cluster)
+        )
+        return StateMismatch(
+            error.message,
+            hint=f"if the cluster has an archive, {undo} brings the topic back; or, {error.hint}",
+        )
+
+    def recreated(self, topic: str) -> StateMismatch:
+        """Build the error for a source that has been replaced by another topic of the same name."""
+        error = self.start_over(f"topic {topic!r} was deleted and recreated since the state was written")
+        return StateMismatch(
+            error.message,
+            hint=f"if the topic was restored, run {self._rewind_to_point} with the same point; "
+            f"or, {error.hint}",
+        )
+
+    def went_back(self, place: TopicPartition) -> StateMismatch:
+        """Build the error for a source partition that no longer has the records which the state includes."""
+        return self.start_over(f"{place.topic}[{place.partition}] has lost records that the state includes")
+
+    def foreign(self, stored: str, given: str) -> StateMismatch:
+        """Build the error for state that another pipeline has written."""
+        return StateMismatch(
+            f"the state of group {self._group} belongs to {stored}, but this pipeline has {given}",
+            hint=self._start_afresh(),
+        )
+
+    def other_key_function(self, former: str, name: str) -> str:
+        """Return the warning that a ``regroup`` has a different key function than the one with which the
+        state was built.
+        """
+        return (
+            f"the keys of its state came from the function {former}, and now come from {name}. If the two "
+            f"give different keys, the results will mix both kinds: {self._start_afresh()}"
+        )
+
+    def no_room(self, size: int, bytes_max: int) -> StateMismatch:
+        """Build the error for a window's state that would be too large with the new aggregates."""
+        return StateMismatch(
+            f"with the new aggregates, the open windows of a key in group {self._group} would have {size} "
+            f"bytes, but the limit is {bytes_max}",
+            hint="replace agg.distinct with agg.approx_distinct, or raise max_message_bytes of "
+            + self._state_topic,
+        )
+
+    def other_clock(self, *, had_event_time: bool) -> StateMismatch:
+        """Build the error for timers that would fire by another clock than they were set for."""
+        if had_event_time:
+            return self._changed(
+                "timers in event time, but this pipeline has no event_time", "pass event_time again"
+            )
+        return self._changed(
+            "timers that follow the wall clock, but this pipeline has event_time", "remove event_time"
+        )
+
+    def other_serde(self, *, had_serde: bool) -> StateMismatch:
+        """Build the error for open windows that were stored with another serde."""
+        default, custom = "the default serde", "a custom serde"
+        stored, given = (custom, default) if had_serde else (default, custom)
+        return self._changed(
+            f"open windows that were stored with {stored}, but this pipeline's window has {given}",
+            "give the window its former serde",
+        )
+
+    def _changed(self, problem: str, undo: str) -> StateMismatch:
+        return StateMismatch(
+            f"the state of group {self._group} has {problem}",
+            hint=f"to continue with that state, {undo}; otherwise {self._start_afresh()}",
+        )
+
+    def _start_afresh(self) -> str:
+        return (
+            "use another group, or, to discard the state and process the source again, stop all workers "
+            f"and run {self._rewind('earliest')}; {REPLAY_EFFECTS}"
+        )
+
+    def drained(self, record: Record) -> StateMismatch:
+        """Build the error for a record that follows a drain."""
+        # The branches below add advice for stages that the user has connected through their own topics. A
+        # pipeline built with ``regroup`` does not need that advice, because one rewind command resets all its
+        # stages. Setting ``time`` to None skips the branches.
+        time = None if self._work.stages else self._work.config.event_time
+        resume, replay = f"run {self._rewind('current')}", f"run {self._rewind('earliest')}"
+        if time is not None and time.lateness_ms is None:
+            # The source holds the previous stage's final watermarks, so a replay would drain the group again.
+            # A rewind also forgets the watermarks that were read since, which that stage sends at each start.
+            resume += ", and start the previous stage again too"
+            replay = (
+                "rewind the first stage, and give the later stages new groups and new intermediate topics"
+            )
+        elif time is not None and time.forward:
+            replay += ", and give the later stages new groups and new intermediate topics"
+        return StateMismatch(
+            f"group {self._group} was drained, which has closed all of its windows and fired all of its "
+            f"timers, but {record.topic}[{record.partition}] has a new record at offset {record.offset}",
+            hint=f"stop all workers; then, to continue with the new records and empty state, {resume}; "
+            f"or, to process all records again, {replay}; {REPLAY_EFFECTS}",
+        )
+
+    def offsets_behind(self, place: TopicPartition, committed: int, stored: int) -> StateMismatch:
+        """Build the error for offsets that were moved back."""
+        if self._work.stages:
+            return self.start_over(f"its offset of {place.topic}[{place.partition}] was moved back")
+        return StateMismatch(
+            f"group {self._group} is at offset {committed} of {place.topic}[{place.partition}], but its "
+            f"state already includes the records below offset {stored}",
+            hint=f"stop all workers; then, to continue from the state, run {self._delete_group}; or, to "
+            f"replay from the group's offsets with empty state, run {self._delete_state}; {REPLAY_EFFECTS}",
+        )
+
+    def second_writer(self, record: Record, known: Forwarded) -> StateMismatch:
+        """Build the error for a topic into which two stages forward their watermarks."""
+        first, second = (
+            f"the stage that reads {each.source}" + (f" in group {each.group}" if each.group else "")
+            for each in (known, forwarded_in(record))
+        )
+        return StateMismatch(
+            f"topic {record.topic!r} must have one writer, but has watermarks from {first} and from "
+            f"{second}, which would make each other's records late",
+            hint="to combine topics, pass a list of raftlog.regroup(...) as the source of a new group",
+        )
+
+    def repartitioned(self, counts: dict[str, int], stored: int) -> StateMismatch:
+        """Build the error for sources that have gained partitions."""
+        source = max(counts, key=counts.__getitem__)
+        return StateMismatch(
+            f"topic {source!r} has {counts[source]} partitions, but the state of group {self._group} was "
+            f"built for {stored}, so the records of one key are now spread over two partitions",
+            hint=f"{self._regroup(counts)}, and {self._start_afresh()}",
+        )
+
+    def unequal_sources(self, counts: dict[str, int]) -> ConfigError:
+        """Build the error for a join whose sources have different numbers of partitions."""
+        most = max(counts.values())
+        problem = f"the sources of a join must have the same number of partitions, got {counts}"
+        # The pipeline's internal topics already exist with the old number of partitions, so the user also has
+        # to start the pipeline afresh.
+        if self._work.regrouped:
+            return ConfigError(problem, hint=f"{self._regroup(counts)}, and {self._start_afresh()}")
+        return ConfigError(problem, hint=self._regroup(name for name in counts if counts[name] < most))
+
+    def _regroup(self, sources: Iterable[str]) -> str:
+        names = [name for name in sources if name not in self._work.regrouped]
+        return "pass " + " and ".join(f'raftlog.regroup("{name}") in place of "{name}"' for name in names)

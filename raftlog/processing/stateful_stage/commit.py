@@ -1,0 +1,78 @@
+"""What one transaction writes for keyed state, apart from the outputs."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Final
+
+import msgspec
+
+from raftlog.client.cluster.cluster_client import ClusterClient
+from raftlog.client.consumer.group_membership import OwnedPositions
+from raftlog.client.consumer.offsets import LOOKUP_TIMEOUT_S, UNKNOWN_TERM
+from raftlog.client.producer.aio_producer import Producer
+from raftlog.processing.event_time.partition import PartitionState, Promise
+from raftlog.processing.stored_state.layout import PROGRESS_KEY, WATERMARK_HEADER, Forwarded
+from raftlog.record.time_status import LateRecords
+
+
+class Commit:
+    """The changed entries, the progress, the offsets and the forwarded watermarks of some partitions.
+
+    Args:
+        owned: the consumer's positions, read while it still owned the partitions for which it has this state.
+            Sending can block for long, so the identity must not be read again afterwards.
+        parts: the partitions whose progress the transaction writes.
+        promises: the watermarks to forward, which may include those of other partitions.
+    """
+
+    def __init__(
+        self,
+        owned: OwnedPositions,
+        parts: Sequence[PartitionState],
+        promises: Mapping[PartitionState, Promise],
+    ) -> None:
+        inputs = [each for part in parts for each in part.inputs]
+        for source in inputs:
+            if not source.waiting and source.place in owned.positions:
+                # Pass the transaction markers behind the last record, which would otherwise count as lag.
+                position = owned.positions[source.place][0]
+                source.offset = max(
+                    source.offset, position if source.stop is None else min(position, source.stop)
+                )
+        self.member: Final = owned.member
+        self.offsets: Final = {each.place: (each.offset, UNKNOWN_TERM) for each in inputs}
+        """Offsets that have not moved are included, because that is how the coordinator rejects a former
+        owner.
+        """
+        for part in promises:
+            for source in part.inputs:
+                saved = part.saved.inputs[source.place.topic]
+                self.offsets.setdefault(source.place, (saved.offset, UNKNOWN_TERM))
+        self.promises: Final = promises
+        self.late: Final = sum((part.late for part in parts if part.late), LateRecords())
+        self._progress = {part: part.progress() for part in parts}
+
+    async def send_state(self, producer: Producer, topic: str) -> None:
+        """Send each partition's changed entries, followed by its progress."""
+        for part, progress in self._progress.items():
+            entries = part.store.entries
+            addresses = [each for each, old in part.store.undo.items() if entries.get(each) != old]
+            if part.needs_rewrite:
+                addresses = [*entries, *(each for each in addresses if each not in entries)]
+            values = [*map(entries.get, addresses), msgspec.json.encode(progress)]
+            await producer.send_batch(topic, values, [*addresses, PROGRESS_KEY], part.index)
+
+    @staticmethod
+    async def send_watermarks(
+        producer: Producer, cluster: ClusterClient, sink: str, forwarded: Forwarded
+    ) -> None:
+        """Send the watermarks to every partition of the sink."""
+        header = WATERMARK_HEADER, msgspec.json.encode(forwarded)
+        for view in (await cluster.topic(sink, timeout=LOOKUP_TIMEOUT_S)).partitions:
+            await producer.send(sink, b"", None, [header], view.index)
+
+    def note_committed(self) -> None:
+        """Make what was sent the state to which the partitions would roll back."""
+        for part, progress in self._progress.items():
+            part.note_committed(progress)

@@ -1,0 +1,61 @@
+"""Reports a join that has never matched, and an optional field that has never had a value.
+
+Neither is an error, but both usually come from a mistake, and give results that look plausible. Each
+partition stores what it has seen in its progress, so a rare match is not reported again after a restart.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Collection
+from typing import Final
+
+from raftlog.processing.event_time.partition import PartitionState
+from raftlog.processing.stateful_stage.topic import StateTopic
+
+log = logging.getLogger("raftlog.client")
+
+_MANY_RECORDS: Final = 1000
+_FEW_RECORDS: Final = 20
+_CHECK_S: Final = 60.0
+"""How long to wait before warning of a likely mistake, such as a join that never matches, if only a few
+records have been seen. This is also the interval for checking what other workers have seen.
+"""
+
+
+class Expectations:
+    """Watches for likely mistakes in a program, such as a join that never matches."""
+
+    def __init__(self, group: str, topic: StateTopic) -> None:
+        self._group = group
+        self._topic = topic
+        self._unmet = dict(topic.operator.expectations)
+        self._check_at = math.inf
+        self._is_reported = False
+
+    def doubt(self) -> str | None:
+        """Return the warnings about likely mistakes that the health check should show, or None."""
+        return "; ".join(self._unmet.values()) if self._is_reported and self._unmet else None
+
+    async def check(self, parts: Collection[PartitionState], now: float, *, is_at_end: bool = False) -> None:
+        """Warn once if many records have passed without a join match, or without a value in an optional
+        field. Call this only between batches.
+        """
+        self._unmet = {
+            name: text for name, text in self._unmet.items() if all(name in part.unseen for part in parts)
+        }
+        if not self._unmet:
+            return
+        if (chances := sum(part.chances for part in parts)) >= _FEW_RECORDS:
+            self._check_at = min(self._check_at, now + _CHECK_S)
+        is_clear = not self._is_reported and chances >= (1 if is_at_end else _MANY_RECORDS)
+        if not is_clear and now < self._check_at:
+            return
+        self._check_at = now + _CHECK_S
+        for index in sorted(set(range(self._topic.partitions)) - {part.index for part in parts}):
+            if (other := await self._topic.last_progress(index)) is not None:
+                self._unmet = {name: text for name, text in self._unmet.items() if name not in other.seen}
+        if self._unmet and not self._is_reported:
+            self._is_reported = True
+            log.warning("group %s: after %d records, %s", self._group, chances, self.doubt())

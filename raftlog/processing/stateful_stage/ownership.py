@@ -1,0 +1,445 @@
+"""Loads and drops partitions as the group assigns them, reads their inputs, and notices where those end."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from bisect import bisect_left
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AsyncExitStack
+from operator import attrgetter
+from typing import Any, Final, NamedTuple
+
+from raftlog.client.cluster.cluster_client import ClusterClient
+from raftlog.client.consumer.aio_consumer import Consumer
+from raftlog.client.consumer.group_membership import OwnedPositions, positions_of
+from raftlog.client.consumer.missed_tombstones import MissedTombstones
+from raftlog.client.consumer.offsets import OffsetFinder
+from raftlog.client.work.work import Work
+from raftlog.config import ConsumerConfig
+from raftlog.errors import RaftlogError
+from raftlog.net.rpc import OFFSET_LATEST, READ_UNCOMMITTED
+from raftlog.processing.calling.calls import Calls
+from raftlog.processing.event_time.idleness import Lookup, Observation, lookup_interval_ms
+from raftlog.processing.event_time.inputs import Input
+from raftlog.processing.event_time.mirrored_inputs import Mirrors, Notes
+from raftlog.processing.event_time.partition import PartitionState
+from raftlog.processing.group_reader import GroupReader
+from raftlog.processing.stateful_stage.key_check import KeyCheck
+from raftlog.processing.stateful_stage.peers import Peers
+from raftlog.processing.stateful_stage.table_rebuild import TableRebuilds
+from raftlog.processing.stateful_stage.topic import StateTopic
+from raftlog.processing.stored_state.layout import is_watermark
+from raftlog.record.types import Record, TopicPartition
+from raftlog.stateful import FOREVER, NEVER
+
+log = logging.getLogger("raftlog.client")
+
+LOOKUP_S: Final = 1.0
+"""How often to refresh the topics' metadata and the end offsets of the active inputs."""
+WIDE_PARTITIONS: Final = 16
+"""A stage with more partitions than this commits less often, because each commit writes to most of them."""
+_WIDE_QUIET_S: Final = 3.0
+"""How long such a stage must have had no records to count as quiet. The previous stage may send them only
+every two seconds.
+"""
+_FETCH_WAIT_MS: Final = 5000
+"""How long a fetch request waits for records.
+
+The wait can be longer than for other consumers, because this worker does not rely on fetches to detect a dead
+leader. It refreshes its metadata regularly instead.
+"""
+UPSTREAM_GRACE_MS: Final = 10_000
+"""How long a drain waits for a previous stage whose last run was not a drain, in case it is just starting."""
+_PLACE: Final = attrgetter("topic", "partition")
+
+
+class _End(NamedTuple):
+    """An input's end offset, the time at which it was requested, and the progress that mirrors had reported
+    before then.
+    """
+
+    offset: int
+    lookup: Lookup
+    notes: Notes
+
+
+def _by_partition(records: list[Record]) -> Iterator[list[Record]]:
+    """Split polled records into one list for each partition. A partition's records must be adjacent."""
+
+    def is_elsewhere(record: Record) -> bool:
+        return _PLACE(record) != _PLACE(records[start])
+
+    start = 0
+    while start < len(records):
+        stop = bisect_left(records, True, start, key=is_elsewhere)
+        yield records[start:stop]
+        start = stop
+
+
+class OwnedPartitions:
+    """The partitions of one worker with state.
+
+    Args:
+        parts: receives the loaded partitions, by index.
+        on_revoked: called with the index of a partition whose state has been dropped.
+    """
+
+    def __init__(
+        self,
+        cluster: ClusterClient,
+        work: Work,
+        calls: Calls,
+        topic: StateTopic,
+        parts: dict[int, PartitionState],
+        on_revoked: Callable[[int], None],
+    ) -> None:
+        self.has_backlog = False
+        """Whether the latest poll has returned a full batch."""
+        self._cluster = cluster
+        self._work = work
+        self._calls = calls
+        self._topic = topic
+        self._parts = parts
+        self._note_revoked = on_revoked
+        time = self._event_time = work.config.event_time
+        # With until="drain", a stage that takes its watermarks from a separate ``log.process`` call must wait
+        # until that call has finished. There is no need to wait for a ``regroup`` stage, because it has
+        # already finished when the next stage drains.
+        follows_upstream = time is not None and time.lateness_ms is None
+        self._drains_with_upstream = (
+            work.drains and follows_upstream and len(work.regrouped) < len(work.source)
+        )
+        self._peers = Peers(work, topic, parts)
+        self._keys = KeyCheck(work, calls.report.note_scattered_keys)
+        self._consumer: Consumer
+        self._reader: GroupReader
+        self._rebuilds: TableRebuilds
+        self._assigned: set[TopicPartition] = set()
+        self._loading: dict[int, asyncio.Task[PartitionState]] = {}
+        self._stops: dict[TopicPartition, int] = {}
+        """Where a run with ``until`` stops, even if a partition leaves and returns."""
+        self._observation = Observation(work, cluster.name)
+        self._mirrors = Mirrors(cluster, work.group, self._observation, has_grace=not work.until_end)
+        self._ends: dict[Input, _End] = {}
+        """The inputs' latest end offsets, which have been fetched but not yet applied to the partitions."""
+        self._clock = asyncio.get_running_loop().time
+        self._received_at = self._clock()
+        self._epoch_ms = cluster.runtime.wall_ms() - int(self._clock() * 1000)
+        self._active_ms = self._now_ms()
+        """When the worker last loaded a partition, had data records, or failed to fetch end offsets.
+
+        The longer ago that was, the less often the worker checks its inputs' end offsets.
+        """
+
+    def _now_ms(self) -> int:
+        """Return the time for ``idle``. Unlike the wall clock, it does not jump while the worker runs."""
+        return self._epoch_ms + int(self._clock() * 1000)
+
+    def _now(self) -> Lookup:
+        return Lookup(self._now_ms(), self._cluster.runtime.wall_ms())
+
+    async def open(self, stack: AsyncExitStack) -> None:
+        """Join the group, and register the cleanup on ``stack``."""
+        work = self._work
+        # The state decides where reading starts. The consumer resets only if retention has overtaken it.
+        settings: dict[str, Any] = {"auto_offset_reset": "earliest"}
+        if len(work.source) > 1:
+            settings["assignor"] = "range"
+        if "fetch_wait_ms" not in ConsumerConfig.names_of(work.config.consumer):
+            settings["fetch_wait_ms"] = _FETCH_WAIT_MS
+        config = work.consumer_config(on_assigned=self._on_assigned, on_revoked=self._on_revoked, **settings)
+        self._consumer = Consumer(self._cluster, work.source, config)
+        self._reader = GroupReader(self._consumer, work, self._calls)
+        await stack.enter_async_context(self._consumer)
+        core = self._consumer._core
+        self._rebuilds = TableRebuilds(self._cluster, self._topic.operator, self._calls, core, self._reader)
+        core.on_missed_tombstones = self._on_missed_tombstones
+        stack.callback(lambda: self._on_revoked(list(self._assigned)))
+        stack.callback(asyncio.create_task(self._keep_looking_up()).cancel)
+        stack.callback(self._peers.close)
+
+    # -- the group -------------------------------------------------------------------------------------------
+
+    async def follow_group(self) -> None:
+        """Follow the group's rebalances, without reading records."""
+        await self._reader.poll(0)
+
+    def positions(self) -> OwnedPositions:
+        """Return the positions and the identity for a commit, or raise StaleMember if a partition is lost."""
+        return positions_of(self._consumer)
+
+    @property
+    def is_settled(self) -> bool:
+        """Whether the worker has loaded its whole share of the partitions, and no rebalance is pending."""
+        member = self._consumer._core.in_group.member
+        is_loaded = {place.partition for place in self._assigned} == self._parts.keys()
+        return is_loaded and member.has_full_assignment and not member.has_change
+
+    def may_end(self) -> bool:
+        """Return whether the group lets a bounded run end once this worker has finished its partitions."""
+        return self._reader.may_end(has_read_share=True) and self.is_settled
+
+    @property
+    def is_rebalancing(self) -> bool:
+        """Whether the next poll may change the worker's partitions."""
+        return self._consumer._core.needs_update
+
+    def _on_assigned(self, places: Sequence[TopicPartition]) -> None:
+        self._assigned.update(places)
+        self._consumer._core.pause([places])
+        self._calls.changed.set()
+
+    def _on_revoked(self, places: Sequence[TopicPartition]) -> None:
+        """Drop the state of these partitions, because another owner may change it before they return."""
+        self._assigned.difference_update(places)
+        for _, index in places:
+            if (part := self._parts.pop(index, None)) is not None:
+                self._rebuilds.drop(part)
+            self._note_revoked(index)
+            if (loading := self._loading.pop(index, None)) is not None and not loading.cancel():
+                loading.exception()  # the result no longer matters
+        if idle := [place for place in self._assigned if place.partition not in self._parts]:
+            self._consumer._core.pause([idle])  # the other inputs of a join
+
+    # -- loading ---------------------------------------------------------------------------------------------
+
+    def load_assigned(self) -> None:
+        """Start loading each partition that this worker holds of every source, and adopt the loaded ones."""
+        for index, task in list(self._loading.items()):
+            if task.done():
+                del self._loading[index]
+                part = self._parts[index] = task.result()
+                self._seek(part)
+        for index in sorted({place.partition for place in self._assigned} - {*self._parts, *self._loading}):
+            if all((name, index) in self._assigned for name in self._work.source):
+                task = self._loading[index] = asyncio.create_task(self._load(index))
+                task.add_done_callback(lambda _: self._calls.changed.set())
+
+    async def _load(self, index: int) -> PartitionState:
+        core, places = self._consumer._core, [TopicPartition(name, index) for name in self._work.source]
+        # A join first loads its table up to the topic's current end. If a mirror is still copying that topic
+        # from Kafka, wait for it, or the join would start with an incomplete table. A drain is final, so
+        # it waits for the mirrors of all its sources.
+        for topic in self._topic.sources:
+            is_needed_whole = self._work.drains or self._topic.is_table(topic.name)
+            if is_needed_whole and topic.name not in self._work.regrouped:
+                await self._mirrors.wait_until_copied(topic, index)
+        if self._work.until_end and not self._work.drains:
+            plain = [each for each in places if each.topic not in self._work.regrouped]
+            if unknown := [each for each in plain if each not in self._stops]:
+                # Other partitions load at the same time, so do not read `_stops` before the lookup ends.
+                ends_found = await core.assignment.end_offsets([unknown])
+                self._stops = ends_found | self._stops
+        part = await self._topic.load(index, core.in_group.member)
+        for source, (end, *_) in (ends := await self._find_ends([part])).items():
+            if end < source.offset:
+                raise self._topic.advice.went_back(source.place)
+            if self._work.drains and not self._drains_with_upstream:
+                # A drain is final, so it also waits for the records behind an open transaction.
+                self._stops.setdefault(source.place, end)
+            elif self._work.until_end and source.is_regrouped:
+                # The previous stage has finished, but its last transaction may not be visible to consumers
+                # yet. Read its output topic up to the high watermark instead of the last stable offset, so
+                # that the records of that transaction are not missed.
+                self._stops.setdefault(source.place, end)
+            source.end, source.stop = end, self._stops.get(source.place)
+            # Start the ``idle`` timeout afresh when the worker takes over a partition. Skip this for
+            # ``log.process(until=...)``, which may return before the timeout has passed. Such a run continues
+            # the timeout from the previous run instead.
+            source.clock.take_over(self._now(), is_break=not self._work.until_end)
+        self._ends |= ends
+        self._active_ms = self._now_ms()
+        return part
+
+    def _seek(self, part: PartitionState) -> None:
+        for source in part.inputs:
+            self._consumer._core.seek(source.place, source.offset)
+
+    def roll_back(self) -> None:
+        """Return all partitions to their last commit."""
+        for part in self._parts.values():
+            part.roll_back()
+            self._rebuilds.roll_back(part)
+            self._seek(part)
+
+    # -- reading ---------------------------------------------------------------------------------------------
+
+    def _position(self, source: Input) -> int:
+        return self._consumer._core.assignment.find(source.place).position or 0
+
+    def _has_stopped(self, source: Input) -> bool:
+        return source.stop is not None and self._position(source) >= source.stop
+
+    def _may_read(self, part: PartitionState, source: Input) -> bool:
+        return not (self._has_stopped(source) or self._rebuilds.holds_back(part, source))
+
+    def _has_unread(self, part: PartitionState, source: Input) -> bool:
+        # ``source.end`` may be stale, so also consider how far the consumer has already fetched.
+        fetched = self._consumer._core.assignment.find(source.place).buffer.fetch_offset
+        return self._position(source) < max(source.end, fetched) and self._may_read(part, source)
+
+    def _on_missed_tombstones(self, missed: MissedTombstones) -> None:
+        part = self._parts[missed.place.partition]
+        if self._rebuilds.is_table(part, part.input_of(missed.place.topic)):
+            self._consumer._core.pause([missed.place])
+            self._rebuilds.begin(part, missed)
+        else:
+            self._reader.skip_tombstones(missed)
+
+    async def poll(self, *, reads_ahead: bool = False) -> None:
+        """Poll the inputs that need more records, or with ``reads_ahead`` all inputs."""
+        core = self._consumer._core
+        # Apply finished rebuilds of a join's table. This changes the state, so it is allowed only between
+        # batches. ``reads_ahead`` means that a batch is still being processed.
+        if not reads_ahead:
+            self._rebuilds.apply_finished()
+            self._peers.align(self._cluster.runtime.wall_ms())
+        for part in self._parts.values():
+            for source in part.inputs:
+                needs_records = (
+                    reads_ahead or source.needs_successors or (not source.waiting and part.waits_for is None)
+                )
+                is_paused = not (needs_records and self._may_read(part, source))
+                if core.assignment.find(source.place).paused != is_paused:
+                    (core.pause if is_paused else core.resume)([source.place])
+        records = await self._reader.poll(self._work.config.batch_records)
+        self.has_backlog = len(records) == self._work.config.batch_records
+        for some in _by_partition(records):
+            source = self._parts[some[0].partition].input_of(some[0].topic)
+            if some[0].offset < source.offset:
+                raise self._topic.advice.went_back(source.place)
+            if source.stop is not None and some[-1].offset >= source.stop:
+                some = [record for record in some if record.offset < source.stop]
+                if not some:  # Only markers or aborted records were left before the end.
+                    continue
+            source.receive(some, self._now_ms())
+            self._mirrors.note_record(some[-1])
+            self._keys.sample(some, self._topic.partitions, self._clock())
+        if records:
+            self._calls.changed.set()  # a join may have to poll again before it has work
+            self._received_at = self._clock()
+            if not all(map(is_watermark, records)):
+                self._active_ms = self._now_ms()
+        quiet_s = _WIDE_QUIET_S if self._topic.partitions > WIDE_PARTITIONS else LOOKUP_S
+        is_quiet = self._clock() - self._received_at >= quiet_s
+        for part in self._parts.values():
+            # Commit a position that has only passed transaction markers or deleted records. Otherwise the
+            # next owner would report those offsets as skipped records once retention has deleted them.
+            for source in part.inputs:
+                if is_quiet or self._has_stopped(source):
+                    end = (
+                        self._position(source)
+                        if source.stop is None
+                        else min(self._position(source), source.stop)
+                    )
+                    part.is_changed |= not source.waiting and source.offset < end
+
+    # -- the ends of the inputs ------------------------------------------------------------------------------
+
+    async def _find_ends(self, parts: Sequence[PartitionState]) -> dict[Input, _End]:
+        """Look up high watermarks, so that an input behind an open transaction does not seem to be idle."""
+        pairs = [
+            (source, topic.partitions[part.index])
+            for part in parts
+            for source, topic in zip(part.inputs, self._topic.sources, strict=True)
+        ]
+        notes = {}
+        if self._event_time is not None and self._event_time.idle_ms is not None:
+            # Fetch the mirrors' progress before the end offsets. In the other order, a mirror could copy more
+            # records between the two requests and report that it has caught up. The worker would then believe
+            # that it has read everything, although those records lie beyond its end offsets.
+            notes = await self._mirrors.notes(
+                each for each in self._topic.sources if each.name not in self._work.regrouped
+            )
+        finder = OffsetFinder(self._cluster, READ_UNCOMMITTED)
+        lookup = self._now()
+        ends = await finder.find_each([view for _, view in pairs], OFFSET_LATEST)
+        return {source: _End(end, lookup, notes) for (source, _), end in zip(pairs, ends, strict=True)}
+
+    async def _keep_looking_up(self) -> None:
+        looked_up_ms = NEVER
+        while True:
+            # Record when the next check of the end offsets is due before sleeping. If the process is
+            # suspended during the sleep, the check is then overdue, so the gap counts as an outage instead of
+            # as idle time.
+            self._observation.note_scheduled(self._now_ms() + int(LOOKUP_S * 1000))
+            await asyncio.sleep(LOOKUP_S)
+            try:
+                await self._topic.refresh()
+                if self._needs_lookup(looked_up_ms):
+                    looked_up_ms = self._now_ms()
+                    self._ends = await self._find_ends(list(self._parts.values()))
+            except RaftlogError as error:
+                log.info("group %s: cannot look up the ends of the sources: %s", self._work.group, error)
+                self._observation.note_failure()
+                self._active_ms = self._now_ms()
+            else:
+                self._observation.note_response(self._now_ms())
+
+    def _needs_lookup(self, previous_ms: int) -> bool:
+        if self._event_time is None and len(self._work.source) == 1:
+            return False
+        now_ms, inputs = self._now_ms(), [each for part in self._parts.values() for each in part.inputs]
+        # An input with unread records is not quiet, even if an open transaction keeps them from being
+        # delivered.
+        if any(each.has_lag and not each.is_regrouped for each in inputs):
+            self._active_ms = now_ms
+        quiet_ms = now_ms - max(self._active_ms, self._observation.since_ms)
+        interval_ms = lookup_interval_ms(
+            self._work, quiet_ms, owns_all=len(self._parts) == self._topic.partitions
+        )
+        # This method is called about every LOOKUP_S. Allow half of that as tolerance, so that a slightly
+        # early call does not postpone the lookup by a whole period.
+        return now_ms - previous_ms + LOOKUP_S * 1000 / 2 >= interval_ms
+
+    def advance_time(self) -> None:
+        """Advance the watermarks that follow the clock, idleness or a drain instead of records."""
+        now = self._now()
+        grace_until_ms = NEVER if self._work.until_end else self._observation.grace_until_ms(now.steady_ms)
+        for part in self._parts.values():
+            quiet = {}
+            for source in part.inputs:
+                clock, lookup, position = source.clock, None, self._position(source)
+                if (found := self._ends.pop(source, None)) is not None:
+                    source.end, lookup = found.offset, self._mirrors.apply(source, found.notes, found.lookup)
+                clock.note_break(self._observation.since_ms, grace_until_ms, now)
+                processed = source.offset if source.waiting else position
+                part.is_changed |= clock.end_grace_if_due(lookup, source.end, processed)
+                source.has_unread = bool(source.waiting) and self._has_unread(part, source)
+                source.needs_successors &= source.has_unread
+                is_at_end = position >= source.end and not self._rebuilds.holds_back(part, source)
+                source.has_lag = not (is_at_end or self._has_stopped(source))
+                if clock.load_until and (
+                    processed >= clock.load_until or (not source.waiting and self._has_stopped(source))
+                ):
+                    clock.note_loaded()
+                    part.is_changed = True
+                    part.follow_inputs()
+                if found is None:
+                    continue
+                if is_at_end and lookup is not None:
+                    quiet[source] = lookup
+                elif source.is_end_known:  # a new owner may only have to pass a transaction marker
+                    clock.note_active(found.lookup.steady_ms, len(source.waiting))
+                source.is_end_known = True
+            if self._drains_with_upstream:
+                part.has_ended = all(self._has_upstream_ended(part, each) for each in part.inputs)
+            else:
+                part.has_ended = all(self._has_stopped(each) and not each.waiting for each in part.inputs)
+            self._peers.follow_replays(part, now.wall_ms)
+            part.follow_clock(now.wall_ms, quiet)
+            self._peers.align_inputs(part, now.wall_ms)
+            if part.has_ended and self._work.drains:
+                part.drain()
+        self._peers.advance_idle_partitions(now.wall_ms)
+
+    def _has_upstream_ended(self, part: PartitionState, source: Input) -> bool:
+        if not source.has_caught_up:
+            return False
+        clock = source.clock
+        if FOREVER in (part.watermark, clock.watermark):
+            return True
+        if clock.quiet_since_ms is None:
+            clock.note_active(self._now_ms())
+        return clock.has_upstream_ended and self._now_ms() - (clock.quiet_since_ms or 0) >= UPSTREAM_GRACE_MS

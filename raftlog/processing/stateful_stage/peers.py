@@ -1,0 +1,208 @@
+"""Keeps the partitions of a stage, and the inputs of a partition, close to each other in event time.
+
+If a stage forwards its watermarks, the next stage closes windows by the lowest one, so it keeps everything
+that other partitions send beyond that time in memory. A join does the same with its inputs. Three rules limit
+the distance when old records are replayed:
+
+- *An idle partition catches up.* Its own watermark advances only in real time, so an open window there would
+  hold back the whole next stage for the window's full length. A worker that may rest (``forwarding``) also
+  needs all its partitions to have the same watermark.
+- *A partition that is far ahead waits.* All partitions are polled at the same number of records a second, so
+  a sparse one would run ahead without limit. It waits only for a partition that is behind, has a backlog and
+  is advancing, so nothing waits in a circle, or for a partition that is quiet, failing or without an owner.
+  Partitions are compared by their positions, which outliers do not raise (see ``event_time.replay``).
+- *An input that is far ahead waits for a regrouped one.* A join reads its inputs in the order of event time,
+  but an internal topic is often empty for a moment although the previous stage has a backlog. While that
+  stage is far behind and advancing, its topic counts as having unread records.
+
+The watermarks of other workers are read from the progress records that they commit to the state topic. The
+status reports that the coordinator keeps are not used, because they may be left over from before a rewind.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import deque
+from collections.abc import Iterable, Mapping
+from math import inf
+from typing import Final
+
+from raftlog.client.work.work import Work
+from raftlog.errors import RaftlogError
+from raftlog.processing.event_time.clock import combined
+from raftlog.processing.event_time.forwarding import may_rest
+from raftlog.processing.event_time.inputs import Input
+from raftlog.processing.event_time.partition import PartitionState
+from raftlog.processing.stateful_stage.topic import StateTopic
+from raftlog.stateful import FOREVER, NEVER
+
+log = logging.getLogger("raftlog.client")
+
+READ_S: Final = 5.0
+"""The time between two reads of the other workers' progress."""
+_BACKLOG_READ_S: Final = 1.0
+"""With a backlog, that time is this long for every ten partitions that are read, up to ``READ_S``."""
+LIVE_MS: Final = 600_000
+"""A partition whose records are younger than this never waits. Otherwise a restart of a few minutes would
+hold back a live partition, with its early results, until another one has replayed its whole history.
+"""
+AHEAD_MS: Final = 60_000
+"""The lead in event time that a partition may always have."""
+ADVANCING_S: Final = 10.0
+"""A partition or an input is waited for only if it was seen to advance within this time."""
+
+
+def _seen_again(seen: tuple[int, float], position: int, now: float) -> tuple[int, float]:
+    """Return the new position, and when it was last seen to advance, given the previous such pair."""
+    before, advanced_at = seen
+    return position, now if position > before else advanced_at
+
+
+class Peers:
+    """Compares a worker's partitions with each other, and with those of the group's other workers."""
+
+    def __init__(self, work: Work, topic: StateTopic, parts: Mapping[int, PartitionState]) -> None:
+        self._work = work
+        self._topic = topic
+        self._parts = parts
+        self._others: dict[int, tuple[int, bool]] = {}
+        """For each partition of another worker, its watermark and whether it is idle. The values are
+        discarded after one use.
+        """
+        self._reading: asyncio.Task[None] | None = None
+        self._seen: dict[int, tuple[int, float]] = {}
+        """For each partition, its position, and when that was last seen to advance."""
+        self._backlogged: set[int] = set()
+        """The partitions of other workers that had a backlog at the latest read."""
+        self._own_at_reads = deque[dict[int, int]]([{}], maxlen=3)
+        """The committed positions of this worker's partitions at the latest reads, oldest first."""
+
+    def align(self, now_ms: int) -> None:
+        """Update ``has_backlog`` and ``waits_for`` of the worker's partitions, between two steps."""
+        work, parts, now = self._work, self._parts, asyncio.get_running_loop().time()
+        if (time := work.config.event_time) is None or not time.forward:
+            return
+        for index, part in parts.items():
+            self._note_position(index, part.position, now)
+            part.has_backlog = any(map(self._has_backlog, part.inputs)) and self._is_old(
+                part.position, now_ms
+            )
+        own = [index for index, part in parts.items() if part.has_backlog]
+        if own and len(parts) < self._topic.partitions:
+            self._start_reading()
+        near, far = self._slowest(own, now), self._slowest(self._backlogged - parts.keys(), now)
+        for index, part in parts.items():
+            part.waits_for = None
+            if part.has_backlog and not any(
+                each.clock.load_until or each.needs_successors for each in part.inputs
+            ):
+                # The progress of other workers is outdated, so compare it with an even older position of
+                # this partition. Otherwise workers that advance equally fast would keep waiting for each
+                # other.
+                earlier = min(part.position, self._own_at_reads[0].get(index, NEVER))
+                for mark, (lowest, slowest) in ((part.position, near), (earlier, far)):
+                    if mark > lowest + AHEAD_MS:
+                        part.waits_for = slowest
+
+    def follow_replays(self, part: PartitionState, now_ms: int) -> None:
+        """Begin or end the replay of each input, after a poll has updated its ``has_lag``."""
+        for source in part.inputs:
+            if source.has_caught_up or not self._is_old(source.clock.limit, now_ms):
+                source.clock.end_replay()
+            elif self._has_backlog(source):
+                source.clock.begin_replay()
+
+    def align_inputs(self, part: PartitionState, now_ms: int) -> None:
+        """Make the partition wait for its slowest regrouped input, if another input is far ahead of that."""
+        work, now = self._work, asyncio.get_running_loop().time()
+        # With ``until``, the previous stages have already ended, so their topics receive nothing more.
+        if len(part.inputs) == 1 or not work.regrouped or work.until_end or work.config.event_time is None:
+            return
+        regrouped = [each for each in part.inputs if each.is_regrouped]
+        for source in regrouped:
+            # Loading the partition counts as an advance. Otherwise the other inputs would be read to their
+            # ends while the previous stage is still starting.
+            source.seen = _seen_again(source.seen or (NEVER, now), source.clock.limit, now)
+        slowest = min(regrouped, key=lambda each: each.clock.limit)
+        assert slowest.seen is not None, "the loop above has set it"
+        lowest, advanced_at = slowest.seen
+        part.waits_for_input = False
+        for source in part.inputs:
+            if source.clock.limit <= lowest + AHEAD_MS or not self._is_old(source.clock.limit, now_ms):
+                source.level_offset = source.offset
+            # An input may lead by a batch of records, so that a few old ones are joined without delay.
+            elif (
+                source.waiting
+                and max(source.end, source.offset) - source.level_offset > work.config.batch_records
+            ):
+                part.waits_for_input = now - advanced_at < ADVANCING_S
+        slowest.has_lag |= part.waits_for_input
+
+    def _has_backlog(self, source: Input) -> bool:
+        end = source.end if source.stop is None else source.stop
+        return end - source.offset > self._work.config.batch_records
+
+    def _is_old(self, position: int, now_ms: int) -> bool:
+        return position + (self._work.lateness_ms or 0) <= now_ms - LIVE_MS
+
+    def _note_position(self, index: int, position: int, now: float) -> None:
+        self._seen[index] = _seen_again(self._seen.get(index, (FOREVER, -inf)), position, now)
+
+    def _slowest(self, indexes: Iterable[int], now: float) -> tuple[int, int | None]:
+        """Return the lowest position of the advancing ones among these partitions, and its partition."""
+        marks = ((self._seen[each][0], each) for each in indexes if now - self._seen[each][1] < ADVANCING_S)
+        return min(marks, default=(FOREVER, None))
+
+    def advance_idle_partitions(self, now_ms: int) -> None:
+        """Advance the watermarks of idle partitions to the lowest watermark of the group's active partitions.
+
+        If all partitions are idle, advance them to the highest watermark.
+        """
+        time = self._work.config.event_time
+        if time is None or not time.forward or time.idle_ms is None or time.lateness_ms is None:
+            return
+        others, self._others = self._others, {}
+        # Select the idle partitions that are worth advancing. Unless the worker may rest, they must have a
+        # timer, such as an open window, that waits for the watermark. Their watermark must also be below
+        # ``present_ms``, because records with later times may still arrive.
+        present_ms = now_ms - time.lateness_ms - time.idle_ms
+        behind = [part for part in self._parts.values() if part.is_idle and part.watermark < present_ms]
+        if not may_rest(self._work, self._parts.values(), self._topic.partitions):
+            behind = [part for part in behind if part.store.first_timer(FOREVER) is not None]
+        if not behind:
+            return
+        known = others | {index: (part.watermark, part.is_idle) for index, part in self._parts.items()}
+        if len(known) < self._topic.partitions:
+            self._start_reading()
+            return
+        limits = [FOREVER if is_idle else mark for mark, is_idle in known.values()]
+        target = min(combined([mark for mark, _ in known.values()], limits), present_ms)
+        for part in behind:
+            part.follow_peers(target)
+
+    def _start_reading(self) -> None:
+        if self._reading is None or self._reading.done():
+            self._reading = asyncio.create_task(self._read_others())
+
+    async def _read_others(self) -> None:
+        found, backlogged = {}, set()
+        self._own_at_reads.append({index: part.saved.position for index, part in self._parts.items()})
+        try:
+            for index in [each for each in range(self._topic.partitions) if each not in self._parts]:
+                progress = await self._topic.last_progress(index)
+                found[index] = (NEVER, False) if progress is None else (progress.watermark, progress.is_idle)
+                if progress is not None and progress.has_backlog and index not in self._parts:
+                    self._note_position(index, progress.position, asyncio.get_running_loop().time())
+                    backlogged.add(index)
+        except RaftlogError as error:
+            log.info("group %s: cannot read the watermarks of other workers: %s", self._work.group, error)
+        else:
+            self._others, self._backlogged = found, backlogged
+        has_backlog = any(part.has_backlog for part in self._parts.values())
+        await asyncio.sleep(min(READ_S, _BACKLOG_READ_S * max(len(found) / 10, 1)) if has_backlog else READ_S)
+
+    def close(self) -> None:
+        """Stop reading."""
+        if self._reading is not None:
+            self._reading.cancel()

@@ -1,0 +1,393 @@
+"""Feeds ``log.process`` with ``state`` or ``event_time``, and commits the state with outputs and offsets.
+
+A worker alternates between two phases. During a *step*, the function's thread has the partitions. During a
+*commit*, the event loop has them. A failed commit rolls the state in memory back to the previous one.
+With a backlog, several steps may share one commit (see ``transaction_budget``).
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import AsyncExitStack
+from functools import partial
+from typing import Final, TypeAlias
+
+from msgspec import UNSET
+
+from raftlog.client.cluster.cluster_client import ClusterClient
+from raftlog.client.producer.aio_producer import Producer
+from raftlog.client.work.work import ProcessStats, Work
+from raftlog.errors import RaftlogError, TransactionAborted
+from raftlog.processing.calling.call_watch import CallWatch
+from raftlog.processing.calling.calls import Calls
+from raftlog.processing.calling.running_calls import wait_for_calls
+from raftlog.processing.engine.call import StateCall
+from raftlog.processing.engine.early_results import early_items
+from raftlog.processing.engine.step import Step
+from raftlog.processing.event_time.forwarding import FORWARD_S, Forwarder
+from raftlog.processing.event_time.partition import PartitionState
+from raftlog.processing.failures.suspects import Ticket
+from raftlog.processing.item import Item
+from raftlog.processing.source_protocol import WITNESS_BYTES_MAX, WITNESS_RECORDS_MAX, RejectedOutput
+from raftlog.processing.stateful_stage.commit import Commit
+from raftlog.processing.stateful_stage.drain import GroupDrain
+from raftlog.processing.stateful_stage.expectations import Expectations
+from raftlog.processing.stateful_stage.failures import StateFailures
+from raftlog.processing.stateful_stage.ownership import WIDE_PARTITIONS, OwnedPartitions
+from raftlog.processing.stateful_stage.report import TimeReport
+from raftlog.processing.stateful_stage.topic import StateTopic
+from raftlog.processing.stored_state.layout import Forwarded, is_watermark
+from raftlog.processing.transaction_budget import BULK_SCALE, SHORT_PACE_MS, TransactionBudget
+from raftlog.record.time_status import LateRecords
+from raftlog.record.types import Record, TopicPartition
+
+PAUSED_STEP_S: Final = 0.25
+"""A step that waits for a failed call or for the rate limit is committed once it is this old."""
+REPORT_S: Final = 1.0
+_PARTITIONS_PER_S: Final = 30
+"""How many partitions a stage with more than ``WIDE_PARTITIONS`` aims to commit in a second."""
+WIDE_DELAY_S: Final = 1.0
+"""How much later the results of such a stage may appear."""
+REWRITTEN_BYTES_MAX: Final = 16 << 20
+"""The limit on the state that one transaction rewrites after a window's aggregates have changed.
+
+Such a change rewrites each partition's whole state. Once a transaction has reached this size, the remaining
+partitions wait for the next transaction.
+"""
+
+ReadRetried: TypeAlias = Callable[[TopicPartition, int], Awaitable[list[Record]]]
+"""Returns the next retried dead letters of a source partition, given the offset that the state has reached.
+
+The source calls this before the first step of each transaction, if all the records from the previous call are
+committed or dropped. It passes the very same objects to ``finish_in_transaction``, as the records of items.
+"""
+
+
+class StateSource:
+    """A :class:`~raftlog.processing.source_protocol.Source` whose partitions have state and a watermark."""
+
+    def __init__(self, cluster: ClusterClient, work: Work, calls: Calls, read_retried: ReadRetried) -> None:
+        self.stats = ProcessStats()
+        """Receives the watermarks. The loop replaces this with its own counters."""
+        self.report: Final = TimeReport(work)
+        self._cluster = cluster
+        self._work = work
+        self._calls = calls
+        self._read_retried = read_retried
+        self._event_time = work.config.event_time
+        self._parts: dict[int, PartitionState] = {}
+        self._step: Step | None = None
+        """The step that is running or has not been collected. Until then, nothing else may use its state."""
+        self._step_began_at = 0.0
+        self._next_step_at = 0.0
+        self._deferred: dict[PartitionState, list[Item[Record]]] = {}
+        """The items of the steps that have ended since the last commit."""
+        self._budget = TransactionBudget(work.config)
+        self._commit: Commit
+        """What :meth:`collect` has last chosen to write."""
+        self._forwarder = Forwarder(work, self._parts)
+        self._forwarded: Forwarded | None = None
+        """The watermarks that :meth:`collect` has last chosen to send."""
+        self._report_at = 0.0
+
+    async def open(self, stack: AsyncExitStack) -> None:
+        """Create the topics and the consumer, and register their cleanup on ``stack``."""
+        cluster, work, calls = self._cluster, self._work, self._calls
+        # Only now has the user's class been constructed.
+        self._call = StateCall(
+            work, calls.caller.function, calls.converter, calls.check.checked, calls.check.sink_accepts
+        )
+        if self._call.parser is not None or self._call.operator.is_join:
+            self._budget.scale = BULK_SCALE
+        self.report.updates_results = self._call.operator.batches_results
+        calls.report.state_size = lambda: (
+            sum(len(part.store.entries) for part in self._parts.values()),
+            sum(part.store.committed_bytes for part in self._parts.values()),
+        )
+        self._failures = StateFailures(calls, self._call, self._parts)
+        self._topic = StateTopic(cluster, work, self._call.operator)
+        self._owned = OwnedPartitions(cluster, work, calls, self._topic, self._parts, self._on_revoked)
+        self._drain = GroupDrain(work, self._topic, calls.changed.set)
+        self._expectations = Expectations(work.group, self._topic)
+        calls.report.doubt = self._expectations.doubt
+        await self._topic.open()
+        await self._owned.open(stack)
+        stack.callback(self._drain.close)
+        stack.callback(self.report.warn_of_late_records, 0.0)
+
+    def _on_revoked(self, index: int) -> None:
+        self._failures.give_up(index)
+        if self._step is not None:
+            self._step.is_cut_short = True
+
+    # -- steps -----------------------------------------------------------------------------------------------
+
+    async def take(self, *, is_stopping: bool) -> None:
+        """Follow the group's rebalances, and start or continue a step if no call is running."""
+        calls, owned, loop = self._calls, self._owned, asyncio.get_running_loop()
+        if self._deferred and owned.is_rebalancing and self._budget.has_room():
+            # Commit first, or the work on the partitions that leave would be wasted.
+            if self._step is not None:
+                self._step.is_cut_short = True
+            return
+        if not is_stopping and self._failures.is_open():
+            owned.load_assigned()
+            now_ms = self._cluster.runtime.wall_ms()
+            self._call.update_limits(now_ms, self._topic.record_bytes_max)
+            reads_ahead = self._failures.lacks_trials(now_ms) and self._has_room_for_trials()
+            await (owned.poll(reads_ahead=True) if reads_ahead else owned.follow_group())
+            return
+        if is_stopping or calls.running or self._step is not None:
+            await owned.follow_group()
+        else:
+            await self._prepare_step()
+        if is_stopping or calls.running or calls.error or self._failures.is_open():
+            return
+        if (step := self._step) is not None and not step.is_complete:
+            if permits := calls.permits(loop.time()):
+                self._call.update_limits(self._cluster.runtime.wall_ms(), self._topic.record_bytes_max)
+                self._call.output_bytes_max = calls.check.sink_bytes_max()
+                calls.start(partial(self._run, step, permits))
+            elif calls.rate is not None:
+                loop.call_at(calls.rate.next_at, calls.changed.set)
+
+    async def _prepare_transaction(self) -> None:
+        parts = self._parts.values()
+        await self._topic.check()
+        self._owned.load_assigned()
+        for part in parts:
+            part.version = max(part.version, self._topic.version)
+            if part.overrun is not None:
+                if is_watermark(part.overrun):
+                    known = part.input_of(part.overrun.topic).clock.upstream
+                    assert known is not None, "a second writer follows a first one"
+                    raise self._topic.advice.second_writer(part.overrun, known)
+                raise self._topic.advice.drained(part.overrun)
+        for source in [each for part in parts for each in part.inputs if not each.retried]:
+            if retried := await self._read_retried(source.place, source.offset):
+                source.add_retried(retried)
+        self._budget.begin()
+
+    async def _keep_pace(self) -> None:
+        """Sleep until the next poll is due, so that records accumulate into larger transactions.
+
+        Do not sleep if the worker is starting or has a backlog. The interval applies after empty polls too.
+        Without that, one transaction of the previous stage would often cause two transactions in this stage,
+        because its partitions become readable one after another.
+        """
+        clock, owned = asyncio.get_running_loop().time, self._owned
+        is_behind = owned.has_backlog or any(
+            part.has_work() or any(each.has_lag for each in part.inputs) for part in self._parts.values()
+        )
+        if clock() < self._next_step_at and owned.is_settled and not is_behind:
+            await asyncio.sleep(self._next_step_at - clock())
+        self._next_step_at = clock() + self._pace_s()
+
+    def _pace_s(self) -> float:
+        work, partitions = self._work, self._topic.partitions
+        if work.pace_s <= SHORT_PACE_MS / 1000:  # someone may be waiting for the outputs
+            return work.pace_s
+        # A stage behind a ``regroup`` receives its records in the bursts of the first stage, so waiting
+        # longer would only add to the delay.
+        if partitions <= WIDE_PARTITIONS or work.regrouped or "batch_ms" in work.config.model_fields_set:
+            return work.pace_s
+        usual_s = FORWARD_S if self._event_time is not None and self._event_time.forward else work.pace_s
+        return min(partitions / _PARTITIONS_PER_S, usual_s + WIDE_DELAY_S)
+
+    async def _prepare_step(self) -> None:
+        if self._work.pace_s and not self._deferred:
+            await self._keep_pace()
+        parts, now = self._parts.values(), asyncio.get_running_loop().time()
+        is_first = not self._deferred
+        if is_first:
+            await self._prepare_transaction()
+        if any(part.has_work() for part in parts):
+            await self._owned.follow_group()
+        else:
+            await self._owned.poll()
+            self._owned.advance_time()
+        if is_first and self._event_time is not None and now >= self._report_at:
+            self._report_at = now + REPORT_S
+            self._report_time((), LateRecords(), now)
+            self.report.check_stalls(parts, now)
+            await self._expectations.check(parts, now)
+        if working := self._partitions_for_step():
+            if is_first:
+                self._work.note_step("polled")
+            reject = partial(self._calls.report.make_dead_letter, attempts=1)
+            self._step = Step(self._call, self._failures.verdicts, working, reject)
+            self._step_began_at = asyncio.get_running_loop().time()
+
+    def _partitions_for_step(self) -> list[PartitionState]:
+        """Return the partitions to process in the next batch.
+
+        After a change of aggregates, a partition's whole state must be rewritten. Such a partition is left
+        for later if the transaction is already too large.
+        """
+        chosen = []
+        rewritten = sum(part.store.committed_bytes for part in self._deferred if part.is_converted)
+        for part in filter(PartitionState.has_work, self._parts.values()):
+            if part.is_converted:
+                if rewritten >= REWRITTEN_BYTES_MAX:
+                    continue
+                rewritten += part.store.committed_bytes
+            chosen.append(part)
+        return chosen
+
+    def _report_time(self, committed: Sequence[Item[Record]], late: LateRecords, now: float) -> None:
+        self.report.note_committed(committed, late, now)
+        self.report.note_watermarks(self._parts.values())
+        # Other threads may be reading the dict, so it is replaced.
+        self.stats.watermarks = self.stats.watermarks | self.report.watermarks
+
+    def _has_room_for_trials(self) -> bool:
+        waiting = [each.waiting for part in self._parts.values() for each in part.inputs]
+        if sum(map(len, waiting)) >= self._work.config.batch_records + WITNESS_RECORDS_MAX:
+            return False
+        return sum(len(record.value or b"") for each in waiting for record in each) < WITNESS_BYTES_MAX
+
+    async def _run(self, step: Step, permits: int, ticket: Ticket, watch: CallWatch) -> None:
+        calls, loop = self._calls, asyncio.get_running_loop()
+        timer = loop.call_at(
+            self._step_began_at + self._call.operator.step_s, setattr, step, "is_cut_short", True
+        )
+        try:
+            await wait_for_calls(watch, calls.caller.run(partial(step.run, watch, permits)))
+        finally:
+            timer.cancel()
+        if watch.abandoned:
+            step.write_back()
+        failure, watch.bulk_count = watch.abandoned or step.failure, step.successes
+        if calls.rate is not None:
+            calls.rate.spend(step.successes + (failure is not None), ticket.time)
+        if step.successes:
+            calls.outcomes.note_success([], step.success(calls.policy.history.with_outputs), ticket)
+        if failure is not None and (part := self._parts.get(step.current.record.partition)) in step.items:
+            assert part is not None, "a step has only partitions"
+            self._failures.begin(item := step.failed_item(part))
+            ticket = Ticket(ticket.number, loop.time() - watch.mean_call_s())
+            await calls.outcomes.conclude([item], [failure], ticket)
+
+    def take_ahead(self) -> None:
+        """Do nothing, because the next step must see the state only after it is committed."""
+
+    # -- commits ---------------------------------------------------------------------------------------------
+
+    def collect(self) -> list[Item[Record]] | None:
+        """Return the items of the finished steps, and decide what else their transaction holds."""
+        calls, step, now = self._calls, self._step, asyncio.get_running_loop().time()
+        if calls.running:
+            return None
+        may_pause = now < self._step_began_at + PAUSED_STEP_S
+        if step is not None and may_pause and not (step.is_complete or calls.is_winding_down):
+            return None
+        self._step = None
+        if step is not None and self._defer(step):
+            calls.changed.set()
+            return None
+        items: list[Item[Record]] = []
+        deferred, self._deferred = self._deferred, {}
+        for part, some in deferred.items():
+            if some and self._parts.get(part.index) is part:
+                items += some + early_items(part)
+                part.is_changed = True
+                if part.saved.former is not UNSET:
+                    part.has_succeeded |= any(
+                        each.kind in ("record", "timer") and not each.is_dead for each in some
+                    )
+        level = self._topic.feature_level
+        promises = self._forwarder.unsent(self._topic.partitions, level)
+        is_cheap = bool(promises and items) and self._forwards_with_records()
+        is_awaited = is_cheap and self._forwarder.may_close_window(promises)
+        if not (calls.is_winding_down or is_awaited or self._forwarder.is_due(promises, now)):
+            promises = {}
+        affected = [
+            part
+            for part in self._parts.values()
+            if part.is_changed or promises.get(part, part.forwarded) != part.forwarded
+        ]
+        if not (affected or promises):
+            return None
+        self._forwarded = (
+            self._forwarder.message(promises, self._topic.partitions, level) if promises else None
+        )
+        self._commit = Commit(self._owned.positions(), affected, promises)
+        self._budget.note_writing()
+        return items
+
+    def _forwards_with_records(self) -> bool:
+        """Return whether any transaction with records may carry the watermarks, so that the next stage
+        closes its windows sooner. That costs little if transactions are paced, and write to few partitions.
+        """
+        sink = self._cluster.cache.topics.get(self._work.sink or "")
+        is_narrow = sink is not None and max(len(sink.partitions), self._topic.partitions) <= WIDE_PARTITIONS
+        # With a backlog, each further watermark would only end a run of the next stage's records early.
+        return is_narrow and self._work.pace_s > SHORT_PACE_MS / 1000 and not self._owned.has_backlog
+
+    def _defer(self, step: Step) -> bool:
+        """Add a step's items to the transaction, and return whether another step may precede the commit."""
+        for part, some in step.items.items():
+            part.note_step()
+            self._deferred.setdefault(part, []).extend(some)
+            self._budget.spend(some, step.bulk_entries[part])
+        state_bytes = sum(part.store.changed_bytes for part in self._deferred)
+        # A step that empties the inputs is not full if timers have pushed some records out of the one before.
+        has_backlog = step.is_full or (step.is_complete and self._owned.has_backlog)
+        is_urgent = step.is_cut_short or self._calls.is_winding_down
+        return has_backlog and not is_urgent and self._budget.has_room(state_bytes)
+
+    async def send_results(self, producer: Producer, done: Sequence[Item[Record]]) -> RejectedOutput | None:
+        """Send the changed entries, the progress, and the watermarks, which must follow the outputs."""
+        await self._commit.send_state(producer, self._topic.name)
+        if self._forwarded is not None and self._work.sink is not None:
+            await self._commit.send_watermarks(producer, self._cluster, self._work.sink, self._forwarded)
+        return None
+
+    def note_rejected(self, item: Item[Record], error: RaftlogError) -> None:
+        """Have the step computed again without this call, because later calls have seen its state change."""
+        self._failures.verdicts.add_final(item)
+        raise TransactionAborted(
+            f"an output was rejected, so its batch is computed again: {error}"
+        ) from error
+
+    def finish_in_transaction(self, producer: Producer, done: Sequence[Item[Record]]) -> None:
+        """Stage the offsets of all affected partitions."""
+        producer._manager.stage(self._commit.member, self._commit.offsets)
+
+    async def finish(self, done: Sequence[Item[Record]]) -> None:
+        """Note that the transaction has committed."""
+        now = asyncio.get_running_loop().time()
+        self._commit.note_committed()
+        self._budget.note_committed()
+        if self._commit.promises:
+            self._forwarder.note_committed(self._commit.promises, now)
+        self._failures.verdicts.note_committed(done)
+        if self._event_time is not None:
+            self._report_time(done, self._commit.late, now)
+
+    async def give_back(self, left: Sequence[Item[Record]], pause_s: float) -> None:
+        """Roll all partitions back to their last commit, and sleep for ``pause_s`` seconds."""
+        await self._calls.running.wait_until_idle()
+        self._failures.give_up()
+        self._step, self._deferred = None, {}
+        self._budget.note_failed()
+        self._owned.roll_back()
+        await asyncio.sleep(pause_s)
+
+    async def is_over(self) -> bool:
+        """Return whether all records up to the end are committed, all due timers have fired, and all
+        watermarks are forwarded. A drain also waits for the partitions of other members.
+        """
+        parts = self._parts.values()
+        if self._step is not None or self._deferred or not self._owned.may_end():
+            return False
+        if self._forwarder.unsent(self._topic.partitions, self._topic.feature_level):
+            return False
+        for part in parts:
+            if part.is_changed or not part.has_ended or part.has_work() or part.overrun is not None:
+                return False
+        self.report.warn_of_missing_watermarks(parts)
+        self.report.warn_of_timers_left(parts)
+        await self._expectations.check(parts, asyncio.get_running_loop().time(), is_at_end=True)
+        return not self._work.drains or self._drain.is_complete(parts)

@@ -1,0 +1,660 @@
+"""Creates the topics of a pipeline with state, loads a partition's state, and checks that it fits the group.
+
+A stalled former owner may still have a transaction open, so the order in :meth:`StateTopic.load` matters.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import AsyncGenerator
+from contextlib import aclosing, suppress
+from itertools import islice
+from typing import Any, Final
+
+import msgspec
+
+from raftlog.client.admin.methods import CALL_TIMEOUT_S
+from raftlog.client.admin.topics import Admin
+from raftlog.client.cluster.cluster_client import OVERDUE_RESPONSE_S, ClusterClient
+from raftlog.client.cluster.metadata_cache import PartitionView, TopicView
+from raftlog.client.consumer.aio_consumer import Consumer
+from raftlog.client.consumer.group_membership import Membership
+from raftlog.client.consumer.missed_tombstones import MissedTombstones, raise_missed
+from raftlog.client.consumer.offsets import LOOKUP_TIMEOUT_S, RESETS, OffsetFinder
+from raftlog.client.producer.routes import DEFAULT_MESSAGE_BYTES_MAX
+from raftlog.client.work.dead_letters import EXTRA_BYTES, exists, replication_factor_like
+from raftlog.client.work.retries import is_listed
+from raftlog.client.work.work import Work
+from raftlog.config import ConsumerConfig
+from raftlog.errors import OffsetOutOfRange, StateMismatch
+from raftlog.net.rpc import OFFSET_EARLIEST, OFFSET_LATEST, READ_COMMITTED, READ_UNCOMMITTED
+from raftlog.processing.engine.call import RECORD_OVERHEAD_BYTES
+from raftlog.processing.engine.function import FUNCTION, NO_STATE
+from raftlog.processing.engine.operator import Operator
+from raftlog.processing.event_time.partition import PartitionState
+from raftlog.processing.stateful_stage.advice import Advice
+from raftlog.processing.stored_state.layout import (
+    KEY_PREFIX,
+    NEW_FORMAT,
+    OLD_FORMAT,
+    PANES_AND_GROWTH_FORMAT,
+    PROGRESS_KEY,
+    InputProgress,
+    Progress,
+    value_of,
+)
+from raftlog.processing.stored_state.store import Store
+from raftlog.processing.stored_state.values import NeedsNewFormat
+from raftlog.processing.windows.aggregate_change import AggregateChange, window_in
+from raftlog.record.batch import BATCH_BYTES_LIMIT
+from raftlog.record.feature_levels import NEW_FORMAT_LEVEL, PANES_LEVEL
+from raftlog.record.pipeline_layout import late_topic_of, pipeline_of, state_topic_of
+from raftlog.record.state_records import REPLAY_EFFECTS
+from raftlog.record.types import Record, TopicPartition
+from raftlog.stateful import FOREVER, NEVER
+from raftlog.util.commands import for_cluster, shell_command
+
+log = logging.getLogger("raftlog.client")
+
+SEGMENT_BYTES: Final = 16 << 20
+"""Only closed segments are compacted, so small segments keep the time to load the state short."""
+STATE_CONFIG: Final = {"cleanup_policy": "compact", "segment_bytes": SEGMENT_BYTES}
+_LOAD_RECORDS: Final = 10_000
+_LOAD_POLL_S: Final = 0.05
+_TAIL_OFFSETS: Final = 16
+"""How far before the end the search for the last progress record begins."""
+_SAMPLED_ENTRIES: Final = 100
+_OVERDUE_MS: Final = 60_000
+
+
+class _Versioned(msgspec.Struct):
+    version: int
+
+
+class StateTopic:
+    """The topic ``<group>.state``, which has one partition for each partition of the sources."""
+
+    def __init__(self, cluster: ClusterClient, work: Work, operator: Operator) -> None:
+        self.name: Final = state_topic_of(work.group)
+        self.advice: Final = Advice(work, self.name, cluster.name)
+        self.sources: list[TopicView] = []
+        self.version = OLD_FORMAT
+        """The format that the cluster's feature level allows."""
+        self.feature_level = 0
+        self._cluster = cluster
+        self._work = work
+        self.operator: Final = operator
+        self._identity = operator.identity_for(work.source)
+        self._view: TopicView
+        self._has_warned_of_no_state = False
+        self._has_checked_all_timers = False
+        self._logged_changes: set[str] = set()
+
+    @property
+    def _counts(self) -> dict[str, int]:
+        return {each.name: len(each.partitions) for each in self.sources}
+
+    @property
+    def partitions(self) -> int:
+        """The current number of partitions of the sources."""
+        return max(len(each.partitions) for each in self.sources)
+
+    @property
+    def record_bytes_max(self) -> int:
+        """The size limit of the state topic's records."""
+        return _bytes_max(self._view)
+
+    async def open(self) -> None:
+        """Create the state topic and the topic for late records, unless they exist.
+
+        Raises:
+            ConfigError: the sources of a join have different numbers of partitions.
+            StateMismatch: the existing state topic does not fit.
+            NeedsUpgrade: the operator needs the new format, and the cluster's feature level is too low.
+        """
+        cluster, work = self._cluster, self._work
+        await self._check_feature_level()
+        self.sources = [await cluster.topic(name, timeout=LOOKUP_TIMEOUT_S) for name in work.source]
+        self._check_sources()
+        await self._create(self.name, STATE_CONFIG)
+        if work.config.event_time is not None and (work.config.state or work.group == work.pipeline):
+            bytes_max = min(max(map(_bytes_max, self.sources)) + EXTRA_BYTES, BATCH_BYTES_LIMIT)
+            await self._create(late_topic_of(work.pipeline), {"max_message_bytes": bytes_max})
+        await self._open_view()
+        await self.check()
+
+    async def _check_feature_level(self) -> None:
+        await self.refresh()
+        if self.operator.needs_new_format and self.version < NEW_FORMAT:
+            raise for_cluster(NeedsNewFormat(self._identity).error, self._cluster.name)
+
+    async def _open_view(self) -> None:
+        self._view = await self._cluster.topic(self.name, timeout=LOOKUP_TIMEOUT_S)
+        if self._view.config.get("cleanup_policy") != "compact":
+            raise StateMismatch(
+                f"the state topic {self.name!r} must have cleanup_policy=compact, or retention would "
+                "delete state",
+                hint="run "
+                + shell_command(
+                    "raftlog topics alter",
+                    self.name,
+                    config="cleanup_policy=compact",
+                    cluster=self._cluster.name,
+                ),
+            )
+
+    async def preview(self, *, is_moving: bool) -> list[str]:
+        """Check that this version can use the stored state, and return any warnings for the user.
+
+        This reads only the progress records, and changes nothing, so another version may still be running.
+
+        Args:
+            is_moving: Whether the stage is growing, so that its topics may have different sizes for now.
+
+        Raises:
+            ConfigError, NeedsUpgrade, StateMismatch: as in :meth:`open` and :meth:`load`.
+        """
+        cluster, work = self._cluster, self._work
+        await self._check_feature_level()
+        # Skip sources that do not exist yet, such as the internal topic of a stage that the new version adds.
+        names = [name for name in work.source if await exists(cluster, name)]
+        self.sources = [await cluster.topic(name, timeout=LOOKUP_TIMEOUT_S) for name in names]
+        if not is_moving:
+            self._check_sources()
+        if found := await stored_progress(cluster, work.group):
+            await self._open_view()
+        changes: list[str] = []
+        for written in found:
+            self._check_version(written.version)
+            stored = self._inherited(written, Store())
+            if stored.has_timers and (error := self._changed_setting(stored)):
+                raise error
+            for source in (each for each in self.sources if each.name in stored.inputs):
+                if not is_moving:
+                    self._check_partitions(stored)
+                if stored.inputs[source.name].topic_id != source.topic_id.hex():
+                    raise self.advice.recreated(source.name)
+            changes += self._changes_since(written)
+        return list(dict.fromkeys(changes))
+
+    def _changes_since(self, written: Progress) -> list[str]:
+        """Return warnings about changes to the program that are compatible with the stored state, but affect
+        the results.
+        """
+        change = AggregateChange.of(written.identity, self.operator)
+        changes = [] if change is None else change.describe()
+        for topic, name in self._key_functions.items():
+            if (former := written.key_functions.get(topic, name)) != name:
+                changes.append(self.advice.other_key_function(former, name))
+        return [f"group {self._work.group}: {each}" for each in changes]
+
+    @property
+    def _key_functions(self) -> dict[str, str]:
+        keyed = () if self._work.config.state is None else self._work.source
+        return {topic: name for topic, name in self._work.key_functions if topic in keyed}
+
+    async def refresh(self) -> None:
+        """Update the cached metadata of the topics, and the format that may be written."""
+        watch = asyncio.create_task(self._ask_others_while_overdue())
+        try:
+            response = await self._cluster.metadata([*self._work.source, self.name], timeout=LOOKUP_TIMEOUT_S)
+        finally:
+            watch.cancel()
+        self.feature_level = max(self.feature_level, response.feature_level)
+        if response.feature_level >= NEW_FORMAT_LEVEL:
+            self.version = self.operator.newest_format if self.feature_level >= PANES_LEVEL else NEW_FORMAT
+
+    async def _ask_others_while_overdue(self) -> None:
+        """Keep asking other brokers for the source topics' leaders, while a metadata request is unanswered.
+
+        The caller cancels this task when its request returns. That request may have gone to a leader that has
+        stopped responding. Without this task, the worker would learn of the new leader only when its fetch
+        becomes overdue, which takes several seconds.
+        """
+        while True:
+            await asyncio.sleep(OVERDUE_RESPONSE_S)
+            self._cluster.refresh_soon(self._work.source)
+
+    async def _create(self, name: str, config: dict[str, Any]) -> None:
+        if not await exists(self._cluster, name):
+            replicas = await replication_factor_like(self._cluster, self._work.source)
+            await Admin(self._cluster).create_topic(
+                name, self.partitions, replicas, config, True, CALL_TIMEOUT_S
+            )
+
+    async def check(self) -> None:
+        """Check that the topics still fit each other, according to the cached metadata.
+
+        Raises:
+            StateMismatch: a topic was deleted, or the sources have gained partitions although there is state.
+        """
+        for view in (self._view, *self.sources):
+            if view.partitions[0].deleted:
+                problem = f"topic {view.name!r} was deleted while the pipeline was running"
+                raise self.advice.deleted(problem, view.name, is_state=view is self._view)
+        count = len(self._view.partitions)
+        if count < self.partitions and self._work.config.state is None:  # no key depends on its partition
+            self._check_sources()
+            await Admin(self._cluster).add_partitions(
+                self.name, self.partitions - count, allow_key_reorder=True, force=True
+            )
+            await self._cluster.metadata([self.name], timeout=LOOKUP_TIMEOUT_S)
+        elif count < self.partitions:
+            raise self.advice.repartitioned(self._counts, count)
+        elif count > self.partitions and self._work.config.state is not None:
+            raise self.advice.start_over(
+                f"{self.name!r} has {count} partitions, but the source has {self.partitions}"
+            )
+
+    def _check_sources(self) -> None:
+        if len(set(self._counts.values())) > 1:
+            raise self.advice.unequal_sources(self._counts)
+
+    # -- loading ---------------------------------------------------------------------------------------------
+
+    async def load(self, index: int, member: Membership) -> PartitionState:
+        """Load the state of a partition that the group has just assigned to this member.
+
+        Raises:
+            StateMismatch: the state does not fit the source or the group's offsets.
+            CorruptBatch: the state topic is damaged.
+        """
+        views = [each.partitions[index] for each in self.sources]
+        # This waits for every transaction that can still commit, so the end must be looked up afterwards.
+        committed = await member.committed(views)
+        end = await self._end_of(index)
+        store, record = await self._read(index, end)
+        data = None if record is None else record.value
+        stored = self._decode_progress(data)
+        if stored.growth is not msgspec.UNSET and not stored.growth.is_finished:
+            # The marker from which a worker would finish the move was stored with the group's offsets.
+            raise self.advice.start_over("the group's offsets were changed while its state was being moved")
+        if record is not None and stored.identity is None and self._identity == FUNCTION:
+            stored.has_event_time = _guess_event_time(stored, store, record.timestamp_ms, self._work)
+        written, stored = stored, self._inherited(stored, store)
+        await self._check_timers(stored, store)
+        is_converted = await self._convert(stored, store)
+        for change in self._changes_since(written):
+            if change not in self._logged_changes:
+                self._logged_changes.add(change)
+                log.warning("%s", change)
+        inputs = {}
+        for view in views:
+            offset = committed[view].offset if view in committed else None
+            if offset is not None and stored.inputs and view.topic not in stored.inputs:
+                # This topic is a new source for the stage, but the group already has an offset in it, for
+                # example from a failed deploy. If retention has since deleted the records at that offset,
+                # start at the first remaining record instead of reporting data loss.
+                offset = max(offset, await OffsetFinder(self._cluster).find(view, OFFSET_EARLIEST))
+            inputs[view.topic] = await self._resume(view, offset, stored.inputs.get(view.topic))
+        if data is None:
+            streams = [view for view in committed if not self.is_table(view.topic)]
+            self._warn_of_no_state([(view, at) for view in streams if (at := committed[view].offset) > 0])
+        saved = msgspec.structs.replace(
+            stored,
+            partitions=self.partitions,
+            inputs=inputs,
+            feeds_table=self._work.feeds_table,
+            sink=self._work.sink,
+            key_functions=self._key_functions,
+        )
+        if self._work.config.state is not None:
+            if self._work.regrouped:
+                saved.partitioner = self._work.producer_config().partitioner
+            saved.has_event_time = self._work.config.event_time is not None
+            saved.has_window_serde = self.operator.has_window_serde
+        identity = stored.identity if is_converted else self._identity
+        owner = msgspec.structs.replace(saved.owner, identity=identity)
+        # State from release 1.1 does not record which operator (function, window or join) wrote it. Assume
+        # that it was the current one, so that a later change of operator can be detected.
+        before = stored.owner
+        if data is not None and before.identity is None:
+            before = msgspec.structs.replace(before, identity=self._identity)
+        if owner == saved.former:
+            saved.former = msgspec.UNSET
+        elif saved.former is msgspec.UNSET and owner != before:
+            saved.former = before
+        state = PartitionState(index, self._work, self.operator, store, saved)
+        state.version = max(stored.version, self.version)
+        state.is_converted = is_converted
+        is_recorded = written == saved and stored.identity == identity
+        state.is_changed = (
+            not is_recorded or len(committed) < len(views) or stored.is_drained != state.is_drained
+        )
+        return state
+
+    def _inherited(self, written: Progress, store: Store) -> Progress:
+        """Check a stored progress record against this pipeline, and return the progress to resume from. Raise
+        StateMismatch if they are incompatible.
+        """
+        stored = self._after_reshaping(written)
+        try:
+            self._check_owner(stored, store)
+        except StateMismatch:
+            if stored.former is msgspec.UNSET:
+                raise
+            stored = stored.returned_to(stored.former)
+            self._check_owner(stored, store)
+        return stored
+
+    async def _convert(self, stored: Progress, store: Store) -> bool:
+        """Convert the loaded windows to the program's current aggregates, and return whether any were
+        converted.
+        """
+        if (change := AggregateChange.of(stored.identity, self.operator)) is None:
+            return False
+        bytes_max = self.record_bytes_max - RECORD_OVERHEAD_BYTES
+        for number, (address, old) in enumerate(store.entries.items()):
+            entry = change.converted(old)
+            if (size := len(address) + len(entry)) > bytes_max:
+                raise self.advice.no_room(size, bytes_max)
+            store.load(address, entry)
+            if number % _LOAD_RECORDS == 0:
+                # Yield to the event loop, so that the consumer keeps sending heartbeats during a long
+                # conversion.
+                await asyncio.sleep(0)
+        return bool(store.entries)
+
+    def _after_reshaping(self, stored: Progress) -> Progress:
+        """Adapt stored progress to a pipeline in which a ``regroup`` has been added or removed.
+
+        The positions in source topics that the stage no longer reads are dropped. If keyed state was built
+        from the old sources, the positions are kept.
+        """
+        ids = {each.name: each.topic_id.hex() for each in self.sources}
+        gone = {
+            name
+            for name, each in stored.inputs.items()
+            if (
+                each.topic_id != ids.get(name) if pipeline_of(name) else self._work.stages and name not in ids
+            )
+        }
+        if gone and stored.former is not msgspec.UNSET:
+            stored = stored.returned_to(stored.former)
+        if not gone or (stored.inputs and stored.identity != NO_STATE):
+            return stored
+        # The stage's sources have changed. Reset its watermark, or the records of the new sources would count
+        # as late.
+        inputs = {name: each for name, each in stored.inputs.items() if name not in gone}
+        return msgspec.structs.replace(
+            stored, inputs=inputs, watermark=FOREVER if stored.is_drained else NEVER
+        )
+
+    def _check_owner(self, stored: Progress, store: Store) -> None:
+        """Raise StateMismatch if the state belongs to other sources, or to another window or join."""
+        identity = self._identity
+        if not stored.inputs.keys() <= set(self._work.source) and stored.identity != NO_STATE:
+            raise self.advice.foreign(f"the sources {list(stored.inputs)}", f"{list(self._work.source)}")
+        if stored.identity is None:  # release 1.1 has written the state
+            sample = map(value_of, islice(store.entries.values(), _SAMPLED_ENTRIES))
+            if not all(self.operator.adopts(value or b"") for value in sample):
+                raise self.advice.foreign("another function", identity)
+        elif (old := window_in(stored.identity)) and (new := window_in(identity)):
+            if old != new:
+                raise self.advice.foreign(old, new)
+        elif stored.identity not in (identity, NO_STATE) and (stored.identity, identity) != (
+            FUNCTION,
+            NO_STATE,
+        ):
+            raise self.advice.foreign(
+                *(f"a {each}" if "(" not in each else each for each in (stored.identity, identity))
+            )
+
+    async def _check_timers(self, stored: Progress, store: Store) -> None:
+        """Raise StateMismatch if a setting has changed that may only change while the group has no timers."""
+        if (error := self._changed_setting(stored)) is None:
+            return
+        if store.first_timer(FOREVER) is not None:
+            raise error
+        # If this partition adopted the new setting while another one rejects it, the group could end up with
+        # timers of both kinds, and then run with neither setting.
+        if not self._has_checked_all_timers:
+            for index in range(self.partitions):
+                other = await self.last_progress(index)
+                if other is not None and other.has_timers and (error := self._changed_setting(other)):
+                    raise error
+            self._has_checked_all_timers = True
+
+    def _changed_setting(self, stored: Progress) -> StateMismatch | None:
+        """Return the error to raise if this state has timers, or None if they would keep their meaning."""
+        config = self._work.config
+        if config.state is None:  # the function ignores timers
+            return None
+        if stored.has_event_time not in (None, config.event_time is not None):
+            return self.advice.other_clock(had_event_time=bool(stored.has_event_time))
+        if stored.has_window_serde not in (None, self.operator.has_window_serde):
+            return self.advice.other_serde(had_serde=bool(stored.has_window_serde))
+        return None
+
+    def _warn_of_no_state(self, offsets: list[tuple[PartitionView, int]]) -> None:
+        if offsets and self._work.config.state is not None and not self._has_warned_of_no_state:
+            self._has_warned_of_no_state = True
+            view, offset = offsets[0]
+            log.warning(
+                "group %s: %s holds no state, but the group is at offset %d of %s[%d], so the results will "
+                "not include earlier records. Unless you have rewound the pipeline on purpose, its state was "
+                "deleted: to rebuild it, stop all workers and run %s; %s",
+                *(self._work.group, self.name, offset, view.topic, view.index),
+                shell_command(
+                    "raftlog groups rewind", self._work.pipeline, to="earliest", cluster=self._cluster.name
+                ),
+                REPLAY_EFFECTS,
+            )
+
+    async def _end_of(self, index: int) -> int:
+        """Return the high watermark. The last stable offset would stop at a stalled transaction."""
+        finder = OffsetFinder(self._cluster, READ_UNCOMMITTED)
+        return await finder.find(self._view.partitions[index], OFFSET_LATEST)
+
+    async def _read(self, index: int, end: int) -> tuple[Store, Record | None]:
+        """Return the entries and the progress record that were committed below ``end``."""
+        while True:
+            try:
+                return await self._read_once(index, end)
+            except MissedTombstones as missed:
+                # Compaction removed tombstones while the state topic was being read. Read it again from the
+                # start, or state entries that were deleted would come back, along with their timers.
+                log.warning("group %s: loading the state again, because %s", self._work.group, missed)
+
+    async def _read_once(self, index: int, end: int) -> tuple[Store, Record | None]:
+        place = TopicPartition(self.name, index)
+        store, progress = Store(is_ordered=self.operator.is_ordered), None
+        load, repaired = store.load, self.operator.repaired
+        async with aclosing(read_batches(self._cluster, place, None, end, needs_tombstones=True)) as batches:
+            async for records in batches:
+                for record in records:
+                    key, entry = record.key or b"", record.value
+                    if key == PROGRESS_KEY:
+                        progress = record
+                    elif key[:1] != KEY_PREFIX:
+                        raise self.advice.start_over(
+                            f"{self.name!r} holds a record with the foreign key {key!r}"
+                        )
+                    else:
+                        load(key, repaired(entry) if entry and entry[:1] == b" " else entry or None)
+                await asyncio.sleep(0)  # buffered records need no wait, and heartbeats must still be sent
+        return store, progress
+
+    async def last_progress(self, index: int) -> Progress | None:
+        """Return the newest readable progress of a partition, without loading its state."""
+        record = await last_progress_record(self._cluster, READ_COMMITTED, self._view.partitions[index])
+        return None if record is None else self._decode_progress(record.value)
+
+    def _decode_progress(self, data: bytes | None) -> Progress:
+        if data is None:
+            return Progress(self.version, self.partitions, NEVER, {})
+        try:
+            self._check_version(msgspec.json.decode(data, type=_Versioned).version)
+            progress = msgspec.json.decode(data, type=Progress)
+        except msgspec.DecodeError as error:
+            raise self.advice.start_over(
+                f"{self.name!r} holds an invalid progress record: {error}"
+            ) from error
+        self._check_partitions(progress)
+        return progress
+
+    def _check_version(self, version: int) -> None:
+        if version > PANES_AND_GROWTH_FORMAT:
+            raise StateMismatch(
+                f"{self.name!r} has format version {version}, but this release reads "
+                f"{PANES_AND_GROWTH_FORMAT}",
+                hint="install the newer release of raftlog where the workers run",
+            )
+
+    def _check_partitions(self, progress: Progress) -> None:
+        if progress.partitions != self.partitions and self._work.config.state is not None:
+            raise self.advice.repartitioned(self._counts, progress.partitions)
+
+    async def _resume(
+        self, view: PartitionView, committed: int | None, stored: InputProgress | None
+    ) -> InputProgress:
+        """Choose where to continue in a source partition, so that the state receives no record twice."""
+        group = self._work.group
+        if stored is None and self.is_table(view.topic):
+            return await self._start_of_table(view)
+        if stored is None:
+            return InputProgress(
+                view.topic_id.hex(), await self._start_of(view) if committed is None else committed
+            )
+        if stored.topic_id != view.topic_id.hex():
+            raise self.advice.recreated(view.topic)
+        if committed is None or committed == stored.offset:
+            return stored
+        where = f"{view.topic}[{view.index}]"
+        if committed < stored.offset:
+            raise self.advice.offsets_behind(TopicPartition(view.topic, view.index), committed, stored.offset)
+        log.warning(
+            "group %s: the offset of %s was moved from %d to %d, so the state misses the records in between",
+            *(group, where, stored.offset, committed),
+        )
+        return msgspec.structs.replace(stored, offset=committed)
+
+    def is_table(self, topic: str) -> bool:
+        """Return whether a source is the table of a join, in this stage or in a later one."""
+        index = self.operator.table_input
+        return self._work.feeds_table or (index is not None and topic == self._work.source[index])
+
+    async def _start_of_table(self, view: PartitionView) -> InputProgress:
+        """Return the position at which to start reading a join's table when there is no stored state.
+
+        This is always the partition's first record, even if the group has committed a later offset.
+        """
+        finder = OffsetFinder(self._cluster, READ_UNCOMMITTED)
+        start = await finder.find(view, OFFSET_EARLIEST)
+        progress = InputProgress(view.topic_id.hex(), start)
+        if view.topic in self._work.regrouped:
+            # The table is read from the internal topic of a ``regroup`` stage. If that topic no longer starts
+            # at offset 0, some rows have been deleted from it, and the table cannot be loaded in full.
+            if start > 0:
+                raise self.advice.start_over(f"it lacks the rows that {view.topic!r} has already delivered")
+        elif self.operator.table_input is not None or self._work.config.state is None:
+            end = await finder.find(view, OFFSET_LATEST)
+            progress.load_until = end if end > start else 0
+        return progress
+
+    async def _start_of(self, view: PartitionView) -> int:
+        if view.topic in self._work.regrouped:
+            return await OffsetFinder(self._cluster).find(view, OFFSET_EARLIEST)
+        settings = {**self._work.config.consumer, "group": self._work.group}
+        reset = RESETS[ConsumerConfig(**settings).auto_offset_reset]
+        if reset is None:
+            raise OffsetOutOfRange(f"the group has no offset for {view}, and auto_offset_reset is 'none'")
+        return await OffsetFinder(self._cluster).find(view, reset)
+
+
+async def last_progress_record(cluster: ClusterClient, isolation: int, view: PartitionView) -> Record | None:
+    """Return the last progress record of a partition, or None if it has none.
+
+    With READ_UNCOMMITTED as ``isolation``, wait for the open transactions. Otherwise search only below them.
+    """
+    finder, place = OffsetFinder(cluster, isolation), TopicPartition(view.topic, view.index)
+    first, end = await finder.find(view, OFFSET_EARLIEST), await finder.find(view, OFFSET_LATEST)
+    found, count = None, _TAIL_OFFSETS
+    while found is None and end > first:  # aborted transactions may follow the record
+        start = max(first, end - count)
+        async with aclosing(read_batches(cluster, place, start, end)) as batches:
+            async for records in batches:
+                found = next((each for each in reversed(records) if each.key == PROGRESS_KEY), found)
+        end, count = start, count * _TAIL_OFFSETS
+    return found
+
+
+async def progress_by_partition(cluster: ClusterClient, group: str) -> dict[int, Progress]:
+    """Return the progress of each partition of a group's state, once its open transactions have ended."""
+    name, found = state_topic_of(group), {}
+    if await is_listed(cluster, name):
+        for view in (await cluster.topic(name, timeout=LOOKUP_TIMEOUT_S)).partitions:
+            record = await last_progress_record(cluster, READ_UNCOMMITTED, view)
+            # Skip a partition without a valid progress record. It is either unused, or damaged, which the
+            # worker reports when it loads the state.
+            with suppress(msgspec.DecodeError):
+                found[view.index] = msgspec.json.decode((record and record.value) or b"", type=Progress)
+    return found
+
+
+async def stored_progress(cluster: ClusterClient, group: str) -> list[Progress]:
+    """Return the progress records of :func:`progress_by_partition`, without their partitions."""
+    return list((await progress_by_partition(cluster, group)).values())
+
+
+async def stored_partitioner(cluster: ClusterClient, group: str) -> str | None:
+    """Return the partitioner that a group's state names, without waiting for open transactions."""
+    if await is_listed(cluster, name := state_topic_of(group)):
+        for view in (await cluster.topic(name, timeout=LOOKUP_TIMEOUT_S)).partitions:
+            record = await last_progress_record(cluster, READ_COMMITTED, view)
+            with suppress(msgspec.DecodeError):  # see progress_by_partition
+                if found := msgspec.json.decode((record and record.value) or b"", type=Progress).partitioner:
+                    return found
+    return None
+
+
+async def sources_of_state(cluster: ClusterClient, group: str) -> set[str]:
+    """Return the topics that a group's keyed state was built from, ignoring any version of the program that
+    never processed a record successfully.
+    """
+    owners = [
+        each.owner if each.former is msgspec.UNSET else each.former
+        for each in await stored_progress(cluster, group)
+    ]
+    return {name for each in owners if each.identity != NO_STATE for name in each.sources}
+
+
+async def read_batches(
+    cluster: ClusterClient,
+    place: TopicPartition,
+    start: int | None,
+    end: int,
+    *,
+    needs_tombstones: bool = False,
+) -> AsyncGenerator[list[Record], None]:
+    """Yield the committed records of a partition from ``start``, or from its beginning, up to ``end``.
+
+    Raises:
+        MissedTombstones: ``needs_tombstones`` is set, and compaction has removed tombstones before they were
+            read.
+    """
+    async with Consumer[bytes](cluster, (), ConsumerConfig(assign=(place,))) as consumer:
+        consumer._core.poll_stop_offsets = {place: end}
+        consumer._core.tombstones.is_enabled = needs_tombstones
+        consumer._core.on_missed_tombstones = raise_missed
+        if start is not None:
+            await consumer.seek(place, start)
+        while await consumer.position(place) < end:
+            yield await consumer.poll(_LOAD_POLL_S, _LOAD_RECORDS)
+
+
+def _guess_event_time(stored: Progress, store: Store, written_ms: int, work: Work) -> bool | None:
+    """Return whether the timers of release 1.1, which does not record it, follow event time, or None."""
+    if store.first_timer(FOREVER) is None:
+        return None
+    if all(each.watermark == NEVER and each.upstream is None for each in stored.inputs.values()):
+        time = work.config.event_time
+        # A later stage has no watermarks either, until the previous stage has sent some.
+        return None if time is not None and time.lateness_ms is None else False
+    # The watermarks may be from an earlier deployment, but the wall clock would have fired overdue timers.
+    return True if store.first_timer(written_ms - _OVERDUE_MS) else None
+
+
+def _bytes_max(topic: TopicView) -> int:
+    return int(topic.config.get("max_message_bytes", DEFAULT_MESSAGE_BYTES_MAX))

@@ -1,0 +1,300 @@
+"""The records of the state topic, and the watermark records of a sink. See "Keyed state" in FORMAT.md.
+
+An *entry* is an optional timer and an optional value. A user's key has a *main entry*, and from format 2 on
+any number of further entries, which are told apart by their *slots*. The *address* of an entry is the key of
+its record in the state topic. Entries are kept in memory exactly as they are stored.
+"""
+
+from __future__ import annotations
+
+from functools import reduce
+from operator import or_
+from typing import Annotated, Final, TypeVar
+
+import msgspec
+
+from raftlog.record.state_records import PROGRESS_KEY as PROGRESS_KEY
+from raftlog.record.time_status import LateRecords
+from raftlog.record.types import Record
+from raftlog.stateful import FOREVER, NEVER
+
+_Value = TypeVar("_Value")
+
+OLD_FORMAT: Final = 1
+"""The format of release 1.1, which workers keep writing until ``raftlog upgrade``."""
+NEW_FORMAT: Final = 2
+CONVERTED_FORMAT: Final = 3
+"""The format version of state whose aggregates have been changed. Release 1.3 rejects it, because it cannot
+handle an aggregate that was added to an open window.
+"""
+PANES_AND_GROWTH_FORMAT: Final = 4
+"""The format version of state that needs feature level 11. Release 1.4 rejects it instead of misreading it.
+"""
+
+KEY_PREFIX: Final = b"k"
+SLOT_PREFIX: Final = KEY_PREFIX + b"\xff\x00slot\xfe"
+"""This begins with KEY_PREFIX so that release 1.1 reads on to the progress record, and reports its version.
+For any other prefix, that release would advise deleting the state.
+"""
+MAIN: Final = b""
+"""The slot of a key's main entry."""
+WATERMARK_HEADER: Final = "raftlog.watermark"
+MOVED_HEADER: Final = "raftlog.moved"
+"""Marks the tombstone of an entry that has moved, and names its new partition. See ``processing.growth``."""
+_INDEX_MAX: Final = 1 << 20
+"""A bound on the partitions in a watermark record, so that a malformed one cannot cause a huge bit mask."""
+
+
+class Summary(msgspec.Struct, frozen=True, array_like=True):
+    """Says that an entry of :class:`Forwarded` has the lowest values of several partitions."""
+
+    mask: Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-f]+\Z", max_length=_INDEX_MAX // 4)]
+    """The summarised partitions, as a hexadecimal bit mask whose lowest bit stands for partition 0."""
+    highest: int
+    """The highest watermark among these partitions. The infinite watermark of a drain does not count."""
+
+
+class Forwarded(msgspec.Struct, omit_defaults=True):
+    """The watermarks of some partitions of an upstream stage, as in the header of a watermark record."""
+
+    partitions: Annotated[int, msgspec.Meta(ge=0, le=_INDEX_MAX)]
+    watermarks: dict[Annotated[int, msgspec.Meta(ge=0, lt=_INDEX_MAX)], int | None]
+    """The watermark of each partition, or None if it is idle and has never had a record."""
+    idle: dict[int, int] = {}
+    """For each idle partition, the earliest time of an output that it may write without a new record."""
+    ended: list[int] = []
+    """The partitions that a run with ``until="end"`` has finished."""
+    source: str | None = None
+    """The sources of the upstream stage, for messages. Release 1.1 does not write this field."""
+    group: str | None = None
+    """The group of the upstream stage. Release 1.2 does not write this field."""
+    former_group: str | None = None
+    """The upstream group that sent watermarks before the current one did. It is set only in stored progress
+    records.
+    """
+    checked: dict[int, int] = {}
+    """For each idle partition of the upstream stage, when its inputs were last found empty. Release 1.3 does
+    not write this field.
+    """
+    idle_after_ms: int = 0
+    """The longest ``idle`` setting among the upstream stages. A stalled watermark is not reported until this
+    time has passed.
+    """
+    summaries: dict[int, Summary] = {}
+    """The entries that stand for several partitions. Each is listed, here and above, under one of them."""
+    topic_id: str | None = None
+    """The id of the upstream stage's first source. Release 1.5 does not write this field."""
+
+    def mask_of(self, index: int) -> int:
+        """Return the partitions for which an entry stands, as a bit mask."""
+        return 1 << index | (int(self.summaries[index].mask, 16) if index in self.summaries else 0)
+
+    @property
+    def mask(self) -> int:
+        """The partitions that have an entry, as a bit mask."""
+        return reduce(or_, map(self.mask_of, self.watermarks), 0)
+
+    @property
+    def first_missing(self) -> int | None:
+        """The first partition that has no entry, or None if all have one."""
+        mask = self.mask
+        first = (~mask & (mask + 1)).bit_length() - 1
+        return first if first < max(self.partitions, 1) else None
+
+    @property
+    def marks(self) -> list[int | None]:
+        """Watermarks that include the lowest and the highest one of all partitions."""
+        tops = (each.highest for each in self.summaries.values() if each.highest > NEVER)
+        return [*self.watermarks.values(), *tops]
+
+    @property
+    def slowest(self) -> tuple[int, int]:
+        """How far the partitions let the next stage advance, and the partition that sets this limit."""
+        if (index := self.first_missing) is not None:
+            return NEVER, index
+        marks = self.watermarks.items()
+        return min((self.idle.get(index, FOREVER if at is None else at), index) for index, at in marks)
+
+    def updated(self, new: Forwarded) -> Forwarded:
+        """Return these entries, with those of ``new`` in their place for the partitions that it covers."""
+        # A topic never loses partitions, so a lower count for the same topic comes from a worker with stale
+        # metadata. With another topic, the stage may be narrower, and its former partitions never report.
+        is_same_topic = new.topic_id in (None, self.topic_id)
+        partitions = max(self.partitions, new.partitions) if is_same_topic else new.partitions
+        replaced = new.mask if is_same_topic else new.mask | -1 << partitions
+        left = {index: mask for index in self.watermarks if (mask := self.mask_of(index) & ~replaced)}
+        # If a summary is listed under a partition that ``new`` covers, list it under one that remains.
+        kept = {index: index if mask >> index & 1 else mask.bit_length() - 1 for index, mask in left.items()}
+
+        def rest_of(values: dict[int, _Value]) -> dict[int, _Value]:
+            return {kept[index]: each for index, each in values.items() if index in kept}
+
+        summaries = {
+            index: Summary(f"{left[index]:x}", each.highest)
+            for index, each in self.summaries.items()
+            if index in left
+        }
+        return Forwarded(
+            partitions,
+            rest_of(self.watermarks) | new.watermarks,
+            rest_of(self.idle) | new.idle,
+            [*(kept[index] for index in self.ended if index in kept), *new.ended],
+            new.source,
+            new.group,
+            new.former_group or (self.former_group if self.group == new.group else self.group),
+            rest_of(self.checked) | new.checked,
+            new.idle_after_ms,
+            rest_of(summaries) | new.summaries,
+            new.topic_id or self.topic_id,
+        )
+
+
+class InputProgress(msgspec.Struct):
+    """How far the state has got in one source partition."""
+
+    topic_id: str
+    offset: int
+    watermark: int = NEVER
+    upstream: Forwarded | None = None
+    newest: int = NEVER
+    """The highest event time so far."""
+    quiet_since_ms: int | None = None
+    """When the input last had a record, by the workers' clocks. This is only stored with ``idle``."""
+    idle_ms: int = 0
+    """How far the clock has advanced the watermark since then."""
+    load_until: int = 0
+    """While a join's table is being loaded, the end offset that it had when loading began. Otherwise 0."""
+    position: int | msgspec.UnsetType = msgspec.UNSET
+    """The event time that a replay has reached (see ``event_time.replay``). Release 1.6 drops this field."""
+
+
+class Owner(msgspec.Struct, frozen=True):
+    """The settings of the pipeline that wrote a partition's state.
+
+    They are compared with the current pipeline's settings to decide whether it may use the state.
+    :class:`Progress` documents the fields.
+    """
+
+    sources: tuple[str, ...]
+    identity: str | None
+    has_event_time: bool | None
+    has_window_serde: bool | None
+
+
+class Growth(msgspec.Struct, frozen=True):
+    """The latest move of the state to more partitions."""
+
+    former: int
+    """The number of partitions before the move."""
+    is_finished: bool
+
+
+class Progress(msgspec.Struct):
+    """The record that every transaction writes last to each partition that it affects.
+
+    Release 1.1 ignores the fields that have defaults here, and drops them when it writes the record.
+    """
+
+    version: int
+    partitions: int
+    watermark: int
+    inputs: dict[str, InputProgress]
+    identity: str | None = None
+    """The identity of the operator that the state belongs to."""
+    is_drained: bool = False
+    """Whether a drain has fired all timers, and has forwarded the final watermark."""
+    has_timers: bool = False
+    has_event_time: bool | None = None
+    """Whether the timers follow event time instead of the wall clock, or None if that is not known."""
+    has_window_serde: bool | None = None
+    """Whether the windows are stored with a serde of the user's, or None if there is no known window."""
+    is_idle: bool = False
+    """Whether all inputs of this partition are idle. Only stages that forward watermarks set this."""
+    feeds_table: bool = False
+    """Whether the outputs of this stage become the table of a join."""
+    former: Owner | msgspec.UnsetType = msgspec.UNSET
+    """The settings of the previous version of the pipeline, kept until the new version first succeeds in this
+    partition. They let the previous version reuse the state after a failed deploy.
+    """
+    sink: str | None = None
+    """The pipeline's output topic. A rewind uses it to list the outputs that were written after the restore
+    point.
+    """
+    key_functions: dict[str, str] = {}
+    """For each regrouped input whose keys come from a named function, the name of that function."""
+    seen: list[str] = []
+    """Which expected events, such as a join's first match, have happened in this partition. See
+    ``expectations``.
+    """
+    late: LateRecords | msgspec.UnsetType = msgspec.UNSET
+    """The partition's late records, if it has had any. Release 1.4 ignores and drops this field."""
+    growth: Growth | msgspec.UnsetType = msgspec.UNSET
+    partitioner: str | msgspec.UnsetType = msgspec.UNSET
+    """For state behind a ``regroup``, the partitioner that has placed its keys. Release 1.5 drops this field.
+    """
+    has_backlog: bool | msgspec.UnsetType = msgspec.UNSET
+    """Set while the partitions of other workers may have to wait for this one. See ``stateful_stage``."""
+
+    @property
+    def position(self) -> int:
+        """The watermark, or the position of a replayed input if that is lower."""
+        positions = (each.position for each in self.inputs.values() if each.position is not msgspec.UNSET)
+        return min([self.watermark, *positions])
+
+    @property
+    def owner(self) -> Owner:
+        """The settings of the pipeline that wrote this progress record."""
+        return Owner(tuple(sorted(self.inputs)), self.identity, self.has_event_time, self.has_window_serde)
+
+    def returned_to(self, former: Owner) -> Progress:
+        """Return this progress record with the settings of the pipeline's previous version."""
+        return msgspec.structs.replace(
+            self,
+            inputs={name: each for name, each in self.inputs.items() if name in former.sources},
+            identity=former.identity,
+            has_event_time=former.has_event_time,
+            has_window_serde=former.has_window_serde,
+            former=msgspec.UNSET,
+        )
+
+
+def address_of(key: bytes, slot: bytes) -> bytes:
+    """Return the address of an entry. A slot has at most 255 bytes."""
+    return b"%s%s%s%c" % (SLOT_PREFIX, key, slot, len(slot)) if slot else KEY_PREFIX + key
+
+
+def split_address(address: bytes) -> tuple[bytes, bytes]:
+    """Return the key and the slot of an address."""
+    if not address.startswith(SLOT_PREFIX):
+        return address[1:], MAIN
+    slot_at = -1 - address[-1]
+    return address[len(SLOT_PREFIX) : slot_at], address[slot_at:-1]
+
+
+def time_slot(at: int) -> bytes:
+    """Encode a time or an offset, which must not be negative, so that slots sort by it."""
+    return at.to_bytes(8)
+
+
+def timer_of(entry: bytes | None) -> int | None:
+    """Return the timer of an entry, if it has one."""
+    digits = b"" if entry is None else entry[:24].partition(b" ")[0]
+    return int(digits) if digits else None
+
+
+def value_of(entry: bytes | None) -> bytes | None:
+    """Return the encoded value of an entry, if it has one."""
+    if entry is None:
+        return None
+    _, space, value = entry.partition(b" ")
+    return value if space else None
+
+
+def is_watermark(record: Record) -> bool:
+    """Return whether a record holds the watermarks of an upstream stage."""
+    return bool(record.headers) and record.headers[0][0] == WATERMARK_HEADER
+
+
+def forwarded_in(record: Record) -> Forwarded:
+    """Decode the watermarks that the previous stage has sent in a record, or raise msgspec.DecodeError."""
+    return msgspec.json.decode(record.headers[0][1] or b"", type=Forwarded)

@@ -1,0 +1,254 @@
+"""The default encoding of state, which returns a value as it was stored.
+
+A value that JSON can represent is stored as JSON, as in release 1.1. Any other value is stored as ``~``
+followed by JSON in which every array begins with the name of a type, such as ``~["set",1,2]``.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from base64 import b64decode, b64encode
+from collections import Counter, OrderedDict
+from collections.abc import Callable, Iterable
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
+from enum import Enum
+from itertools import chain
+from typing import Any, Final
+from uuid import UUID
+from zoneinfo import ZoneInfo
+
+import msgspec
+
+from raftlog import serde as serdes
+from raftlog.compat.former_paths import pickled_under_original_path, register_original_path
+from raftlog.errors import NeedsUpgrade
+from raftlog.processing.stored_state.layout import NEW_FORMAT
+from raftlog.record.feature_levels import NEW_FORMAT_LEVEL
+from raftlog.util import json_values
+
+TYPED: Final = b"~"
+_SCALARS: Final = frozenset({type(None), bool, int, float, str})
+_ONLY_STRINGS: Final = frozenset({str})
+_MAPPINGS: Final[dict[type, str]] = {Counter: "Counter", OrderedDict: "OrderedDict"}
+_encode_json: Final = json_values.encode_finite
+_encode_plain_json: Final = msgspec.json.Encoder().encode
+_decode_json: Final = msgspec.json.Decoder().decode
+
+
+@pickled_under_original_path
+class NeedsNewFormat(Exception):
+    """A call needs the new format of state. This stops the worker, because no record is at fault."""
+
+    def __init__(self, what: str) -> None:
+        super().__init__(what)
+        self.error: Final = NeedsUpgrade(
+            f"{what} needs feature level {NEW_FORMAT_LEVEL}, because release 1.1 could not read its state",
+            needed=NEW_FORMAT_LEVEL,
+        )
+
+
+def encode(value: Any, version: int) -> bytes:
+    """Encode a value for the state format with this version.
+
+    Raises:
+        TypeError: the value, or a part of it, could not be restored.
+        ValueError: the value contains NaN or infinity.
+        NeedsNewFormat: only the new format can restore the value.
+    """
+    try:
+        data = _encode_json(value)  # this comes first, because it rejects a value that contains itself
+    except TypeError:
+        pass
+    else:
+        if _is_json(value):
+            return data
+    found: list[str] = []
+    tree = _to_tree(value, found, is_hashed=False)
+    # In the old format, mappings become dicts as they did in release 1.1, because those still compare equal.
+    if version < NEW_FORMAT and (found := [each for each in found if each not in _MAPPINGS.values()]):
+        raise NeedsNewFormat(f"storing a value of type {found[0]}")
+    return TYPED + _encode_json(tree) if found else _encode_json(_from_tree(tree))
+
+
+def encode_list(items: list[Any]) -> bytes:
+    """Encode a list for the new format, faster than :func:`encode` if it holds only scalars."""
+    if len(items) == 1 and type(items[0]) is int:
+        return _encode_plain_json(items)
+    if _SCALARS.issuperset(map(type, items)):
+        data = _encode_plain_json(items)
+        if data.find(b"null") < 0:  # otherwise it may stand for NaN or infinity
+            return data
+    return encode(items, NEW_FORMAT)
+
+
+def decode(data: bytes) -> Any:
+    """Decode a value of either format."""
+    return _from_tree(_decode_json(data[1:])) if data and data[0] == TYPED[0] else _decode_json(data)
+
+
+def serde_for(serde: serdes.Serde[Any], version: int = NEW_FORMAT) -> serdes.Serde[Any]:
+    """Return what stores the state for the argument ``serde``, where ``serde.json`` means this module."""
+    return serdes.Serde(lambda value: encode(value, version), decode) if serde == serdes.json else serde
+
+
+def as_json(value: Any) -> bytes:
+    """Encode a value for an output. Sets are sorted, because their order differs between processes."""
+    data = _encode_json(value)
+    return data if _is_json(value) else _encode_json(_with_sorted_sets(value))
+
+
+def _with_sorted_sets(value: Any) -> Any:
+    if isinstance(value, set | frozenset):
+        return _sorted(map(_with_sorted_sets, value))
+    if isinstance(value, dict):
+        return {key: _with_sorted_sets(each) for key, each in value.items()}
+    return list(map(_with_sorted_sets, value)) if isinstance(value, list | tuple) else value
+
+
+def _sorted(items: Iterable[Any]) -> list[Any]:
+    listed = list(items)
+    try:
+        return sorted(listed)
+    except TypeError:
+        return sorted(listed, key=repr)
+
+
+def _is_json(value: Any) -> bool:
+    """Return True if a value consists only of JSON's types and tuples. One pass checks a level of nesting."""
+    if type(value) in _SCALARS or (type(value) is list and _SCALARS.issuperset(map(type, value))):
+        return True  # the usual state of a function, and of windows
+    level = [value]
+    while level:
+        below: list[Any] = []
+        for each in level:
+            if (kind := type(each)) is dict:
+                if not _ONLY_STRINGS.issuperset(map(type, each)):
+                    return False
+                if not _SCALARS.issuperset(map(type, each.values())):
+                    below += each.values()
+            elif kind is list or kind is tuple:
+                if not _SCALARS.issuperset(map(type, each)):
+                    below += each
+            elif kind not in _SCALARS:
+                return False
+        level = below
+    return True
+
+
+def _zoned(moment: datetime | time) -> list[Any]:
+    return [moment.isoformat(), getattr(moment.tzinfo, "key", None), moment.fold]
+
+
+def _unzoned(kind: type[datetime] | type[time], text: str, zone: str | None, fold: int) -> datetime | time:
+    moment = kind.fromisoformat(text).replace(fold=fold)
+    return moment if zone is None else moment.replace(tzinfo=ZoneInfo(zone))
+
+
+_LEAVES: Final[dict[type, Callable[[Any], list[Any]]]] = {
+    bytes: lambda data: [b64encode(data).decode()],
+    bytearray: lambda data: [b64encode(data).decode()],
+    datetime: _zoned,
+    time: _zoned,
+    date: lambda day: [day.isoformat()],
+    timedelta: lambda span: [span.days, span.seconds, span.microseconds],
+    Decimal: lambda number: [str(number)],
+    UUID: lambda identifier: [str(identifier)],
+}
+
+
+def _pairs(items: list[Any]) -> dict[Any, Any]:
+    return dict(zip(items[::2], items[1::2], strict=True))
+
+
+_BUILDERS: Final[dict[str, Callable[[list[Any]], Any]]] = {
+    "list": list,
+    "tuple": tuple,
+    "set": set,
+    "frozenset": frozenset,
+    "dict": _pairs,
+    "Counter": lambda items: Counter(_pairs(items)),
+    "OrderedDict": lambda items: OrderedDict(_pairs(items)),
+    "bytes": lambda items: b64decode(items[0]),
+    "bytearray": lambda items: bytearray(b64decode(items[0])),
+    "datetime": lambda items: _unzoned(datetime, *items),
+    "time": lambda items: _unzoned(time, *items),
+    "date": lambda items: date.fromisoformat(items[0]),
+    "timedelta": lambda items: timedelta(*items),
+    "Decimal": lambda items: Decimal(items[0]),
+    "UUID": lambda items: UUID(items[0]),
+}
+
+
+def _to_tree(value: Any, found: list[str], *, is_hashed: bool) -> Any:
+    """Convert a value to nested lists that begin with type names.
+
+    Args:
+        found: receives the names of the types that plain JSON would lose.
+        is_hashed: whether the value is a key or a member of a set, and so cannot become a list or a dict.
+    """
+    kind = type(value)
+    if kind in _SCALARS:
+        return value
+    if kind in _LEAVES:
+        found.append(kind.__name__)
+        return [kind.__name__, *_LEAVES[kind](value)]
+    if isinstance(value, set | frozenset):
+        found.append(name := "set" if isinstance(value, set) else "frozenset")
+        return [name, *_sorted(_to_trees(value, found, is_hashed=True))]
+    if isinstance(value, list | tuple):
+        return ["tuple" if is_hashed else "list", *_to_trees(value, found, is_hashed=is_hashed)]
+    if isinstance(value, dict) and not is_hashed:
+        if kind in _MAPPINGS:
+            found.append(_MAPPINGS[kind])
+        keys = _to_trees(value, found, is_hashed=True)
+        if not _ONLY_STRINGS.issuperset(map(type, keys)):
+            other = next(key for key in value if not isinstance(key, str))
+            found.append(f"dict with keys of type {type(other).__name__}")
+        pairs = zip(keys, _to_trees(value.values(), found, is_hashed=False), strict=True)
+        return [_MAPPINGS.get(kind, "dict"), *chain.from_iterable(pairs)]
+    return _to_tree(_converted(value, is_hashed=is_hashed), found, is_hashed=is_hashed)
+
+
+def _to_trees(values: Iterable[Any], found: list[str], *, is_hashed: bool) -> list[Any]:
+    return [each if type(each) in _SCALARS else _to_tree(each, found, is_hashed=is_hashed) for each in values]
+
+
+def _converted(value: Any, *, is_hashed: bool) -> Any:
+    """Apply one of the conversions of release 1.1 that programs rely on, or raise TypeError."""
+    kind = type(value)
+    if kind.__module__ == "numpy" and type(plain := value.tolist()) is not kind:
+        return plain
+    if isinstance(value, Enum) and value == value.value:
+        return value.value
+    if isinstance(value, memoryview):
+        return bytes(value)
+    is_model = isinstance(value, msgspec.Struct) or dataclasses.is_dataclass(kind)
+    if not is_hashed and (is_model or hasattr(kind, "__attrs_attrs__")):
+        return _fields_of(value)
+    raise TypeError(
+        f"state cannot hold a value of type {kind.__name__}{' as a key or in a set' if is_hashed else ''}, "
+        "because it would not come back as it was stored: convert it, or pass a serde"
+    )
+
+
+def _fields_of(model: Any) -> Any:
+    """Return a model in the shape that it has in JSON, but with the original values of its fields."""
+    shape = msgspec.to_builtins(model, enc_hook=lambda each: _converted(each, is_hashed=False))
+    names = getattr(model, "__struct_fields__", ())
+    if isinstance(shape, list):  # a Struct with array_like, which may begin with its tag
+        tag = shape[: model.__struct_config__.tag is not None]
+        return tag + [getattr(model, name) for name in names[: len(shape) - len(tag)]]
+    attributes = dict(zip(getattr(model, "__struct_encode_fields__", ()), names, strict=True)) or {
+        name: name for name in shape if not isinstance(model, msgspec.Struct)
+    }
+    return {name: getattr(model, attributes[name]) if name in attributes else shape[name] for name in shape}
+
+
+def _from_tree(tree: Any) -> Any:
+    if type(tree) is not list:
+        return tree
+    return _BUILDERS[tree[0]]([_from_tree(each) if type(each) is list else each for each in tree[1:]])
+
+
+register_original_path(__name__)

@@ -1,0 +1,148 @@
+"""The default state encoding either returns a value unchanged, or rejects it when it is written."""
+
+import enum
+from collections import Counter, OrderedDict, defaultdict, deque
+from dataclasses import dataclass
+from datetime import UTC, date, datetime, time, timedelta
+from decimal import Decimal
+from uuid import UUID
+from zoneinfo import ZoneInfo
+
+import msgspec
+import numpy as np
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from raftlog import serde
+from raftlog.processing.stored_state.layout import NEW_FORMAT, OLD_FORMAT, address_of, split_address
+from raftlog.processing.stored_state.values import NeedsNewFormat, decode, encode
+
+SCALARS = (
+    st.none() | st.booleans() | st.integers() | st.floats(allow_nan=False, allow_infinity=False) | st.text()
+)
+HASHABLE = st.recursive(
+    SCALARS | st.binary(), lambda each: st.tuples(each, each) | st.frozensets(each), max_leaves=4
+)
+VALUES = st.recursive(
+    SCALARS | st.binary() | st.sets(HASHABLE, max_size=3),
+    lambda each: st.lists(each) | st.dictionaries(HASHABLE, each),
+    max_leaves=6,
+)
+
+
+@dataclass
+class Visit:
+    pages: object
+
+
+@dataclass(frozen=True)
+class Point:
+    x: int
+
+
+class Renamed(msgspec.Struct, rename="camel", tag=True):
+    seen_ids: set
+
+
+class Row(msgspec.Struct, array_like=True, tag=True):
+    ids: set
+
+
+class Colour(enum.Enum):
+    RED = 1
+
+
+class Level(enum.IntEnum):
+    HIGH = 2
+
+
+@pytest.mark.slow
+@given(VALUES)
+def test_state_values_round_trip(value):
+    assert decode(encode(value, NEW_FORMAT)) == value
+
+
+@pytest.mark.parametrize(
+    ("value", "name"),
+    [
+        ({200: 1}, "keys of type int"),
+        ({"a": [{("x", 1): None}]}, "keys of type tuple"),
+        (b"\xff", "bytes"),
+        ([bytearray(b"a")], "bytearray"),
+        ({"seen": {1, 2}}, "set"),
+        (datetime(2024, 11, 3, 1, 30, fold=1, tzinfo=ZoneInfo("America/New_York")), "datetime"),
+        ([datetime(2024, 1, 1, tzinfo=UTC), date(2024, 1, 1), time(3), timedelta(-1, 5)], "datetime"),
+        (Decimal("1.10"), "Decimal"),
+        (UUID(int=5), "UUID"),
+    ],
+)
+def test_types_that_json_would_lose_need_the_new_format(value, name):
+    assert repr(decode(encode(value, NEW_FORMAT))) == repr(value)
+    with pytest.raises(NeedsNewFormat, match=name) as caught:
+        encode(value, OLD_FORMAT)
+    assert "raftlog upgrade" in caught.value.error.hint
+
+
+@pytest.mark.parametrize("value", [Counter("aab"), OrderedDict(b=1, a=2)])
+def test_counters_and_ordered_dicts_are_plain_dicts_only_in_the_old_format(value):
+    assert repr(decode(encode([value], NEW_FORMAT))) == repr([value])
+    assert encode(value, OLD_FORMAT) == serde.json.serialize(value)
+
+
+@pytest.mark.parametrize("version", [OLD_FORMAT, NEW_FORMAT])
+@pytest.mark.parametrize(
+    "value",
+    [
+        (1, [2, (3,)]),
+        Visit(["a"]),
+        Level.HIGH,
+        np.int64(3),
+        {"a": np.arange(2.0)},
+        defaultdict(int, a=1),
+        "~",
+        ["set", 1],
+    ],
+    ids=repr,
+)
+def test_the_usual_type_conversions_still_apply(value, version):
+    assert encode(value, version) == serde.json.serialize(value)
+    assert decode(encode(value, version)) == serde.json.deserialize(serde.json.serialize(value))
+
+
+def test_the_fields_of_a_model_keep_their_types():
+    value = Visit(Visit({1: {b"a"}}))
+    assert decode(encode(value, NEW_FORMAT)) == {"pages": {"pages": {1: {b"a"}}}}
+    assert decode(encode([Renamed({1}), Row({2})], NEW_FORMAT)) == [
+        {"type": "Renamed", "seenIds": {1}},
+        ["Row", {2}],
+    ]
+
+
+@pytest.mark.parametrize(
+    ("value", "name"),
+    [
+        (Colour.RED, "Colour"),
+        (Visit(Colour.RED), "Colour"),
+        ([deque()], "deque"),
+        ({Point(1)}, "Point"),
+        (1j, "complex"),
+    ],
+)
+def test_other_types_are_rejected_by_name(value, name):
+    with pytest.raises(TypeError, match=name):
+        encode(value, NEW_FORMAT)
+
+
+def test_values_without_an_encoding_are_rejected():
+    loop = []
+    loop += [loop] * 50
+    with pytest.raises(RecursionError):
+        encode(loop, NEW_FORMAT)
+    with pytest.raises(ValueError, match="nan"):
+        encode({1: float("nan")}, NEW_FORMAT)
+
+
+@given(st.binary(), st.binary(max_size=255))
+def test_an_address_names_its_key_and_slot(key, slot):
+    assert split_address(address_of(key, slot)) == (key, slot)
