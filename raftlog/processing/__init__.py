@@ -5,10 +5,11 @@ those below it in this list, and its docstring says where to start:
 
 - ``workers`` runs the loop, in the caller's process or in a pool of actors.
 - ``sources`` hands records to the loop, from partitions or from a queue. ``mirror`` reads Kafka instead.
-- ``joins`` has the two kinds of join, and ``state_lookup`` implements ``log.state``.
+- ``state_lookup`` implements ``log.state``.
 - ``planning`` checks the arguments, and plans the stages of ``regroup``. ``growth`` widens a stage.
 - ``stateful_stage`` is the source for keyed state and event time. It loads, checks and commits partitions.
-- ``windows`` and ``aggregates`` implement ``raftlog.windows`` and ``raftlog.agg``.
+- ``joins``, ``windows`` and ``aggregates`` implement ``raftlog.joins``, ``raftlog.windows`` and
+  ``raftlog.agg``.
 - ``engine`` applies records and timers to keyed state, without I/O.
 - ``source_protocol`` is the interface of all sources, which share ``group_reader``, ``transaction_budget``
   and ``trials``.

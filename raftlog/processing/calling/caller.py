@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import logging
-from collections.abc import Callable, Coroutine, Iterable
+from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, Final, TypeVar
 
@@ -51,6 +51,18 @@ class NeedsMainThread(ConfigError):
 def is_callable_class(fn: object) -> bool:
     """Return whether ``fn`` is a class whose instances are callable."""
     return inspect.isclass(fn) and any("__call__" in vars(base) for base in fn.__mro__)
+
+
+def check_signature(function: Any, args: Sequence[Any], kwargs: Mapping[str, Any], problem: str) -> None:
+    """Raise ConfigError, beginning with ``problem``, if the function does not accept these arguments."""
+    try:
+        signature = inspect.signature(function, follow_wrapped=False)
+    except (TypeError, ValueError):  # some C functions have no inspectable signature
+        return
+    try:
+        signature.bind(*args, **kwargs)
+    except TypeError as error:
+        raise ConfigError(f"{problem}: {error}") from None
 
 
 def is_async(fn: Any) -> bool:

@@ -10,12 +10,13 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 from raftlog.client.work.runner import Raised
 from raftlog.client.work.work import Output, Work
 from raftlog.errors import InvalidRecord, RecordTooLarge
+from raftlog.processing.event_time.inputs import Input
 from raftlog.processing.event_time.partition import PartitionState
-from raftlog.processing.stored_state.layout import NEW_FORMAT, address_of, timer_of, value_of
+from raftlog.processing.stored_state.layout import NEW_FORMAT, address_of, is_watermark, timer_of, value_of
 from raftlog.processing.stored_state.store import Store
 from raftlog.record.fields import Field
 from raftlog.record.types import Record
-from raftlog.stateful import KeyState, State
+from raftlog.stateful import NEVER, KeyState, State
 
 if TYPE_CHECKING:
     from raftlog.processing.engine.step import Step
@@ -30,6 +31,12 @@ def entry_too_large(size: int, bytes_max: int) -> RecordTooLarge:
         f"the key and its state have {size} bytes, but the limit is {bytes_max}",
         hint="keep less for each key, or raise max_message_bytes of the state topic",
     )
+
+
+def age(step: Step, source: Input) -> int:
+    """Return the time by which an input's first record is ordered. Records without a time come first."""
+    at = NEVER if is_watermark(source.waiting[0]) else step.time_of(source)
+    return at if isinstance(at, int) else NEVER
 
 
 class Effect(list[Output]):
@@ -161,8 +168,6 @@ class Operator(ABC):
     """For a window, whether it has a serde of the user's, which changes the encoding of its entries."""
     converts_main_entries = False
     """Whether :meth:`convert` must be called for a key with a main entry, once the format is the new one."""
-    is_join = False
-    """Whether the operator joins two sources. That affects how often the worker commits."""
     table_input: int | None = None
     """The index of the source that the operator keeps as a table, with one row per key, or None. Such an
     operator implements :meth:`delete_row` (see ``table_rebuild``).
@@ -229,6 +234,10 @@ class Operator(ABC):
     def on_timer(self, scope: Scope, slot: bytes, at: int) -> Any:
         """Process a timer. If the call does not write the entry, the engine clears the timer."""
 
+    def next_input(self, step: Step, part: PartitionState) -> Input:
+        """Return the input whose first record comes next. By default, that is the oldest record."""
+        return min((each for each in part.inputs if each.waiting), key=lambda each: age(step, each))
+
     def consume_run(self, step: Step, part: PartitionState) -> bool:
         """Process up to ``step.count_max`` of the next records, and return whether there was at least one.
 
@@ -249,6 +258,10 @@ class Operator(ABC):
         """
         if is_late:
             part.note_late(part.watermark - at, is_partly=False)
+
+    def was_missed(self, part: PartitionState, source: Input, at: int) -> bool:
+        """Return whether to report a record behind the watermark as late, although it was applied."""
+        return False
 
     def delete_row(self, scope: Scope, tombstone: Record) -> bool:
         """Delete the table row for a tombstone's key, and return whether such a row existed.

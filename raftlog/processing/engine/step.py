@@ -196,7 +196,7 @@ class Step:
                 may_run = consumes_runs and verdicts.are_all_used and part.watermark < FOREVER
                 if may_run and operator.consume_run(self, part):
                     continue
-                item = self._consume(part, only or self._next_input(part))
+                item = self._consume(part, only or operator.next_input(self, part))
             else:
                 return True
             if item is not None:
@@ -268,13 +268,6 @@ class Step:
         if at is None:
             at = source.first_time = self.attempt(self.call.time_of, Item(source.waiting[0]))
         return at
-
-    def age(self, source: Input) -> int:
-        """Return the key by which a join orders its inputs. Records without a time come first."""
-        if is_watermark(source.waiting[0]):
-            return NEVER
-        at = self.time_of(source)
-        return at if isinstance(at, int) else NEVER
 
     def set_aside(self, part: PartitionState, item: Item[Record]) -> None:
         """Send a late record to the topic for late records, with headers that say where it came from."""
@@ -362,8 +355,8 @@ class Step:
             self._cache.hold(part.store, key, at)
         self._call(part, item, at)
         if at < part.watermark and not item.is_dead:
-            if source is part.table:
-                self._report_late_row(part, item, at)
+            if self._operator.was_missed(part, source, at):
+                self.set_aside(part, item)
             self._operator.note_behind(part, at, is_late=item.kind == "late")
         part.note_time(source, at, is_ahead)
         return True
@@ -404,21 +397,6 @@ class Step:
         at = source.later_times[record.offset] if self.extracts_time else record.timestamp_ms
         return at if isinstance(at, int) and 0 <= at <= self.call.time_max else None
 
-    def _next_input(self, part: PartitionState) -> Input:
-        """Return the input from which to take the next record, which is normally the one with the oldest
-        record.
-
-        A join's table takes priority while it is still being loaded, or has no watermark yet.
-        """
-        table = part.table
-        if (
-            table
-            and table.waiting
-            and (table.clock.load_until or (table.is_regrouped and table.clock.limit == NEVER))
-        ):
-            return table
-        return min((each for each in part.inputs if each.waiting), key=self.age)
-
     def _accept_watermarks(self, part: PartitionState, source: Input, item: Item[Record]) -> bool:
         """Apply the watermarks in a record from the previous stage. Return False if they show that a second
         stage writes to the same topic.
@@ -434,11 +412,6 @@ class Step:
                 return False
             part.follow_forwarded(source, forwarded, item.record.timestamp_ms)
         return True
-
-    def _report_late_row(self, part: PartitionState, item: Item[Record], at: int) -> None:
-        """Report a late update of a join's table, if records may already have been joined without it."""
-        if any(each is not part.table and each.clock.newest >= at for each in part.inputs):
-            self.set_aside(part, item)
 
     # -- timers ----------------------------------------------------------------------------------------------
 

@@ -13,7 +13,7 @@ from typing import Any, Final
 from raftlog.client.work.work import Work
 from raftlog.config import FAILURES_MAX, ProcessConfig
 from raftlog.errors import ConfigError
-from raftlog.processing.calling.caller import is_async, is_callable_class
+from raftlog.processing.calling.caller import check_signature, is_async, is_callable_class
 from raftlog.processing.calling.regroup_functions import CopyRecord
 from raftlog.processing.engine.operator import Operator
 from raftlog.processing.windows.named_windows import BATCH_RECORDS, NamedWindows
@@ -249,15 +249,3 @@ def _check_function(fn: Any, config: ProcessConfig) -> None:
         )
     else:
         check_signature(fn, arguments, {}, f"fn={fn!r} cannot be called with {expected}")
-
-
-def check_signature(function: Any, args: Sequence[Any], kwargs: Mapping[str, Any], problem: str) -> None:
-    """Raise ConfigError, beginning with ``problem``, if the function does not accept these arguments."""
-    try:
-        signature = inspect.signature(function, follow_wrapped=False)
-    except (TypeError, ValueError):  # some C functions have no inspectable signature
-        return
-    try:
-        signature.bind(*args, **kwargs)
-    except TypeError as error:
-        raise ConfigError(f"{problem}: {error}") from None

@@ -19,11 +19,12 @@ from raftlog.client.work.work import COUNTERS, ProcessStats, Stage, Work
 from raftlog.compat.former_paths import pickled_under_original_path, register_original_path
 from raftlog.config import ProcessConfig
 from raftlog.errors import ConfigError, InvalidTopic
-from raftlog.processing.calling.caller import is_async, is_callable_class
+from raftlog.processing.calling.caller import check_signature, is_async, is_callable_class
 from raftlog.processing.calling.regroup_functions import CopyRecord, Filtered
 from raftlog.processing.engine.operator import Operator
 from raftlog.processing.event_time.idleness import SilenceBound
-from raftlog.processing.planning.arguments import check_signature, describe_work
+from raftlog.processing.joins import Join
+from raftlog.processing.planning.arguments import describe_work
 from raftlog.processing.transaction_budget import SHORT_PACE_MS
 from raftlog.processing.windows.named_windows import NamedWindows
 from raftlog.processing.windows.window_operators import Window
@@ -167,12 +168,12 @@ def _paced(planned: Sequence[PlannedStage]) -> list[PlannedStage]:
         is_patient = isinstance(function, CopyRecord) or (
             isinstance(function, Window) and not function._early
         )
-        is_awaited = isinstance(function, Operator) and (function.is_join or function.batches_results)
+        updates_results = isinstance(function, Operator) and function.batches_results
         pace_ms = 0.0
         if is_patient and work.sink in may_wait and not work.until_end:
             may_wait.update(work.source)
             pace_ms = PACE_MS
-        elif is_awaited and not work.until_end:
+        elif (updates_results or isinstance(function, Join)) and not work.until_end:
             pace_ms = SHORT_PACE_MS
         if "batch_ms" in work.config.model_fields_set:
             pace_ms = min(work.config.batch_ms, pace_ms)

@@ -29,6 +29,7 @@ from raftlog.processing.event_time.forwarding import FORWARD_S, Forwarder
 from raftlog.processing.event_time.partition import PartitionState
 from raftlog.processing.failures.suspects import Ticket
 from raftlog.processing.item import Item
+from raftlog.processing.joins import Join
 from raftlog.processing.source_protocol import WITNESS_BYTES_MAX, WITNESS_RECORDS_MAX, RejectedOutput
 from raftlog.processing.stateful_stage.commit import Commit
 from raftlog.processing.stateful_stage.drain import GroupDrain
@@ -98,7 +99,7 @@ class StateSource:
         self._call = StateCall(
             work, calls.caller.function, calls.converter, calls.check.checked, calls.check.sink_accepts
         )
-        if self._call.parser is not None or self._call.operator.is_join:
+        if self._call.parser is not None or isinstance(self._call.operator, Join):
             self._budget.scale = BULK_SCALE
         self.report.updates_results = self._call.operator.batches_results
         calls.report.state_size = lambda: (

@@ -94,7 +94,7 @@ def test_joins_and_named_aggregates_get_longer_transactions(
     with StateWorld() as world:
         world.write([(b"k", b"{}", 0)])
         world.ask(lambda log: log.create_topic("other"))
-        source = ["in", "other"] if function.is_join else "in"
+        source = ["in", "other"] if isinstance(function, joins.Join) else "in"
         world.start(function, names=(source, "out", "g"), event_time=EventTime(0))
         world.loop.run_for(5)
     assert allowed_s == {scale * transaction_budget.DEFER_S}
