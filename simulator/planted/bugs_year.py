@@ -101,4 +101,18 @@ YEAR: Final = (
         "self._expired_before_ms(), 10**9)",
         profile=_year("jobs", months=13),
     ),
+    Mutation(
+        "year: released journal files stay on the disk",
+        "raftlog.storage.journal.files",
+        "self._spare = file",
+        "pass",
+        profile=_year("damage", months=13),
+    ),
+    Mutation(
+        "year: the snapshots of expired segments stay on the disk",
+        "raftlog.storage.store",
+        "await self._remove_files(log, dropped, old_snapshots)",
+        "await self._remove_files(log, dropped, old_snapshots if log.spec.internal else [])",
+        profile=_year("once", months=13),
+    ),
 )
