@@ -10,7 +10,7 @@ from raftlog.client.admin.readiness import why_not_ready
 from simulator.environment.sim_cluster import broker_name
 from tests.broker.archiving.archive_kit import ArchivedHost
 from tests.broker.host_kit import SEGMENT_BYTES
-from tests.processing.workers.status_kit import World
+from tests.processing.workers.workers_kit import StatusWorld
 
 GB = 10**9
 
@@ -38,7 +38,7 @@ def test_a_burst_counts_only_until_it_is_over():
 
 
 def test_health_warns_but_the_broker_stays_ready():
-    with World() as world:
+    with StatusWorld() as world:
         for seconds in range(0, 100, 10):
             world.cluster.disks[0].capacity = 20 * GB - seconds * 50 * 10**6
             cluster, topics = world.survey()

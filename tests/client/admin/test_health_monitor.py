@@ -11,12 +11,12 @@ from raftlog.telemetry import catalogue
 from raftlog.telemetry.problem_kinds import PROBLEM_KINDS
 from tests.client.admin.monitor_kit import problems_of, start_monitor, store
 from tests.client.group_kit import GROUP, TOPIC
-from tests.processing.workers.status_kit import World
+from tests.processing.workers.workers_kit import StatusWorld
 
 
 @pytest.fixture
 def world():
-    with World() as world:
+    with StatusWorld() as world:
         yield world
 
 
@@ -58,7 +58,7 @@ def test_a_check_that_fails_keeps_the_problems_and_ages(world, monkeypatch):
 
 
 def test_a_loss_stays_in_the_metric_while_the_metadata_has_no_leader():
-    with World(brokers=3) as world:
+    with StatusWorld(brokers=3) as world:
         lose(world)
         monitor = monitor_of(world)
         world.cluster.kill_broker(0)

@@ -22,14 +22,14 @@ from raftlog.state.partition import PartitionState
 from raftlog.telemetry import catalogue
 from tests.client.admin.monitor_kit import store
 from tests.client.group_kit import TOPIC
-from tests.processing.workers.status_kit import World
+from tests.processing.workers.workers_kit import StatusWorld
 
 TABLES = "tables:5f1c09aa77b2=0-0"
 
 
 @pytest.fixture
 def world():
-    with World() as world:
+    with StatusWorld() as world:
         yield world
         assert why_not_ready(*world.survey()) == ""
 

@@ -13,7 +13,7 @@ from raftlog.client.consumer import core
 from raftlog.errors import RequestTimeout
 from tests.client.group_kit import GROUP, TOPIC, GroupWorld
 from tests.client.transaction_kit import OTHER
-from tests.processing.workers.process_loop_kit import ProcessWorld
+from tests.processing.workers.workers_kit import ProcessWorld
 
 
 @pytest.mark.slow

@@ -10,7 +10,7 @@ import random
 import pytest
 
 from raftlog import EventTime, agg, serde, windows
-from tests.processing.aggregates.aggregate_properties_kit import (
+from tests.processing.aggregates.aggregates_kit import (
     ALL,
     SHAPES,
     check_with_duckdb,

@@ -14,8 +14,7 @@ from raftlog.processing.aggregates import held_sets, hyperloglog
 from raftlog.processing.aggregates.aggregates import result_of
 from raftlog.processing.engine.call import StateCall
 from raftlog.processing.stored_state import values
-from tests.processing.aggregates.aggregate_properties_kit import Engine, compare, seeds
-from tests.processing.aggregates.aggregates_kit import encoded, result
+from tests.processing.aggregates.aggregates_kit import Engine, compare, encoded, result, seeds
 
 USERS = {"users": agg.distinct("x"), "clicks": agg.count()}
 SHAPES = [("tumbling", "1s"), ("hopping", "1s", "250ms"), ("session", "40ms")]

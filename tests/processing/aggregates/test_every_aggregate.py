@@ -12,7 +12,7 @@ from raftlog.processing.aggregates.aggregate_set import AggregateSet
 from raftlog.processing.aggregates.aggregates import BUILT_IN, result_of
 from raftlog.processing.windows.panes import stored_window
 from raftlog.testing import ProcessDriver
-from tests.processing.aggregates.every_aggregate_kit import EVERY
+from tests.processing.aggregates.aggregates_kit import EVERY
 
 each_aggregate = pytest.mark.parametrize("name", EVERY)
 

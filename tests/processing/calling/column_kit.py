@@ -8,7 +8,7 @@ from datetime import datetime
 from pydantic import BaseModel
 
 from tests.client.transaction_kit import OTHER, TOPIC
-from tests.processing.workers.process_loop_kit import GROUP, ProcessWorld
+from tests.processing.workers.workers_kit import GROUP, ProcessWorld
 
 DEAD = f"{TOPIC}.dead"
 FORMATS = ["numpy", "pandas", "pyarrow"]

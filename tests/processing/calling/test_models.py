@@ -22,7 +22,7 @@ from raftlog.processing.workers.meter import Meter, showing_progress
 from raftlog.record.types import Record
 from raftlog.testing import LocalCluster
 from tests.client.transaction_kit import OTHER, PARTITIONS, TOPIC
-from tests.processing.workers.process_loop_kit import GROUP, ProcessWorld, expected, upper
+from tests.processing.workers.workers_kit import GROUP, ProcessWorld, expected, upper
 
 DEAD = f"{TOPIC}.dead"
 ORDERS = ["partition", "none", "key"]

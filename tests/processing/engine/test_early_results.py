@@ -10,7 +10,7 @@ from raftlog.errors import ConfigError
 from raftlog.processing.engine.call import StateCall
 from raftlog.processing.engine.early_results import early_items
 from raftlog.testing import ProcessDriver
-from tests.processing.aggregates.aggregate_properties_kit import (
+from tests.processing.aggregates.aggregates_kit import (
     ALL,
     SHAPES,
     Engine,

@@ -6,7 +6,7 @@ import random
 import pytest
 
 from raftlog import EventTime, Output, Record, agg, joins, serde, windows
-from tests.processing.aggregates.aggregate_properties_kit import ALL, compare, random_rows, seeds
+from tests.processing.aggregates.aggregates_kit import ALL, compare, random_rows, seeds
 
 
 @pytest.mark.parametrize("seed", seeds(2, 30))

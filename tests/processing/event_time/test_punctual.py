@@ -10,8 +10,7 @@ from raftlog.processing.event_time.idleness import Observation, Sightings
 from raftlog.processing.planning.arguments import describe_work
 from raftlog.processing.stateful_stage import ownership
 from raftlog.testing import ProcessDriver
-from tests.processing.event_time.event_time_kit import DAY, at
-from tests.processing.event_time.punctual_kit import IDLE, NAMED, counted, stop_broker, world
+from tests.processing.event_time.event_time_kit import DAY, IDLE, NAMED, at, counted, stop_broker, world
 from tests.processing.stateful_stage.state_kit import COUNT, ON_TIME
 
 __all__ = ["world"]

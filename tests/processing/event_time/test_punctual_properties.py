@@ -18,7 +18,7 @@ from raftlog import EventTime, Output, agg, regroup, windows
 from raftlog.errors import RaftlogError, StateMismatch
 from raftlog.restoring.empty_rewind import EmptyRewind
 from simulator.environment.sim_cluster import broker_name
-from tests.processing.planning.regroup_properties_kit import (
+from tests.processing.planning.planning_kit import (
     KEYS,
     PARTITIONS,
     SETTINGS,

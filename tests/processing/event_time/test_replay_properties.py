@@ -19,7 +19,7 @@ from raftlog.processing.planning.stages import plan_stages
 from raftlog.processing.sources.task_source import source_for
 from raftlog.processing.stateful_stage.peers import Peers
 from raftlog.processing.stored_state.layout import PROGRESS_KEY
-from tests.processing.planning.regroup_properties_kit import SETTINGS, rows_of_duckdb
+from tests.processing.planning.planning_kit import SETTINGS, rows_of_duckdb
 from tests.processing.stateful_stage.state_kit import StateWorld
 
 MINUTE, MINUTES = 60_000, 300

@@ -10,9 +10,8 @@ import pytest
 from raftlog import EventTime, Output, State, joins, windows
 from raftlog.client.work.patience import LONE_RECORDS_MAX, NETWORK_WAIT_S
 from tests.client.group_kit import TOPIC
-from tests.processing.failures.evidence_kit import World
-from tests.processing.failures.failures_kit import MODES
-from tests.processing.workers.status_kit import World as StatusWorld
+from tests.processing.failures.failures_kit import MODES, World
+from tests.processing.workers.workers_kit import StatusWorld
 
 JSON = {"value_deserializer": json.loads}
 JOINED = ["in", "right"], "out", "g"

@@ -1,4 +1,4 @@
-"""Helpers that test_growth.py shares with other tests."""
+"""A simulated cluster in which a processor's input gets more partitions."""
 
 from __future__ import annotations
 

@@ -13,7 +13,7 @@ import pytest
 from raftlog import EventTime, KeyState, Output, Record, State, agg, joins, regroup, windows
 from raftlog.processing.growth import mover
 from tests.processing.growth.growth_kit import QUICK, Interruption
-from tests.processing.planning.regroup_properties_kit import number, rows_of_duckdb
+from tests.processing.planning.planning_kit import number, rows_of_duckdb
 from tests.processing.stateful_stage.state_kit import StateWorld
 
 KEYS = 12

@@ -6,7 +6,7 @@ import pytest
 
 from raftlog import agg, regroup, windows
 from raftlog.errors import RequestTimeout
-from tests.processing.event_time.punctual_kit import IDLE
+from tests.processing.event_time.event_time_kit import IDLE
 from tests.processing.mirror.mirror_kit import GROUP
 
 WARNING = "has not yet copied the whole topic"

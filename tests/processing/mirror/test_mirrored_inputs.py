@@ -7,7 +7,7 @@ import pytest
 from raftlog import EventTime, agg, joins, regroup, windows
 from raftlog.client.consumer.group_membership import Membership
 from raftlog.processing.event_time import mirrored_inputs
-from tests.processing.event_time.punctual_kit import IDLE, NAMED, counted
+from tests.processing.event_time.event_time_kit import IDLE, NAMED, counted
 from tests.processing.mirror.mirror_kit import GROUP
 
 

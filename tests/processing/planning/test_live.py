@@ -8,7 +8,7 @@ import pytest
 from raftlog import EventTime, agg, joins, regroup, windows
 from raftlog.processing.event_time import idleness
 from raftlog.processing.planning.stages import plan_stages
-from tests.processing.event_time.punctual_kit import counted, stop_broker, world
+from tests.processing.event_time.event_time_kit import counted, stop_broker, world
 from tests.processing.stateful_stage.state_kit import StateWorld
 
 __all__ = ["world"]

@@ -19,7 +19,7 @@ from raftlog.errors import ConfigError, GroupNotEmpty, ProcessingFailed, StateMi
 from raftlog.processing.planning.stages import plan_stages
 from raftlog.testing import ProcessDriver
 from tests.client.admin.health_kit import found_by
-from tests.processing.planning.regroup_kit import BY_VALUE, NAMES, World, by_value, pair
+from tests.processing.planning.planning_kit import BY_VALUE, NAMES, World, by_value, pair
 from tests.processing.stateful_stage.state_kit import COUNT, ON_TIME, count
 
 HOUR = 3_600_000

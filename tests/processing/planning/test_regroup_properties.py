@@ -16,7 +16,7 @@ from raftlog import aio
 from raftlog.errors import RaftlogError, StateMismatch
 from raftlog.processing.planning.stages import plan_stages
 from raftlog.processing.sources.task_source import source_for
-from tests.processing.planning.regroup_properties_kit import (
+from tests.processing.planning.planning_kit import (
     KEYS,
     PARTITIONS,
     SETTINGS,

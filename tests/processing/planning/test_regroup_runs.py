@@ -10,7 +10,7 @@ from raftlog import EventTime, regroup, serde
 from raftlog.processing.calling.output_check import OutputCheck
 from raftlog.processing.engine import copying, function
 from raftlog.processing.workers import sending
-from tests.processing.aggregates.aggregate_properties_kit import seeds
+from tests.processing.aggregates.aggregates_kit import seeds
 from tests.processing.stateful_stage.state_kit import COUNT, ON_TIME, StateWorld
 
 START = 10**12

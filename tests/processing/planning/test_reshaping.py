@@ -25,7 +25,7 @@ from raftlog.processing.planning.stages import plan_stages
 from raftlog.processing.workers import pipeline_handles
 from raftlog.processing.workers.gating import loop_id_of
 from tests.client.admin.health_kit import found_by
-from tests.processing.planning.regroup_kit import BY_VALUE, NAMES, World, by_value
+from tests.processing.planning.planning_kit import BY_VALUE, NAMES, World, by_value
 from tests.processing.stateful_stage.state_kit import COUNT, ON_TIME
 
 

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from raftlog.errors import ConfigError
-from tests.processing.sources.retries_kit import echo, numbers
+from tests.processing.sources.sources_kit import echo, numbers
 from tests.processing.stateful_stage.state_kit import StateWorld
 
 DIRECTIONS = pytest.mark.parametrize(("old", "new"), [("partition", "none"), ("key", "partition")])

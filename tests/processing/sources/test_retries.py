@@ -13,7 +13,7 @@ from raftlog.processing.failures import failure_report
 from raftlog.processing.planning.arguments import describe_work
 from raftlog.processing.workers.meter import measure_backlog
 from tests.processing.failures.failures_kit import MODES, Pipeline, cases
-from tests.processing.sources.retries_kit import echo, numbers
+from tests.processing.sources.sources_kit import echo, numbers
 from tests.processing.stateful_stage.state_kit import StateWorld
 
 RETRIES = "raftlog.retry.g.in"

@@ -16,7 +16,7 @@ from raftlog.record import worker_status
 from raftlog.state.metadata import MetadataState
 from raftlog.telemetry import catalogue
 from tests.client.group_kit import GROUP, TOPIC
-from tests.processing.workers.status_kit import World, copy
+from tests.processing.workers.workers_kit import StatusWorld, copy
 
 MODES = pytest.mark.parametrize(
     "settings",
@@ -38,7 +38,7 @@ def copy_with_state(record, state):
 
 @pytest.fixture
 def world():
-    with World() as world:
+    with StatusWorld() as world:
         # Disable the simulator's invariant checks, which do not allow deleted records.
         world.loop.on_step = None
         yield world
@@ -155,7 +155,7 @@ def test_retention_stores_the_tasks_that_it_takes_from_a_queue(world, keeps):
 @pytest.mark.parametrize("settings", [{}, {"order": "none"}], ids=["partition", "queue"])
 def test_below_feature_level_10_a_loss_is_reported_for_a_day(settings, monkeypatch):
     monkeypatch.setattr(MetadataState, "level_max", 9)
-    with World() as world:
+    with StatusWorld() as world:
         world.loop.on_step = None
         write(world, 1)
         process(world, settings)

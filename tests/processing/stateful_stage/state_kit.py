@@ -1,4 +1,4 @@
-"""Helpers that test_state.py shares with other tests."""
+"""A simulated cluster for processors with keyed state, and functions for them."""
 
 from __future__ import annotations
 

@@ -6,7 +6,7 @@ from raftlog import agg, joins, windows
 from raftlog.client.admin.health.wrong_results import unmatched_inputs
 from tests.client.admin.health_kit import found_by
 from tests.processing.aggregates.aggregates_kit import TIME, encoded, rows, world
-from tests.processing.planning.regroup_kit import pair
+from tests.processing.planning.planning_kit import pair
 from tests.processing.stateful_stage.state_kit import ON_TIME, StateWorld
 
 __all__ = ["world"]

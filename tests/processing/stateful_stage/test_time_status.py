@@ -10,12 +10,12 @@ from raftlog.record.time_status import RECENT_S, LateRecords, PartitionTime, Tim
 from raftlog.telemetry import catalogue
 from tests.client.group_kit import GROUP, TOPIC
 from tests.processing.stateful_stage.state_kit import COUNT, ON_TIME, write
-from tests.processing.workers.status_kit import World
+from tests.processing.workers.workers_kit import StatusWorld
 
 
 @pytest.fixture
 def world():
-    with World() as world:
+    with StatusWorld() as world:
         yield world
 
 

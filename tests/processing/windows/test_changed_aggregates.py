@@ -10,8 +10,7 @@ from raftlog import EventTime, agg, windows
 from raftlog.errors import ProcessingFailed, StateMismatch
 from raftlog.processing.state_lookup import StateFormat
 from raftlog.processing.windows.aggregate_change import AggregateChange
-from tests.processing.aggregates.aggregate_properties_kit import seeds
-from tests.processing.aggregates.aggregates_kit import TIME, encoded, rows, values_of, world
+from tests.processing.aggregates.aggregates_kit import TIME, encoded, rows, seeds, values_of, world
 from tests.processing.stateful_stage.state_kit import StateWorld
 
 __all__ = ["world"]

@@ -15,8 +15,9 @@ from raftlog.processing.stored_state.layout import NEW_FORMAT, PANES_AND_GROWTH_
 from raftlog.processing.windows.aggregate_change import AggregateChange
 from raftlog.state.metadata import MetadataState
 from raftlog.testing import ProcessDriver
-from tests.processing.aggregates.aggregate_properties_kit import (
+from tests.processing.aggregates.aggregates_kit import (
     ALL,
+    EVERY,
     Engine,
     check_with_duckdb,
     compare,
@@ -24,7 +25,6 @@ from tests.processing.aggregates.aggregate_properties_kit import (
     seeds,
     window_of,
 )
-from tests.processing.aggregates.every_aggregate_kit import EVERY
 from tests.processing.stateful_stage.state_kit import StateWorld
 
 SHAPES = [(800, 100, 0), (1500, 100, 30), (33_000, 500, 0)]

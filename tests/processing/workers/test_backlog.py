@@ -17,7 +17,7 @@ from raftlog.processing import transaction_budget
 from raftlog.processing.sources import crash_counts
 from raftlog.processing.workers.process_loop import ProcessLoop
 from tests.processing.stateful_stage.state_kit import StateWorld
-from tests.processing.workers.process_loop_kit import STEPS
+from tests.processing.workers.workers_kit import STEPS
 
 BATCH = 5
 NUMBERS = [str(number) for number in range(120)]

@@ -21,7 +21,7 @@ from raftlog.errors import ProcessingFailed, RequestTimeout
 from raftlog.processing.workers import outcome
 from raftlog.testing import LocalCluster
 from tests.client.transaction_kit import OTHER, TOPIC
-from tests.processing.workers.process_loop_kit import GROUP, ProcessWorld, upper
+from tests.processing.workers.workers_kit import GROUP, ProcessWorld, upper
 from tests.ray.waiting import PATIENCE_S, until
 
 WARNING = "already running that group with other code"

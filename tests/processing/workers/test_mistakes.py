@@ -8,7 +8,7 @@ import pytest
 
 from raftlog.errors import ConfigError, ProcessingFailed, UnknownTopic
 from tests.client.transaction_kit import OTHER, TOPIC
-from tests.processing.workers.process_loop_kit import GROUP, ProcessWorld, expected, upper
+from tests.processing.workers.workers_kit import GROUP, ProcessWorld, expected, upper
 
 
 def broken(record):

@@ -14,7 +14,7 @@ from raftlog.client.producer.transaction_manager import TransactionManager
 from raftlog.errors import TransactionAborted
 from tests.client.transaction_kit import OTHER, TOPIC
 from tests.processing.stateful_stage.state_kit import StateWorld
-from tests.processing.workers.process_loop_kit import GROUP, STEPS, ProcessWorld, expected, upper
+from tests.processing.workers.workers_kit import GROUP, STEPS, ProcessWorld, expected, upper
 
 
 class Watched:

@@ -31,7 +31,7 @@ from raftlog.record.codec import NO_TIMESTAMP, encode_batch
 from raftlog.record.types import Record
 from raftlog.util.names import validate_topic_name
 from tests.client.transaction_kit import OTHER, PARTITIONS, TOPIC
-from tests.processing.workers.process_loop_kit import GROUP, STEPS, ProcessWorld, expected, upper
+from tests.processing.workers.workers_kit import GROUP, STEPS, ProcessWorld, expected, upper
 
 
 @pytest.mark.slow

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from raftlog.client.work.network_errors import is_network_failure
-from tests.processing.failures.evidence_kit import World
+from tests.processing.failures.failures_kit import World
 
 
 class ServiceError(Exception):

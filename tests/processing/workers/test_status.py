@@ -15,7 +15,7 @@ from raftlog.processing.workers.process_loop import ProcessLoop
 from raftlog.record.worker_status import WorkerReport
 from raftlog.telemetry import catalogue
 from tests.client.group_kit import GROUP, TOPIC
-from tests.processing.workers.status_kit import World, copy
+from tests.processing.workers.workers_kit import StatusWorld, copy
 
 ORDERS = pytest.mark.parametrize("order", ["partition", "none", "key"])
 
@@ -28,7 +28,7 @@ async def reject_threes(record):
 
 @pytest.fixture
 def world():
-    with World() as world:
+    with StatusWorld() as world:
         yield world
 
 
@@ -129,7 +129,7 @@ def test_a_killed_driver_is_reported_once_records_wait(world, order):
 
 @pytest.mark.slow
 def test_a_new_coordinator_knows_that_the_driver_was_killed():
-    with World(3) as world:
+    with StatusWorld(3) as world:
         world.start()
         world.loop.run_for(5)
         world.loop.kill("driver")
@@ -262,7 +262,7 @@ def test_a_queue_counts_the_dead_letters_in_the_topic_that_its_settings_name():
             task.fail("no codec")
             await queue.flush()
 
-    with World(3) as world:
+    with StatusWorld(3) as world:
         world.run(fail_one())
         assert world.run(world.admin.describe_queue(TOPIC)).dead == 1
         assert "queue orders has 1 dead letter: `raftlog dead-letters list orders --from failures" in str(

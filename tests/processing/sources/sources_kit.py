@@ -1,4 +1,4 @@
-"""Helpers that test_retries.py shares with other tests."""
+"""A function that copies numbered records, and a helper that reads the numbers back."""
 
 from __future__ import annotations
 

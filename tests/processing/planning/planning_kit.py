@@ -1,4 +1,4 @@
-"""Helpers that test_regroup_properties.py shares with other tests."""
+"""Helpers for pipelines with ``regroup``: a simulated cluster, and random pipelines with their SQL."""
 
 from __future__ import annotations
 
@@ -10,6 +10,39 @@ from typing import Any, NamedTuple
 import pytest
 
 from raftlog import EventTime, Output, Record, joins, regroup, windows
+from tests.processing.stateful_stage.state_kit import StateWorld
+
+
+def by_value(record: Record) -> Output:
+    return Output(record.value, record.value)
+
+
+def pair(left: Record, right: Record | None) -> bytes:
+    return left.value + b"+" + (b"none" if right is None else right.value)
+
+
+BY_VALUE = regroup("in", by_value)
+NAMES = BY_VALUE, "out", "g"
+
+
+class World(StateWorld):
+    def create(self, name: str, partitions: int = 1) -> None:
+        self.ask(lambda log: log.create_topic(name, partitions))
+
+    def topics(self) -> list[str]:
+        return self.ask(lambda log: log.topics())
+
+    def describe(self, group: str = "g") -> Any:
+        return self.ask(lambda log: log.describe_group(group))
+
+    def now_ms(self) -> int:
+        async def read(log: Any) -> int:
+            return log._connected().runtime.wall_ms()
+
+        return self.ask(read)
+
+
+# -- random pipelines ----------------------------------------------------------------------------------------
 
 TIME = EventTime("3s", idle="2s")
 SETTINGS = {"event_time": TIME, "transaction_timeout_ms": 3000, "consumer": {"session_timeout_ms": 1000}}
