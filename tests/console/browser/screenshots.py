@@ -85,7 +85,7 @@ def fill(log: Log) -> None:
 
 @contextmanager
 def traffic(log: Log) -> Iterator[None]:
-    """Produce and consume in the background with lagging groups, and keep one transaction open."""
+    """Produce and consume in the background with lagging groups."""
     is_over = threading.Event()
 
     def write() -> None:
@@ -115,12 +115,8 @@ def traffic(log: Log) -> Iterator[None]:
     for each in threads:
         each.start()
     try:
-        with log.producer(transactional_id="nightly-import", transaction_timeout_ms="15m") as producer:
-            transaction = producer.transaction().begin()
-            transaction.send("payments", b"half of it")
-            until("the groups are as far behind as they should be", are_behind)
-            yield
-            transaction.abort()
+        until("the groups are as far behind as they should be", are_behind)
+        yield
     finally:
         is_over.set()
         for each in threads:
@@ -199,8 +195,13 @@ def shoot_all(pages: Pages, console: Console, log: Log) -> None:
     shoot(pages, "console-groups")
     pages.open(console, "/group?name=billing", "Partition")
     shoot(pages, "console-group")
-    pages.open(console, "/transactions", "nightly-import")
-    shoot(pages, "console-transactions")
+    # After a minute, an open transaction is a health problem, and no screenshot could show "All is well".
+    with log.producer(transactional_id="nightly-import", transaction_timeout_ms="15m") as producer:
+        transaction = producer.transaction().begin()
+        transaction.send("payments", b"half of it").result()
+        pages.open(console, "/transactions", "nightly-import")
+        shoot(pages, "console-transactions")
+        transaction.abort()
     pages.driver.execute_script("localStorage.setItem('raftlog-theme', 'dark')")
     pages.open(console, "/records?topic=orders", "50 records")
     pages.driver.find_elements("css selector", ".record")[1].click()
