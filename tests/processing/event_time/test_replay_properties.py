@@ -39,18 +39,17 @@ class Replay:
         self.settings = SETTINGS | {"event_time": EventTime("1m")}
 
     def write(self, first, minutes, errors=()):
-        """Write the records. In all partitions but one, a few times in a row are wrong by each error."""
+        """Write the records. In the sparse partitions, a few times in a row are wrong by each error."""
         for partition, density in enumerate(self.densities):
             times = range(first * MINUTE, (first + minutes) * MINUTE, int(MINUTE / density))
             rows = [
                 (self.rng.randrange(2), self.rng.randrange(100), at + self.rng.randrange(MINUTE))
                 for at in times
             ]
-            for error in errors:
-                start = self.rng.randrange(len(rows) // 4, len(rows) - 10)
-                wrong = slice(start, start + self.rng.randint(1, 4))
-                if partition:  # if all watermarks were raised, the next stage would close all windows
-                    rows[wrong] = [(k, v, max(at + error, 0)) for k, v, at in rows[wrong]]
+            for error in errors if density < max(self.densities) else ():
+                start = self.rng.randrange(len(rows) // 4, len(rows) // 2)
+                wrong = slice(start, start + self.rng.randint(2, 4))
+                rows[wrong] = [(k, v, max(at + error, 0)) for k, v, at in rows[wrong]]
             self.rows += rows
             records = [(b"%d" % v, b'{"k":%d,"v":%d}' % (k, v), at) for k, v, at in rows]
             self.world.write(records, partition=partition)
