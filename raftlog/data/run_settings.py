@@ -100,7 +100,8 @@ def run_exactly_once(
 
 def materialize_exactly_once(ds: ray.data.Dataset, *, in_order: bool = False) -> ray.data.Dataset:
     """Materialize a Dataset whose last step is a read or a map. See :func:`run_exactly_once`."""
-    return run_exactly_once(ds, ds.materialize, lambda made: made.count() > 0, in_order=in_order)
+    run: Callable[[], ray.data.Dataset] = ds.materialize
+    return run_exactly_once(ds, run, lambda made: made.count() > 0, in_order=in_order)
 
 
 def materialized_watches(ds: ray.data.Dataset) -> list[Any]:
