@@ -5,23 +5,19 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable, Iterable
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
+
+import msgspec
 
 from raftlog.client.work.runner import Convert, Raised, await_guarded, call_guarded
 
 
-class CallTotals(NamedTuple):
+class CallTotals(msgspec.Struct):
     """A number of calls, with the sum of their records and of their durations."""
 
     calls: int = 0
     records: int = 0
     seconds: float = 0.0
-
-    def plus(self, other: CallTotals) -> CallTotals:
-        """Return the totals of both."""
-        return CallTotals(
-            self.calls + other.calls, self.records + other.records, self.seconds + other.seconds
-        )
 
 
 class CallWatch:
@@ -112,13 +108,16 @@ class CallWatch:
         """Return the mean duration of the calls so far."""
         return (asyncio.get_running_loop().time() - self.started_at) / max(self._count, 1)
 
-    def totals(self, ended_at: float | None = None) -> CallTotals:
-        """Sum up the calls that have ended. Without ``ended_at``, use the latest :meth:`observe`."""
+    def add_to(self, totals: CallTotals, ended_at: float | None = None) -> None:
+        """Add the calls that have ended. Without ``ended_at``, use the latest :meth:`observe`."""
         if ended_at is None:
             count, ended_at = self._seen - 1, self.since
         else:
             count = max(self._count, self.bulk_count)
-        return CallTotals(count, count * self.batch_size, ended_at - self.started_at if count else 0.0)
+        if count:
+            totals.calls += count
+            totals.records += count * self.batch_size
+            totals.seconds += ended_at - self.started_at
 
     def abandon(self, error: BaseException) -> None:
         """Make the call that was observed last fail with this error, unless it has ended in the meantime."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine
-from functools import reduce
+from copy import copy
 from typing import Any, Final
 
 from raftlog.compat.former_paths import pickled_under_original_path, register_original_path
@@ -67,7 +67,10 @@ class RunningCalls:
 
     def totals(self) -> CallTotals:
         """Sum up all calls that have ended, also in sequences that are still running."""
-        return reduce(CallTotals.plus, map(CallWatch.totals, self._watches.values()), self._ended)
+        totals = copy(self._ended)
+        for watch in self._watches.values():
+            watch.add_to(totals)
+        return totals
 
     def start(self, job: Callable[[CallWatch], Coroutine[Any, Any, None]]) -> None:
         """Run a job that makes its calls through the watch which it receives."""
@@ -90,7 +93,7 @@ class RunningCalls:
     def _on_ended(self, task: asyncio.Task[None]) -> None:
         watch, now = self._watches.pop(task), task.get_loop().time()
         self._busy_s += now - watch.started_at
-        self._ended = self._ended.plus(watch.totals(now))
+        watch.add_to(self._ended, now)
         if watch in self._slow:
             self._note_slow_call_ended(watch, now - watch.since)
             self._observe(now)

@@ -160,7 +160,8 @@ class FailurePolicy:
         deadline.note_success(success)
         if deadline.given_up_on is None:
             self._counter.note_success()
-            self._choose_judge()
+            if self.pacer.is_counting:  # A success can only end the counting.
+                self._choose_judge()
         self.pacer.note_success()
         if not self.failing:
             if suspects.failing_since is not None:

@@ -15,6 +15,7 @@ from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import Any, Final, Protocol
 
+import msgspec
 from msgspec.structs import replace
 
 from raftlog.client.cluster.cluster_client import ClusterClient
@@ -187,7 +188,8 @@ class _Reporter:
     def _measure_rates(self) -> dict[str, float]:
         """Return the recent rates, and the duration and size of calls, or nothing at the start."""
         stats, now = self._worker.stats, asyncio.get_running_loop().time()
-        latest = (stats.records_in, stats.records_out, self._worker.busy_s(), *self._worker.call_totals())
+        totals = msgspec.structs.astuple(self._worker.call_totals())
+        latest = (stats.records_in, stats.records_out, self._worker.busy_s(), *totals)
         self._samples.append((now, *latest))
         since, *earliest = self._samples[0]
         if now - since < _CHECK_INTERVAL_S:
