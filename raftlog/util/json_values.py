@@ -106,11 +106,11 @@ def encode(value: Any) -> bytes:
         ValueError: the value contains NaN, infinity or invalid text.
     """
     if type(value) is dict:
-        parts = value.values()
+        parts = [*value.values()]  # Another thread could add a key while the loop below runs.
     elif is_model(value):
         return encode_model(type(value), value)
     else:
-        parts = value[:1] if type(value) is list else (value,)
+        parts = value[:1] if type(value) is list else [value]
     nones = 0
     # Look only where bytes usually end up by mistake, because a full search would take longer than encoding.
     for part in parts:
