@@ -15,6 +15,7 @@ import msgspec
 
 from raftlog.record.mirror_notes import mirror_group, mirrored_topic
 from raftlog.record.pipeline_layout import (
+    STAGE_PREFIX,
     internal_topic_of,
     pipeline_of_stage,
     pipeline_of_stage_topic,
@@ -214,24 +215,36 @@ class Authorizer:
             namesakes: returns the result of ``find_namesakes`` for the cluster's topics.
         """
         may = partial(self.allows, client)
-        if resource is Resource.GROUP and (copy := mirrored_topic(name)) is not None:
-            return not may(Operation.DESCRIBE, Resource.TOPIC, copy)
-        stage = stage_of_any_topic(name) if resource is Resource.TOPIC else name
-        if resource not in (Resource.TOPIC, Resource.GROUP) or not (stage and pipeline_of_stage(stage)):
+        group = stage_of_any_topic(name) if resource is Resource.TOPIC else name
+        if resource not in (Resource.TOPIC, Resource.GROUP) or not group:
+            return False
+        copy = mirrored_topic(group)
+        if copy is None and not pipeline_of_stage(group):
+            return False
+        # Users who may describe the cluster can list all groups anyway, and their health checks need them.
+        if may(Operation.DESCRIBE, Resource.CLUSTER, CLUSTER_NAME):
             return False
         # Users who run or delete a pipeline must find all its stages, or they would silently miss some.
-        if may(Operation.DELETE, Resource.GROUP, stage) or (
-            may(Operation.READ, Resource.GROUP, stage)
-            and may(Operation.WRITE, Resource.TOPIC, internal_topic_of(stage))
+        if may(Operation.DELETE, Resource.GROUP, group):
+            return False
+        acls = [*self._acls_for_resource(resource, name)]
+        if copy is not None:
+            prefix, topics = mirror_group(""), [copy]
+        elif may(Operation.READ, Resource.GROUP, group) and may(
+            Operation.WRITE, Resource.TOPIC, internal_topic_of(group)
         ):
             return False
+        else:
+            prefix, topics = STAGE_PREFIX, namesakes().get(group, [])
+            # If only the stage's topic were visible, the health check would advise the user to delete it.
+            acls += self._acls_for_resource(Resource.TOPIC, internal_topic_of(group))
         # A missing stage is denied too. Otherwise the error would confirm a guess of a hidden stage's name.
-        topics = namesakes().get(stage)
-        if topics is not None and all(may(Operation.DESCRIBE, Resource.TOPIC, each) for each in topics):
+        exists = copy is not None or group in namesakes()
+        if exists and all(may(Operation.DESCRIBE, Resource.TOPIC, each) for each in topics):
             return False
-        acls = self._acls_for_resource(resource, name)  # An ACL for the stage's own name is deliberate.
+        # An ACL that is only about stages or mirrors is deliberate.
         return not any(
-            _is_allowing(acl) and acl.is_for(client) and acl.name.startswith(stage) for acl in acls
+            _is_allowing(acl) and acl.is_for(client) and acl.name.startswith(prefix) for acl in acls
         )
 
     def allows_on_any_resource(self, client: Client, operation: Operation, resource: Resource) -> bool:
