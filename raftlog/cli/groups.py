@@ -156,6 +156,8 @@ def _print_group(group: GroupDescription, cluster: str = "default", late: LateRe
         if mirrored_topic(group.name)
         else "lag counts from the first record"
     )
+    if group.is_partial:
+        basis = "it reads topics that you may not describe"
     doubt = group.doubt and f"{group.doubt}: {basis}"
     facts = [group.state, f"epoch {group.epoch}", escape(group.assignor)]
     if group.protocol == "classic":

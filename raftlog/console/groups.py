@@ -43,11 +43,7 @@ class GroupRow(msgspec.Struct, frozen=True):
     topics: list[str]
     lag: int
     doubt: str
-    """A label that warns that the group's lag may be overstated.
-
-    In a partition without a committed offset, lag is counted from the first record. The label is "not
-    committed" or "partly committed", or empty if the group has committed all its offsets.
-    """
+    """A label that warns that the group's lag may be wrong. See :attr:`GroupDescription.doubt`."""
     trend: float | None
     """The growth of the lag in records per second, or None if it is too early to say."""
     history: list[tuple[float, float]]

@@ -929,6 +929,8 @@ class GroupRow(Struct, frozen=True):
     """The group protocol: "consumer" (KIP-848) or "classic". In a classic group the members assign the
     partitions themselves, and ``assignor`` is the one that they have chosen.
     """
+    is_partial: bool = False
+    """Whether the group also reads topics that the user may not see, which this row omits."""
 
 
 class DescribeGroupsResponse(Struct, frozen=True):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from raftlog.client.admin.stages import reject_stage
-from raftlog.errors import ConfigError, GroupNotEmpty
+from raftlog.errors import ConfigError, GroupNotEmpty, PermissionDenied
 from raftlog.processing.growth.marker import describe, is_advancing, move_in
 from raftlog.record.pipeline_layout import PipelineLayout
 from raftlog.restoring.target import Target
@@ -27,11 +27,20 @@ class Rewind:
         self._layout: Final = PipelineLayout.find(group, target.topics)
 
     async def _check_stopped(self, groups: list[str]) -> None:
-        """Raise GroupNotEmpty if any stage has workers, so that the pipeline is not left half rewound."""
+        """Raise an error if any stage has workers or is partly hidden from the user, so that the pipeline is
+        not left half rewound.
+        """
         for group in groups:
             await self._target.check_stopped(group)
+            row = await describe(self._target.cluster, group)
+            if row is not None and row.is_partial:
+                raise PermissionDenied(
+                    f"cannot rewind group {self._group!r}, because it has offsets in topics that you may not "
+                    "describe, which would not move",
+                    hint="ask for the permission to read all its sources, or let an administrator rewind it",
+                )
             # Workers that move a stage's state are not members of any group.
-            move = move_in(await describe(self._target.cluster, group))
+            move = move_in(row)
             if move is not None and await is_advancing(self._target.cluster, move):
                 raise GroupNotEmpty(
                     f"a worker is {move}",

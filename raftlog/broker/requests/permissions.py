@@ -488,8 +488,12 @@ def _filter_group(user: UserAccess, row: rpc.GroupRow) -> rpc.GroupRow:
         )
         for each in row.members
     ]
+    # Offsets in deleted topics are omitted too, but nobody can see those.
+    read = {topic.name for each in row.offsets if (topic := user.image.topic_by_id(each.topic_id))}
+    read.update(name for each in row.members for name in each.topics if not is_pattern(name))
     return replace(
         row,
+        is_partial=not all(map(user.sees_topic, read)),
         members=members,
         offsets=[each for each in row.offsets if user.sees_topic_id(each.topic_id)],
         pending=[each for each in row.pending if user.sees_topic_id(each[0])],

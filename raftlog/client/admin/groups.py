@@ -413,6 +413,15 @@ class GroupMethods(ClusterMethods):
                     f"group {group!r} reads {places[0].topic!r} through a regroup, which ignores a reset",
                     hint=f"use {shell_command('raftlog groups rewind', group, cluster=self._cluster.name)}",
                 )
+        row = await self._visible_row(group, timeout)
+        if row is not None and row.is_partial:
+            read = {each.topic_id for each in row.offsets}
+            if not any(each.name == places[0].topic and each.topic_id in read for each in topics):
+                log.warning(
+                    "group %r has no offsets in %r, and reads topics that you may not describe. If it reads "
+                    "this topic through a regroup, the reset has no effect",
+                    *(group, places[0].topic),
+                )
 
     async def reset_offsets(
         self,
@@ -477,13 +486,18 @@ class GroupMethods(ClusterMethods):
         )
         return {name: offset if isinstance(offset, int) else offset[0] for name, offset in offsets.items()}
 
-    async def _has_tables(self, group: str, timeout: float) -> bool:
-        """Return whether the group writes to tables, as far as the user may describe it."""
+    async def _visible_row(self, group: str, timeout: float) -> GroupRow | None:
+        """Return a group's members and offsets, or None if it is missing or the user may not describe it."""
         with suppress(PermissionDenied):
             answer = await self._call(group, partial(DescribeGroupsRequest, groups=[group]), timeout=timeout)
-            notes = (each.metadata for row in answer.groups for each in row.offsets)
-            return any(each.startswith((TABLES_PREFIX, TABLES_RESET)) for each in notes)
-        return False
+            return next(iter(answer.groups), None)
+        return None
+
+    async def _has_tables(self, group: str, timeout: float) -> bool:
+        """Return whether the group writes to tables, as far as the user may describe it."""
+        row = await self._visible_row(group, timeout)
+        marks = (TABLES_PREFIX, TABLES_RESET)
+        return row is not None and any(each.metadata.startswith(marks) for each in row.offsets)
 
     async def _is_missing(self, group: str, timeout: float) -> bool:
         """Return True if the group does not exist, and False if it exists or the user may not describe it."""
@@ -722,7 +736,16 @@ def describe_consumer_groups(log: HasProcessClient) -> list[GroupDescription]:
 def _group_description(
     row: GroupRow, members: list[MemberDescription], offsets: list[GroupOffsetDescription]
 ) -> GroupDescription:
-    return GroupDescription(row.group_id, row.state, row.epoch, row.assignor, members, offsets, row.protocol)
+    return GroupDescription(
+        row.group_id,
+        row.state,
+        row.epoch,
+        row.assignor,
+        members,
+        offsets,
+        row.protocol,
+        is_partial=row.is_partial,
+    )
 
 
 def _may_hold_only_markers(partition: PartitionDescription, offset: int) -> bool:

@@ -62,6 +62,7 @@ export const fact = (value, what, href) => h(href ? "a" : "div", { class: "fact"
 
 function trendFact({ lag, trend, doubt, held_back }) {
   if (doubt === "lag unknown") return [doubt, "the mirror is not reading Kafka"];
+  if (doubt === "partly hidden") return [doubt, "it reads topics that you may not see"];
   if (doubt) return [doubt, "lag is counted from the first record"];
   if (!lag) return [held_back ? "held back" : "up to date", "trend"];
   if (trend === null) return ["too early to say", "trend"];
