@@ -17,8 +17,8 @@ from raftlog.util.commands import shell_command
 _TROUBLE: Final = (FAILED, LOST, STUCK, WAITING)
 _BEHIND_S: Final = 5.0
 """A stage is behind if a record has waited for this long. Stages that keep up also have a small lag."""
-_MIRROR_BEHIND_S: Final = 60.0
-"""The same limit for a mirror, which reports its progress only every few seconds."""
+_FAR_BEHIND_S: Final = 60.0
+"""The same limit for a stage that is not busy, and for a mirror, which reports only every few seconds."""
 _BUSY_MIN: Final = 0.5
 """A stage that is less busy than this is waiting for something else, such as its commits or another input."""
 
@@ -105,8 +105,11 @@ def _holds_back(group: GroupDescription) -> bool:
     is_in_trouble, busy = _blame_of(group)
     waited_s = max((each.oldest_s or 0.0 for each in group.offsets), default=0.0)
     if mirrored_topic(group.name):  # A mirror makes no calls, and does not know its lag while it fails.
-        return is_in_trouble or waited_s >= _MIRROR_BEHIND_S
-    return group.lag > 0 and waited_s >= _BEHIND_S and (is_in_trouble or busy >= _BUSY_MIN)
+        return is_in_trouble or waited_s >= _FAR_BEHIND_S
+    # A rate limit, or one key that leaves most threads idle, slows a stage without making it busy. A stage
+    # with several sources may be waiting for one of them instead.
+    is_limited = len(group.processor.sources) == 1 and min(waited_s, group.processor.for_s) >= _FAR_BEHIND_S
+    return group.lag > 0 and waited_s >= _BEHIND_S and (is_in_trouble or busy >= _BUSY_MIN or is_limited)
 
 
 def _blame_of(group: GroupDescription) -> tuple[bool, float]:

@@ -87,6 +87,17 @@ def test_a_stage_that_is_mostly_idle_is_not_blamed_although_records_wait(world):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("settings", [{"rate_limit": 1.3}, {"threads": 8, "order": "key"}])
+def test_a_limited_stage_is_blamed_after_a_minute_although_it_is_mostly_idle(world, settings):
+    world.write((b"k", b"{}", at) for at in range(2000))
+    world.start("in", slow_model, **settings)
+    for seconds, holds_back in ((40, False), (35, True)):
+        world.loop.run_for(seconds)
+        (stage,) = describe_stages([world.ask(lambda log: log.describe_group("g"))])
+        assert (stage.busy < 0.2, stage.holds_back) == (True, holds_back)
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize(("seconds", "batch_size"), [(0.5, 8), (45, 8), (45, None)])
 def test_calls_are_timed_even_if_they_are_longer_than_the_period_of_the_rates(world, seconds, batch_size):
     async def model(given):
