@@ -22,9 +22,13 @@ const SCALE_MIN = 0.8;
  */
 export function flowSection(flow, unfolded, redraw) {
   const { vertices, edges } = foldedGraph(flow, unfolded);
-  const change = (action) => () => {
+  const change = (action) => async () => {
+    const ownTop = () => document.querySelector(".pipeline .own")?.getBoundingClientRect().top;
+    const before = ownTop();
     action();
-    redraw();
+    await redraw();
+    // Columns are centred, so hundreds of unfolded boxes would push the page's own stages far out of view.
+    if (ownTop() > innerHeight || ownTop() < 0) scrollBy(0, ownTop() - before);
   };
   for (const vertex of vertices) {
     const isOwn = vertex.node?.pipeline === flow.pipeline;

@@ -82,6 +82,8 @@ def test_fifty_readers_are_folded_except_for_those_in_trouble(pages, draw):
     pages.press("46 more readers\nshow")
     pages.until(lambda: len(pages.texts(".pipeline .title")) == 51)
     assert pages.driver.execute_script(FAULTS) == []
+    is_in_view = "const at = arguments[0].getBoundingClientRect(); return at.top >= 0 && at.top < innerHeight"
+    pages.until(lambda: pages.driver.execute_script(is_in_view, pages.find(".own")))
     pages.find(".flow button", "Fold again").click()
     pages.wait_for("46 more readers", ".pipeline")
 
