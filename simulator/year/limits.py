@@ -36,9 +36,9 @@ STORAGE: Final = StorageConfig(
     cache_bytes=32 * KIB,
     reserve_bytes=512 * KIB,
 )
-STORAGE_OF_FEW: Final = dataclasses.replace(STORAGE, journal_bytes=4 * KIB)
+STORAGE_OF_FEW: Final = dataclasses.replace(STORAGE, journal_bytes=4 * KIB, cache_bytes=4 * KIB)
 """The settings for a run with few workloads, whose journal may get only 3 KB a month. A journal grows until
-it reuses its first file.
+it reuses its first file, and the cache of entries until it is full.
 """
 OUTPUTS_RETENTION_OF_FEW: Final = "8d"
 """The retention of the results in a run with few workloads, which is shorter than a month's quiet weeks.
