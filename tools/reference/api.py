@@ -67,6 +67,8 @@ _INTERNAL: Final = {
     "Registry": ("connection",),
 }
 """Members to leave out of the reference. They have no underscore, but only raftlog itself uses them."""
+_OPAQUE: Final = ("Join",)
+"""Classes whose objects programs only pass along. All their members are for raftlog itself."""
 _DOCUMENTED_ELSEWHERE: Final = ("raftlog.errors", "raftlog.config", "raftlog.security.settings")
 """Modules whose classes are documented on other reference pages."""
 _WIDTH: Final = 80
@@ -186,6 +188,8 @@ def _returned_types(entries: list[Entry]) -> list[Entry]:
 
 
 def _public(cls: Definition) -> dict[str, Definition]:
+    if cls.name in _OPAQUE:
+        return {}
     internal = _INTERNAL.get(cls.name, ())
     return {
         name: each for name, each in source.members(cls).items() if name[0] != "_" and name not in internal
