@@ -356,9 +356,9 @@ def producers_evidence(figures: Figures) -> str:
             "its cost had levelled off."
         )
     return paragraph(
-        f"On its Kafka port, raftlog takes {median(ratios):.2f} times as many requests as a Kafka that does "
-        f"not sync. That is the median of {len(ratios)} rounds, which range from {min(ratios):.2f} to "
-        f"{max(ratios):.2f}. {warm_up} The load generator used at most {generator:.0%} of a core."
+        f"On its Kafka port, raftlog takes {median(ratios):.2f} ({min(ratios):.2f}-{max(ratios):.2f}) times "
+        f"as many requests as a Kafka that does not sync. {warm_up} "
+        f"The load generator used at most {generator:.0%} of a core."
     )
 
 
@@ -480,8 +480,8 @@ def peers(figures: Figures) -> str:
     }
     columns = {
         "per_s": "records/s",
-        "per_core_s": "records per second of processor time, with the broker's",
         "windows": "windows closed",
+        "per_core_s": "records/s for each core, with the broker's",
     }
     tables = []
     for backlog in figures["backlogs"]:
@@ -490,7 +490,7 @@ def peers(figures: Figures) -> str:
         rows = [[title, *(mid(rounds[name][key]) for key in columns), ""] for name, title in titles.items()]
         for row, name in zip(rows[1:], list(titles)[1:], strict=True):
             row[-1] = ratio_with_range(rounds["raftlog"]["per_core_s"], rounds[name]["per_core_s"])
-        tables.append(table([heading, *columns.values(), "raftlog's lead for each core"], rows))
+        tables.append(table([heading, *columns.values(), "raftlog's lead"], rows))
     return "\n\n".join(tables)
 
 
