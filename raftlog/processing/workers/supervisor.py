@@ -452,8 +452,8 @@ class Supervisor:
 
     def _warn_unplaced(self, slot: _Slot) -> None:
         log.warning(
-            "group %s: Ray has not placed worker %d within %.0f s. It needs %s. raftlog keeps waiting for "
-            "it; workers that are running: %d",
+            "group %s: Ray has not placed worker %d within %.0f s, or the worker is still importing your "
+            "code. It needs %s. raftlog keeps waiting for it; workers that are running: %d",
             *(self._work.group, slot.number, UNPLACED_WARNING_S, slot.worker.resources, self.stats.workers),
         )
 
