@@ -11,6 +11,8 @@ from raftlog.util.units import format_duration, format_rounded_duration
 
 RECENT_S: Final = 300.0
 """The period for which records count as recent."""
+CATCH_UP: Final = " to catch up"
+"""The end of ``PartitionTime.waiting_for`` if the partition is ahead in a replay."""
 PARTITIONS_MAX: Final = 2_000
 """The maximum number of partitions that are reported for one processor."""
 

@@ -15,6 +15,7 @@ from raftlog.processing.event_time.partition import PartitionState
 from raftlog.processing.item import Item, place_of
 from raftlog.processing.stored_state.layout import timer_of
 from raftlog.record.time_status import (
+    CATCH_UP,
     PARTITIONS_MAX,
     RECENT_S,
     LateRecords,
@@ -32,6 +33,10 @@ STALLED_S: Final = 60.0
 LATE_WARNING_S: Final = 60.0
 """The shortest time between two warnings about late records."""
 _NAMED_MAX: Final = 5
+_AWAITED_S: Final = 10.0
+"""How long a wait for a regrouped input is reported after it was last seen. The inputs of a join draw level
+again and again during a replay, and the advice of the health check must not change each time.
+"""
 _BUCKET_S: Final = 10.0
 
 
@@ -88,6 +93,8 @@ class TimeReport:
         self._standstills: dict[int, _Standstill] = {}
         self._stalled: set[int] = set()
         """The partitions whose watermark is still stalled, although the ``idle`` timeout has passed."""
+        self._input_awaited_at: dict[int, float] = {}
+        """When each partition was last found to wait for a regrouped input."""
         self._ahead: set[int] = set()
         self._has_warned_at_end = False
         self._counted_drains: set[int] = set()
@@ -188,11 +195,14 @@ class TimeReport:
                 standstill = _Standstill(part.watermark, now, newest)
             standstill.note_newest(newest, now)
             self._standstills[part.index] = standstill
-            if part.waits_for is not None or part.waits_for_input:
+            if part.waits_for_input:
+                self._input_awaited_at[part.index] = now
+            awaited_at = self._input_awaited_at.get(part.index, -math.inf)
+            if part.waits_for is not None or now - awaited_at < _AWAITED_S:
                 standstill.since = now
                 self._ahead.add(part.index)
                 peer = None if part.waits_for is None else f"{self._work.source[0]}[{part.waits_for}]"
-                self.waiting_for[part.index] = f"{peer or _holder_of(part)} to catch up"
+                self.waiting_for[part.index] = f"{peer or _holder_of(part)}{CATCH_UP}"
             if self.updates_results and not standstill.has_steady_input(now):
                 continue  # a stall costs only memory, and only while records keep arriving
             if now - standstill.since >= STALLED_S and self._is_awaited(part):

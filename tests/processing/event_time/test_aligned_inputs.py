@@ -6,10 +6,12 @@ from dataclasses import replace
 import pytest
 
 from raftlog import EventTime, aio, joins, regroup
+from raftlog.client.admin.health import groups
 from raftlog.processing.planning.stages import plan_stages
 from raftlog.processing.sources.task_source import source_for
 from raftlog.processing.stateful_stage.peers import ADVANCING_S
 from raftlog.processing.stored_state.layout import PROGRESS_KEY
+from tests.client.admin.health_kit import found_by
 from tests.processing.stateful_stage.state_kit import StateWorld
 
 pytestmark = pytest.mark.slow
@@ -111,6 +113,22 @@ def test_nothing_waits_for_a_stage_that_stands_still(trouble):
         assert watermarks[0].waiting_for == "in[0] to catch up"
         world.loop.run_for(ADVANCING_S - 2)
         assert world.sales_read() == MINUTES
+
+
+def test_health_advises_more_workers_for_the_stage_that_the_join_waits_for(monkeypatch):
+    monkeypatch.setattr(groups, "BACKLOG_MAX_S", 1)
+    with Join((CLICKS, regroup("sales"))) as world:
+        world.fill("in", range(5 * MINUTES))
+        world.fill("sales", range(5 * MINUTES))
+        world.launch()
+        world.loop.run_for(10)
+        names = [work.group for work, _ in world.stages]
+        for _ in range(4):  # The worker reports its status every five seconds.
+            world.loop.run_for(5)
+            stages = [world.ask(lambda log, name=name: log.describe_group(name)) for name in names]
+            for rule in (groups.backlogs, groups.lagging_groups):
+                (problem,) = found_by(rule, groups=stages, lag_max=BATCH)
+                assert "waits for in[0] to catch up, so add workers to the stage that reads" in problem.do
 
 
 @pytest.mark.parametrize("kind", ["live", "few"])

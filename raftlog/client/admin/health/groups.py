@@ -15,7 +15,7 @@ from raftlog.client.admin.stages import by_pipeline, describe_kept
 from raftlog.record.mirror_notes import mirrored_topic
 from raftlog.record.pipeline_layout import pipeline_of, stage_of
 from raftlog.record.state_records import MOVE_PREFIX, REPLAY_EFFECTS
-from raftlog.record.time_status import explain_lateness
+from raftlog.record.time_status import CATCH_UP, explain_lateness
 from raftlog.record.worker_status import FAILED, LOST, PASS_BAD_RECORDS, RUNNING, STOPPED, STUCK, WAITING
 from raftlog.util.units import format_rounded_duration
 from raftlog.util.visible import visible
@@ -158,6 +158,18 @@ def scattered_keys(survey: Survey) -> Iterator[Problem]:
             )
 
 
+def _advice_if_ahead(group: GroupDescription, partition: int) -> str | None:
+    """Return advice if the partition waits for a slower one in a replay, so its own speed does not matter."""
+    time = None if group.processor is None else group.processor.event_time
+    for each in time.watermarks if time else ():
+        if each.partition == partition and each.waiting_for and each.waiting_for.endswith(CATCH_UP):
+            return (
+                f"the group is ahead in a replay and waits for {visible(each.waiting_for)}, so add workers "
+                "to the stage that reads that partition, or make its function faster"
+            )
+    return None
+
+
 def backlogs(survey: Survey) -> Iterator[Problem]:
     """Report pipeline stages that are falling behind, and removed stages that left unprocessed records."""
     names = {group.name for group in survey.groups}
@@ -169,14 +181,16 @@ def backlogs(survey: Survey) -> Iterator[Problem]:
         internal = [each for each in internal if each.topic not in kept]
         oldest = max(internal, key=lambda each: each.oldest_s or 0.0, default=None)
         if group.presence == RUNNING and oldest is not None and (oldest.oldest_s or 0.0) >= BACKLOG_MAX_S:
+            do = _advice_if_ahead(group, oldest.partition) or (
+                "the topic grows until the stage catches up, so add workers or make its function faster"
+            )
             yield Problem(
                 "backlog",
                 "attention",
                 f"group {visible(group.name)} has a backlog of up to {sum(each.lag for each in internal):,} "
                 f"regrouped records, of which the oldest has been in {oldest.topic} for "
                 f"{format_rounded_duration(oldest.oldest_s or 0.0)}",
-                "the topic grows until the stage catches up, so add workers or make its function faster; "
-                f"see {survey.command('raftlog groups describe', group.name)}",
+                f"{do}; see {survey.command('raftlog groups describe', group.name)}",
             )
 
 
@@ -194,9 +208,12 @@ def lagging_groups(survey: Survey) -> Iterator[Problem]:
         what = f"{len(far)} groups are more than {lag_max:,} records behind, {name} by {worst.lag:,}"
     elif not worst.members:
         what += " and has no members"
+    farthest = max(worst.offsets, key=lambda each: each.lag, default=None)
     do = f"start more consumers, or see {inspect_command}"
     if mirrored_topic(worst.name):
         do = f"if the mirror is running but does not catch up with Kafka, add workers; see {inspect_command}"
+    elif farthest is not None and (advice := _advice_if_ahead(worst, farthest.partition)):
+        do = f"{advice}; see {inspect_command}"
     elif worst.uncommitted:
         what += f" ({worst.doubt})"
         do = (
