@@ -682,7 +682,7 @@ def mirror(figures: Figures) -> str:
     titles = {"mirror": "`log.mirror`", "mirrormaker": f"MirrorMaker 2 of Kafka {figures['kafka_version']}"}
     rows = [
         [titles[name], mid(each["per_s"], 2), mid(each["per_cpu_s"], 2), number(max(each["memory_mb"]), 2)]
-        for name, each in figures["copiers"].items()
+        for name, each in sorted(figures["copiers"].items())
     ]
     return table(["copier", "records/s", "records per second of its processor time", "peak memory, MB"], rows)
 
