@@ -488,7 +488,7 @@ def _filter_group(user: UserAccess, row: rpc.GroupRow) -> rpc.GroupRow:
         )
         for each in row.members
     ]
-    # Offsets in deleted topics are omitted too, but nobody can see those.
+    # A deleted topic does not make the description partial, because no user can see the offsets in it.
     read = {topic.name for each in row.offsets if (topic := user.image.topic_by_id(each.topic_id))}
     read.update(name for each in row.members for name in each.topics if not is_pattern(name))
     return replace(
