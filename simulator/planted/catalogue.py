@@ -444,5 +444,9 @@ def shaped(mutation: Mutation, profile: Profile) -> Profile:
         return replace(profile, weights=weights)
     usual = {"brokers": 3, "replication": 3, "fault_count": 14, "gap_seconds": (0.02, 0.5)}
     changes = {**usual, **mutation.profile}
+    if "work_seconds" in changes:
+        # The cost is given for an election timeout of one second. With a shorter timeout, the same cost would
+        # silence a broker for so long that its leaders are replaced even without a bug.
+        changes["work_seconds"] *= profile.config.election_timeout_ms / 1000
     policy = replace(profile.policy, brokers=changes["brokers"])
     return replace(profile, weights=dict.fromkeys(mutation.faults, 1.0), policy=policy, **changes)

@@ -80,6 +80,7 @@ POLL_SECONDS: Final = 0.01
 """How often to check whether the cluster has come to rest. A check after every callback would take longer
 than the run itself."""
 STABLE_SECONDS: Final = 3.0
+STABLE_ATTEMPTS: Final = 3
 _READ_BYTES: Final = 1 << 20
 
 
@@ -377,16 +378,28 @@ class Workload:
                 loop.run_for(POLL_SECONDS)
 
     def _check_stable_leaders(self) -> None:
-        """Check that an idle cluster without faults holds no elections."""
-        loop = self.cluster.loop
-        loop.run_for(SETTLE_SECONDS)
-        # Let leadership return to the preferred brokers first, so that those elections are not counted.
-        self._wait_until(self._all_equal)
-        before = self.cluster.invariants.counts["elections"]
-        loop.run_for(STABLE_SECONDS)
-        elections = self.cluster.invariants.counts["elections"] - before
-        if elections:
-            raise NoProgress(f"{elections} elections in a cluster without faults in {STABLE_SECONDS:.0f} s")
+        """Check that an idle cluster without faults holds no elections.
+
+        A leader may find the damage of an earlier fault only now, and then rightly steps down. The check is
+        repeated in that case, but only a few times, so that endless changes of leader still fail it.
+        """
+        loop, counts = self.cluster.loop, self.cluster.invariants.counts
+        for _ in range(STABLE_ATTEMPTS):
+            repairs_before = self._count_repairs()
+            loop.run_for(SETTLE_SECONDS)
+            # Let leadership return to the preferred brokers first, so that those elections are not counted.
+            self._wait_until(self._all_equal)
+            before = counts["elections"]
+            loop.run_for(STABLE_SECONDS)
+            if not (elections := counts["elections"] - before):
+                return
+            is_repairing = any(each.store.damage.needing_repair for each in self.cluster.brokers.values())
+            if not is_repairing and self._count_repairs() == repairs_before:
+                break
+        raise NoProgress(f"{elections} elections in a cluster without faults in {STABLE_SECONDS:.0f} s")
+
+    def _count_repairs(self) -> int:
+        return sum(broker.replica_repair.completed for broker in self.cluster.brokers.values())
 
     def _check_liveness(self) -> None:
         """Heal a random quorum while the other brokers stay broken: it must make progress."""
