@@ -59,7 +59,7 @@ def test_repeated_runs_of_broken_code_use_up_no_retries(mode, kind):
 @pytest.mark.slow
 @pytest.mark.parametrize("mode", ["plain", "batches", "state", "no order", "key order"])
 def test_the_search_ends_in_a_topic_that_is_longer_than_a_worker_reads_ahead(mode, monkeypatch):
-    for module in ("trials", "sources.partition_source", "sources.task_source", "stateful.source"):
+    for module in ("trials", "sources.partition_source", "sources.task_source", "stateful_stage.source"):
         monkeypatch.setattr(f"raftlog.processing.{module}.WITNESS_RECORDS_MAX", 200)
     with broken(mode, count=3_000) as pipeline:
         assert fail_to_end(pipeline)[0] < 15
