@@ -44,15 +44,19 @@ async def change_topic(
     return answer
 
 
-async def remove_topic(cluster: ClusterClient, name: str, timeout: float, point: PointWanted) -> None:
-    """Delete a topic. See :meth:`raftlog.Log.delete_topic`."""
+async def remove_topic(
+    cluster: ClusterClient, name: str, timeout: float, point: PointWanted, *, topic_id: bytes = b""
+) -> None:
+    """Delete a topic. See :meth:`raftlog.Log.delete_topic`.
+
+    If ``topic_id`` is given, another topic of that name is kept, and UnknownTopic is raised.
+    """
     await cluster.metadata([validate_topic_name(name)], timeout=timeout)
     topic = await cluster.topic(name, timeout=timeout)
     attempts = UncertainAttempts()
+    request = DeleteTopicRequest(name, topic_id or topic.topic_id, point)
     try:
-        version = (
-            await change_topic(cluster, DeleteTopicRequest(name, topic.topic_id, point), timeout, attempts)
-        ).version
+        version = (await change_topic(cluster, request, timeout, attempts)).version
     except UnknownTopic as error:
         if not attempts.has_any:
             raise

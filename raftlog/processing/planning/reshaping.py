@@ -31,6 +31,7 @@ from raftlog.client.admin.groups import GroupAdmin
 from raftlog.client.admin.methods import CALL_TIMEOUT_S
 from raftlog.client.admin.queues import QueueAdmin
 from raftlog.client.admin.stages import describe_kept
+from raftlog.client.admin.topic_changes import remove_topic
 from raftlog.client.admin.topics import Admin
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.coordinators import GROUPS_TOPIC
@@ -544,8 +545,7 @@ class _Reshaper:
         for stage in reversed(plan.removed):
             await self._groups._delete_stage(stage, CALL_TIMEOUT_S, keeps_records=stage in plan.kept)
         for topic in filter(survey.topics.__contains__, plan.obsolete):
-            with suppress(UnknownTopic):
-                await Admin(self._cluster).delete_topic(topic)
+            await self._delete_surveyed(survey.topics[topic])
         for warning in plan.warnings:
             log.warning("%s", warning)
 
@@ -573,15 +573,15 @@ class _Reshaper:
             name = state_topic_of(stage.group)
             if name in survey.topics and not survey.read[stage.group].issuperset(stage.source):
                 count = partitions_for(self._work, stage, survey.topics)
-                if len(survey.topics[name].partitions) == count or await sources_of_state(
-                    self._cluster, stage.group
-                ):
-                    continue
-                # Fetch the state topic's metadata again, because another worker may already have recreated
-                # the topic with the right number of partitions.
-                rows = (await self._cluster.metadata([name], timeout=CALL_TIMEOUT_S)).topics
-                if any(len(row.partitions) != count for row in rows):
-                    await Admin(self._cluster).delete_topic(name)
+                is_unfit = len(survey.topics[name].partitions) != count
+                if is_unfit and not await sources_of_state(self._cluster, stage.group):
+                    await self._delete_surveyed(survey.topics[name])
+
+    async def _delete_surveyed(self, topic: TopicRow) -> None:
+        """Delete a topic by its id, because a faster worker may already use a new topic of the same name."""
+        remove = partial(remove_topic, self._cluster, topic.name, CALL_TIMEOUT_S, topic_id=topic.topic_id)
+        with suppress(UnknownTopic):
+            await Admin(self._cluster)._with_point(remove, CALL_TIMEOUT_S, is_required=False)
 
 
 def _writes_one_of(topics: set[str], stage: str) -> bool:

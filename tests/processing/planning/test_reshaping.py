@@ -17,6 +17,8 @@ from waiting import PATIENCE_S, until
 from raftlog import EventTime, Output, Record, aio, regroup, windows
 from raftlog.client.admin import groups
 from raftlog.client.admin.health.groups import backlogs
+from raftlog.client.admin.topic_changes import remove_topic
+from raftlog.client.admin.topics import Admin
 from raftlog.client.work import gate
 from raftlog.client.work.protocol import VARIABLE, Instruction, JobIdentity
 from raftlog.deployment.verdict import guard_of
@@ -58,6 +60,30 @@ def test_workers_that_start_together_hand_the_offsets_over_once(world: World) ->
         world.start(by_value, node, NAMES)
     world.loop.run_for(20)
     assert sorted(world.values()) == ["new", "old"]
+
+
+@pytest.mark.slow
+def test_a_slow_worker_keeps_the_state_topic_that_a_faster_one_has_recreated(
+    world: World, monkeypatch: Any
+) -> None:
+    wide = regroup(regroup("in", name="spread", partitions=4), by_value)
+    world.write([(b"a", b"old", 0)])
+    world.process(by_value, names=(wide, "out", "g"), event_time=ON_TIME)
+    delete, deletions = Admin._with_point, numbers()
+
+    async def delete_late(admin: Admin, change: Any, *rest: Any, **options: Any) -> Any:
+        if getattr(change, "func", None) is remove_topic:
+            await asyncio.sleep(10 if next(deletions) else 1)
+        return await delete(admin, change, *rest, **options)
+
+    monkeypatch.setattr(Admin, "_with_point", delete_late)
+    for node in "ab":
+        world.start(by_value, node, NAMES, event_time=ON_TIME)
+    world.loop.run_for(30)
+    world.write([(b"a", b"new", 0)])
+    world.loop.run_for(10)
+    assert next(deletions) > 1, "several workers must have tried to delete the topic"
+    assert world.values() == ["old", "new"]
 
 
 @pytest.mark.quick_cases("shapes0")
