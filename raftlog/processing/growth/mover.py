@@ -22,6 +22,7 @@ from raftlog.client.producer.aio_producer import Producer
 from raftlog.errors import ConfigError, GroupNotEmpty, PermissionDenied, StateMismatch, TransactionAborted
 from raftlog.net.rpc import OFFSET_EARLIEST, OFFSET_LATEST, GroupOffset, GroupRow, OffsetFetchRequest
 from raftlog.net.rpc_cluster import AlterTopicRequest
+from raftlog.processing.engine.function import FUNCTION
 from raftlog.processing.growth.marker import ANNOUNCED, COPIED, COPYING, Move, describe, move_in, phase_in
 from raftlog.processing.planning.internal_topics import Offsets, offsets_at
 from raftlog.processing.stateful_stage.topic import progress_by_partition, read_batches
@@ -343,9 +344,12 @@ class Mover:
                         entries.pop(record.key or b"", None)
         del entries[PROGRESS_KEY]
         addresses = list(entries)
+        # A function's state has no slots, even if one of its keys happens to begin like a slot's address.
+        has_slots = self._progress[parent].identity != FUNCTION
         for some in _in_chunks([len(address) + len(entry) for address, entry in entries.items()]):
             moved = defaultdict[int, list[bytes]](list)
-            homes = self._destinations([split_address(each)[0] for each in addresses[some]], parent)
+            owners = [split_address(each)[0] if has_slots else each[1:] for each in addresses[some]]
+            homes = self._destinations(owners, parent)
             for address, home in zip(addresses[some], homes, strict=True):
                 moved[home].append(address)
             moved.pop(parent, None)

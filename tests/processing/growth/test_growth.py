@@ -19,6 +19,7 @@ from raftlog.processing.growth.growing import Grower
 from raftlog.processing.planning.stages import plan_stages
 from raftlog.processing.sources.task_source import source_for
 from raftlog.processing.state_lookup import StateFormat
+from raftlog.processing.stored_state.layout import KEY_PREFIX, SLOT_PREFIX
 from raftlog.processing.workers import process_loop
 from raftlog.record.partitioner import murmur2
 from raftlog.state.metadata import MetadataState
@@ -59,6 +60,14 @@ def test_a_stage_starts_with_the_exact_number_grows_to_a_multiple_and_never_shri
         world.collect(wanted)
         assert world.sizes() == [expected, expected]
         world.check()
+
+
+def test_a_key_that_begins_like_the_address_of_a_slot_takes_its_state_along(world: GrowthWorld) -> None:
+    keys = [SLOT_PREFIX.removeprefix(KEY_PREFIX) + key for key in KEYS]
+    for number, partitions in enumerate((2, 8)):
+        world.write((key, b"%d" % number, 1000) for key in keys)
+        world.collect(partitions)
+    assert world.state() == {key: [0, 1] for key in keys}
 
 
 @pytest.mark.parametrize("partitions", [0, -1, 10_001, 2.0, "8", True])

@@ -11,11 +11,18 @@ from zoneinfo import ZoneInfo
 import msgspec
 import numpy as np
 import pytest
-from hypothesis import given
+from hypothesis import assume, given
 from hypothesis import strategies as st
 
 from raftlog import serde
-from raftlog.processing.stored_state.layout import NEW_FORMAT, OLD_FORMAT, address_of, split_address
+from raftlog.processing.stored_state.layout import (
+    KEY_PREFIX,
+    NEW_FORMAT,
+    OLD_FORMAT,
+    SLOT_PREFIX,
+    address_of,
+    split_address,
+)
 from raftlog.processing.stored_state.values import NeedsNewFormat, decode, encode
 
 SCALARS = (
@@ -145,4 +152,5 @@ def test_values_without_an_encoding_are_rejected():
 
 @given(st.binary(), st.binary(max_size=255))
 def test_an_address_names_its_key_and_slot(key, slot):
+    assume(slot or not (KEY_PREFIX + key).startswith(SLOT_PREFIX))  # see "Keyed state" in FORMAT.md
     assert split_address(address_of(key, slot)) == (key, slot)
