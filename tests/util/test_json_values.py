@@ -33,6 +33,11 @@ class EagerTensor:
     def numpy(self):
         return np.array([0.5], np.float32)
 
+    def __repr__(self):
+        # This text names a test case. With the default's address in it, pytest's workers would collect
+        # different names, and refuse to run.
+        return "EagerTensor()"
+
 
 @pytest.mark.parametrize(
     ("value", "written"),
