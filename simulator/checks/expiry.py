@@ -160,9 +160,17 @@ class Expiry:
                 f"expiry: records of {group.name} were compacted at an age of {now - newest:.3f} s, before "
                 "min_compaction_lag_ms had passed"
             )
-        if settled is None or not tombstones_below:
+        if not tombstones_below:
             return
-        if (now - settled) * 1000 < policy.delete_retention_ms - SLACK_MS:
+        if settled is None:
+            # A group that was restored from an archive may rely on a command from before the restore, which
+            # was not observed.
+            if 1 in group.committed:
+                raise Violation(
+                    f"expiry: {group.name} removed tombstones below offset {tombstones_below}, although "
+                    "replicas may still serve the values that they delete"
+                )
+        elif (now - settled) * 1000 < policy.delete_retention_ms - SLACK_MS:
             raise Violation(
                 f"expiry: {group.name} removed tombstones after {now - settled:.3f} s, before "
                 "delete_retention_ms had passed"
