@@ -57,8 +57,8 @@ PROCESSING: Final = (
     _in_outage(
         "a rejected output counts as the success of its call",
         "calling.output_check",
-        "route.queue(each.partition)",
-        "pass",
+        "for each in outputs:",
+        "for each in ():",
         Trouble(outage_s=4.0, kind="rejected output"),
     ),
     _in_outage(
