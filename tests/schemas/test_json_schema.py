@@ -149,14 +149,19 @@ def test_row_is_decoded_independently_of_other_rows() -> None:
         (b'{"id":1,"tags":["a",1]}', "tags[1] is a number, not string"),
         (b'{"id":1,"at":"soon"}', "at is not a valid timestamp[us, tz=UTC] in ISO 8601 format"),
         (b'{"id":1,"name":"\\ud800"}', "name contains an unpaired surrogate"),
-        (b'{"id":1,"more":' + b"[" * 100_000 + b"]" * 100_000 + b"}", ""),
     ],
 )
 def test_the_reason_names_the_field(value: bytes, reason: str) -> None:
     rows, reasons = decode(SCHEMA, GOOD, value, GOOD)
-    if reason:
-        assert reasons[1].startswith(reason)
-    assert [row and row["id"] for row in rows] == [1, None if reason else 1, 1]
+    assert reasons[1].startswith(reason)
+    assert [row and row["id"] for row in rows] == [1, None, 1]
+
+
+def test_very_deep_nesting_in_an_unknown_field_affects_no_other_row() -> None:
+    rows, reasons = decode(SCHEMA, GOOD, b'{"id":1,"more":' + b"[" * 100_000 + b"]" * 100_000 + b"}", GOOD)
+    # The field is skipped with pyarrow 26, whereas the value is rejected with pyarrow 27.
+    assert reasons in ({}, {1: "nested too deeply"})
+    assert [row and row["id"] for row in rows] == [1, None if reasons else 1, 1]
 
 
 def test_serializers_for_json_schema_prefix_the_schema_id() -> None:

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from functools import partial
+from importlib.metadata import version
 from typing import Any
 
 import pyarrow as pa
 import pytest
 from deltalake import DeltaTable
+from packaging.version import Version
 
 from raftlog.data.tables.delta import DeltaLog
 from raftlog.errors import ConfigError
@@ -50,8 +53,13 @@ def test_new_field_in_a_map_is_rejected_before_the_table_changes(feed: Feed) -> 
     write(feed, stock(state="empty"), key="id", delete=None)
     assert feed.lake.rows("id", "stock") == [(1, [("w", {"state": "empty"})])]
     write(feed, stock(state="full", since="June"))
-    with pytest.raises(ConfigError, match="deltalake cannot"):
-        write(feed, stock(state="empty", since="July"), key="id", delete=None)
+    merge = partial(write, feed, stock(state="empty", since="July"), key="id", delete=None)
+    if Version(version("deltalake")) < Version("1.8"):
+        with pytest.raises(ConfigError, match="deltalake cannot"):
+            merge()
+    else:
+        merge()
+        assert feed.lake.rows("id", "stock") == [(1, [("w", {"state": "empty", "since": "July"})])]
 
 
 @kinds("delta")
