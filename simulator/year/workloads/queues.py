@@ -53,7 +53,8 @@ class Queues(Workload):
 
     async def _work(self, log: aio.Log) -> None:
         async with asyncio.TaskGroup() as workers:
-            workers.create_task(log.queue(_TOPIC, retries=0).work(self._handle))
+            # Without a retry, a good task would become a dead letter if an incident killed its worker.
+            workers.create_task(log.queue(_TOPIC, retries=1).work(self._handle))
             workers.create_task(log.queue(_TOPIC, group="second", results="none").work(self._copy))
 
     async def _copy(self, task: Task[bytes]) -> None:
@@ -69,8 +70,11 @@ class Queues(Workload):
             self._scheduled.add(task.id)
             return None
         is_retry = ONLY_FOR_HEADER in dict(task.headers)
-        self._calls.arrive(("retry", task.value) if is_retry else task.value)
-        if task.value.startswith(b"bad") and not is_retry:
+        fails = task.value.startswith(b"bad") and not is_retry
+        # The second attempt at a failing task is expected, so it does not count as a repeated call.
+        if not (fails and task.attempt == 2 and task.value in self._calls):
+            self._calls.arrive(("retry", task.value) if is_retry else task.value)
+        if fails:
             raise ValueError("this task fails until an operator retries it")
         return _result_of(task.value)
 
