@@ -163,8 +163,8 @@ class Expiry:
         if not tombstones_below:
             return
         if settled is None:
-            # A group that was restored from an archive may rely on a command from before the restore, which
-            # was not observed.
+            # Report this only if the log was observed from its first entry. A group that was restored from an
+            # archive may rely on a VolumesOnly command from before the restore.
             if 1 in group.committed:
                 raise Violation(
                     f"expiry: {group.name} removed tombstones below offset {tombstones_below}, although "
