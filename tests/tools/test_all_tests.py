@@ -13,10 +13,11 @@ from types import SimpleNamespace
 import pytest
 from earlier_code import code_of
 
+from tools.all_tests import pieces as pieces_module
 from tools.all_tests import pytest_parts
 from tools.all_tests.dependencies import imported_test_files
-from tools.all_tests.pieces import Settings, list_pieces, list_release_pieces
-from tools.all_tests.results import ROOT, Files, Piece, read_tree
+from tools.all_tests.pieces import Settings, estimate_tests, list_pieces, list_release_pieces
+from tools.all_tests.results import FOLDER, ROOT, Files, Piece, read_tree
 from tools.all_tests.runner import Runner
 from tools.release.checkout import ReleaseError
 from tools.release.tagging import tag_earlier_releases
@@ -168,6 +169,28 @@ def test_files_outside_git_have_a_digest_too(tmp_path: Path) -> None:
     before = read_tree(tmp_path)
     (tmp_path / "source.py").write_text("new")
     assert read_tree(tmp_path) != before
+
+
+def test_two_commands_can_collect_the_tests_at_the_same_time(tmp_path: Path, monkeypatch) -> None:
+    (tmp_path / FOLDER).mkdir(parents=True)
+    (tmp_path / FOLDER / "estimates-outdated.json").write_text("{}")
+    drafts, results = [], []
+
+    def collect(command, **options):
+        [draft] = [each.partition("=")[2] for each in command if each.startswith("--write-estimates=")]
+        Path(draft).write_text('{"unit": {}, "ray": {}}')
+        drafts.append(draft)
+        if len(drafts) == 1:
+            results.append(estimate_tests("tree"))
+        return SimpleNamespace(returncode=0)
+
+    monkeypatch.setattr(pieces_module, "ROOT", tmp_path)
+    monkeypatch.setattr(pieces_module, "subprocess", SimpleNamespace(run=collect))
+    results.append(estimate_tests("tree"))
+    results.append(estimate_tests("tree"))
+    assert results == [{"unit": {}, "ray": {}}] * 3
+    assert len(drafts) == 2
+    assert [each.name for each in (tmp_path / FOLDER).iterdir()] == ["estimates-tree.json"]
 
 
 def test_the_pieces_cover_all_folders_and_seeds_with_targets_that_exist() -> None:

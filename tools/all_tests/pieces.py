@@ -6,11 +6,13 @@ differ only in how much they explore at random.
 
 from __future__ import annotations
 
+import contextlib
 import json
 import math
 import random
 import subprocess
 import sys
+import tempfile
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
@@ -67,11 +69,15 @@ class Settings:
 def estimate_tests(tree: str) -> Estimates:
     """Collect all tests and return their estimated durations. The result is cached for this tree of files."""
     path = ROOT / FOLDER / f"estimates-{tree}.json"
-    if not path.exists():
-        print("collecting the tests", flush=True)
-        for outdated in path.parent.glob("estimates-*"):
-            outdated.unlink()
-        draft = path.with_suffix(".draft")
+    with contextlib.suppress(FileNotFoundError):
+        cached: Estimates = json.loads(path.read_text())
+        return cached
+    print("collecting the tests", flush=True)
+    for outdated in path.parent.glob("estimates-*.json"):
+        outdated.unlink(missing_ok=True)
+    # Two commands may collect at the same time. With a shared draft, one would remove the other's.
+    with tempfile.TemporaryDirectory(dir=path.parent) as folder:
+        draft = Path(folder, path.name)
         command = [sys.executable, "-m", "pytest", "-qqq", "--collect-only", f"--write-estimates={draft}"]
         command += ["-p", "tools.all_tests.pytest_parts", "--ignore=tests/style"]
         done = subprocess.run(
@@ -79,8 +85,8 @@ def estimate_tests(tree: str) -> Estimates:
         )
         if done.returncode:
             raise CollectionFailed(done.stdout + done.stderr)
+        estimates: Estimates = json.loads(draft.read_text())
         draft.replace(path)
-    estimates: Estimates = json.loads(path.read_text())
     return estimates
 
 
