@@ -95,7 +95,8 @@ def test_state_that_cannot_carry_over_is_left_to_the_former_program(world: World
     world.write([(b"x", b"x", 0)])
     with pytest.raises(StateMismatch, match="cannot carry over") as raised:
         world.count(names=after)
-    assert "raftlog groups rewind g --to current" in str(raised.value)
+    for advice in ("undo the change", "let the former version catch up", "groups rewind g --to current"):
+        assert advice in str(raised.value)
     world.count(names=before)
     assert world.values() == ["x1", "x2"]
 
