@@ -148,7 +148,7 @@ def headline(results: Results) -> str:
         ("a Kafka client writes records of 100 bytes, synced", "Kafka", writes, "MB/s"),
         ("a Kafka client reads them", "Kafka", reads, "MB/s"),
         ("`live.py` counts clicks, per core used", "Apache Flink", beside_flink, "records/s"),
-        ("`live.py` does so for a topic with one partition", library, beside_library, "records/s"),
+        ("`live.py` counts one partition's clicks, per core used", library, beside_library, "records/s"),
     ]
     rows = [
         [title, f"{mid(ours, 2)} {unit}", f"{other}: {mid(theirs, 2)} {unit}"]
