@@ -4,6 +4,7 @@ process that has already imported everything.
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import json
 import multiprocessing.forkserver
@@ -71,8 +72,11 @@ class Process:
         return not self.runs
 
     def send_signal(self, sig: signal.Signals) -> None:
-        if self.runs:
-            os.kill(self.pid, sig)
+        # The fork server collects a process that has exited, and reports that only afterwards. In between,
+        # the process seems to run, but is gone.
+        with contextlib.suppress(ProcessLookupError):
+            if self.runs:
+                os.kill(self.pid, sig)
 
     def kill(self) -> None:
         """Kill the process, and wait until it is gone."""
