@@ -45,7 +45,7 @@ MAY_GROW: Final = (
         "ChunkCache._chunks", "A cache with a limit in bytes, which the year's small volumes do not fill."
     ),
     MayGrow(".idx bytes", "The number of retained segments varies, and each has 150 bytes.", limit=1000),
-    MayGrow("VOLUMES bytes", "The number of retained volumes varies, and each has about 85.", limit=500),
+    MayGrow("VOLUMES bytes", "The number of retained volumes varies, and each adds 85 bytes.", limit=500),
     MayGrow(".snap bytes", "Four to six segments are retained, with up to 500 bytes each.", "requests", 3000),
     MayGrow(".snap bytes", "Bad records are rare, so one to five segments are retained.", "*.dead", 3000),
     MayGrow("PartitionQueues._markers", "The newest 256 to 512 transaction markers.", limit=512),
