@@ -29,6 +29,7 @@ from raftlog.record.codec import check_timestamp
 from raftlog.record.encoding import encode_key, encode_value
 from raftlog.record.rows import as_bytes
 from raftlog.record.types import GivenHeaders, Record
+from raftlog.regrouping import check_join_order
 from raftlog.stateful import FOREVER, span_ms
 from raftlog.util.units import Span
 from raftlog.windows import Window
@@ -83,6 +84,7 @@ class ProcessDriver:
         now_ms: int | None = None,
         **settings: Unpack[ProcessSettings],
     ) -> None:
+        check_join_order(source, fn)
         work = self._work = describe_work(source, sink, _GROUP, fn, None, settings)
         config = work.config
         if not config.is_stateful:

@@ -12,8 +12,9 @@ from typing import Any
 
 import pytest
 
-from raftlog import EventTime, Output, Record, joins, serde, windows
+from raftlog import EventTime, Output, Record, joins, regroup, serde, windows
 from raftlog.errors import ConfigError, DeserializationError, NeedsUpgrade, ProcessingFailed, StateMismatch
+from raftlog.processing.planning.stages import plan_stages
 from raftlog.state.metadata import MetadataState
 from raftlog.testing import ProcessDriver
 from tests.processing.stateful_stage.state_kit import StateWorld
@@ -214,6 +215,25 @@ def test_mistakes_are_found_before_any_record() -> None:
     }.items():
         with pytest.raises(ConfigError, match=problem):
             make()
+
+
+@pytest.mark.parametrize("unordered", [set, frozenset])
+@pytest.mark.parametrize("join", [joins.as_of(pair), joins.interval(pair, before=0, after=10)])
+@pytest.mark.parametrize(
+    "use",
+    [
+        lambda source, fn: plan_stages(source, "out", "g", fn, None, {"event_time": EventTime(0)}),
+        lambda source, fn: ProcessDriver(fn, source, event_time=EventTime(0)),
+        regroup,
+    ],
+    ids=["process", "driver", "regroup"],
+)
+def test_only_a_join_rejects_a_set_of_sources(use, join, unordered) -> None:
+    with pytest.raises(ConfigError, match=r"\[left, right\], got a set"):
+        use(unordered(["sales", "prices"]), join)
+    use(["sales", "prices"], join)
+    use({"sales": 1, "prices": 2}.keys(), join)
+    use(unordered(["sales", "prices"]), lambda record: record.value)
 
 
 # -- with brokers --------------------------------------------------------------------------------------------

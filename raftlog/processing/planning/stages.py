@@ -35,7 +35,7 @@ from raftlog.record.pipeline_layout import (
     stage_group,
     topics_of_stage,
 )
-from raftlog.regrouping import Regrouped, Source, sources_of
+from raftlog.regrouping import Regrouped, Source, check_join_order, sources_of
 from raftlog.serde import deserializer_of, serializer_of
 from raftlog.stateful import EventTime
 from raftlog.util.extras import importing
@@ -83,6 +83,7 @@ def plan_stages(
     if isinstance(group, str) and group.startswith(STAGE_PREFIX):
         raise ConfigError(f"groups that begin with {STAGE_PREFIX!r} are reserved for regroup, got {group!r}")
     describe = partial(describe_work, until=until, actors=actors, is_autoscaled=is_autoscaled)
+    check_join_order(source, fn)
     sources = sources_of(source)
     if len(plain := [each for each in sources if isinstance(each, str)]) == len(sources):
         return _paced([PlannedStage(describe(plain, sink, group, fn, settings=settings), fn)])
