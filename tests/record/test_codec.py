@@ -576,9 +576,23 @@ NOISE, TEXT = Random(0).randbytes(300_000), b"the same words again " * 15_000
     ],
     ids=["noise", "noise in pieces", "text", "text at the end", "text at the start"],
 )
-def test_a_large_batch_is_compressed_only_if_its_samples_shrink(monkeypatch, pieces, shrinks):
+def test_a_large_single_record_is_compressed_only_if_its_samples_shrink(monkeypatch, pieces, shrinks):
     sizes = []
     monkeypatch.setattr(codec, "compress", lambda kind, data: sizes.append(len(data)) or compress(kind, data))
     batch = b"".join(codec.compressed(Compression.LZ4, tuple(pieces), 1, 0, 0).seal())
     assert (len(batch) < sum(map(len, pieces))) == shrinks
     assert (max(sizes) > 10_000) == shrinks, "incompressible bytes must not be compressed and then discarded"
+
+
+@pytest.mark.parametrize("kind", [Compression.LZ4, Compression.ZSTD, Compression.GZIP, Compression.SNAPPY])
+def test_records_that_repeat_each_other_are_compressed(kind: Compression) -> None:
+    values = [NOISE[:5_000]] * 30
+    batch = encode_batch(values, None, 0, compression=kind)
+    assert len(batch) < sum(map(len, values)) / 3
+    assert [record.value for record in decode_batch(batch, "topic", 0)] == values
+
+
+@pytest.mark.parametrize("kind", [Compression.LZ4, Compression.ZSTD])
+def test_records_that_do_not_shrink_are_stored_uncompressed(kind: Compression) -> None:
+    values = [NOISE[:150_000], NOISE[150_000:]]
+    assert encode_batch(values, None, 0, compression=kind) == encode_batch(values, None, 0)
