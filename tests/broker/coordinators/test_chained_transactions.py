@@ -290,7 +290,11 @@ def test_a_repeat_of_a_piggybacked_marker_needs_no_quorum() -> None:
 
 
 @pytest.mark.slow
-def test_records_without_the_marker_are_rejected_while_the_previous_transaction_is_open() -> None:
+def test_records_without_the_marker_are_rejected_while_the_previous_transaction_is_open(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    # The coordinator's own marker would otherwise end the previous transaction before the writes arrive.
+    monkeypatch.setattr("raftlog.broker.coordinators.transaction_replica._MARKER_DELAY_S", 10.0)
     with CoordinatedWorld(partitions=2) as world:
         first = first_of(world)
         second = end(world, first)

@@ -32,7 +32,8 @@ def test_back_to_back_transactions_send_only_their_end_requests(monkeypatch: pyt
         original(self, row, *args)
 
     monkeypatch.setattr(TransactionMarkers, "send", send)
-    with TransactionWorld() as world:
+    # On this fast hardware, each transaction ends before the coordinator would send the previous markers.
+    with TransactionWorld(latency=(0.00002, 0.00005), sync_seconds=(0.0001, 0.0002)) as world:
         asked = spy_on_calls(world, monkeypatch)
 
         async def work() -> None:

@@ -176,7 +176,7 @@ def test_outputs_without_keys_are_spread_over_the_partitions() -> None:
 
 
 @pytest.mark.slow
-def test_a_result_is_readable_before_the_coordinator_sends_its_markers() -> None:
+def test_a_result_is_readable_soon_after_its_commit() -> None:
     async def measure() -> list[float]:
         clock, committed_at, delays = asyncio.get_running_loop().time, [], []
 
