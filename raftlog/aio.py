@@ -25,7 +25,7 @@ import weakref
 from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequence
 from datetime import datetime
 from pathlib import Path
-from types import TracebackType
+from types import FrameType, TracebackType
 from typing import TYPE_CHECKING, Any, Literal, Self, Unpack
 from uuid import UUID
 
@@ -47,6 +47,7 @@ from raftlog.client.cluster.transports import transport_of
 from raftlog.client.cluster.user_calls import note_call
 from raftlog.client.consumer.aio_consumer import Consumer
 from raftlog.client.consumer.aio_table import Table
+from raftlog.client.consumer.stopping import when_called
 from raftlog.client.producer.aio_producer import OnceTransaction, Producer, Transaction
 from raftlog.client.producer.core import ProducerCore
 from raftlog.client.producer.once_manager import once_config
@@ -438,6 +439,15 @@ class Log(
         """Remove dead letters. See :meth:`raftlog.Log.remove_dead_letters`."""
         return await DeadLetterAdmin(self._cluster, topic, source, group).finish(letters, retry=False)
 
+    def _note_closer(self, caller: FrameType | None) -> None:
+        """Tell the consumers who closes them, which decides what ``auto_commit`` commits."""
+        running_loop = asyncio._get_running_loop()  # There is none in ``run_until_complete(log.close())``.
+        for loop, state in list(self._clients.items()):
+            for handle in state.handles:
+                if isinstance(handle, Consumer) and running_loop in (loop, None):
+                    handle._note_closer(caller)
+
+    @when_called(_note_closer)
     async def close(self) -> None:
         """Close the Log and everything that it created on the running event loop, like
         :meth:`raftlog.Log.close`.

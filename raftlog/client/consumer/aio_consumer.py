@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import sys
 from collections.abc import AsyncIterator, Callable, Coroutine, Mapping, Sequence
 from datetime import datetime
 from functools import partial, wraps
-from types import TracebackType
+from types import FrameType, TracebackType
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, Literal, ParamSpec, Self, TypeVar
 
 from raftlog.client.cluster.cluster_client import ClusterClient
@@ -26,6 +27,7 @@ from raftlog.client.consumer.offsets import (
     check_count,
     check_timeout,
 )
+from raftlog.client.consumer.stopping import when_called
 from raftlog.config import ConsumerConfig
 from raftlog.errors import Closed, ConcurrentUse
 from raftlog.record.types import Record, TopicPartition
@@ -84,6 +86,16 @@ class Consumer(Handle, Generic[ValueT]):
         self._assignment = self._core.assignment
         self._use = ExclusiveUse()
 
+    def _note_poller(self, caller: FrameType | None) -> None:
+        # While another call is in progress, this one will be rejected, and its caller will get no records.
+        if self._core.config.auto_commit and self._use.user is None:
+            self._core.in_group.stop_watcher.note_poller(caller)
+
+    def _note_closer(self, caller: FrameType | None) -> None:
+        if self._usable and self._core.config.auto_commit:
+            self._core.in_group.stop_watcher.note_closer(caller)
+
+    @when_called(_note_poller)
     async def poll(self, timeout: float = 1.0, max_records: int | None = None) -> list[Record[ValueT]]:
         """Return the next records, or an empty list on timeout. See :meth:`raftlog.Consumer.poll`."""
         core = self._core
@@ -92,6 +104,7 @@ class Consumer(Handle, Generic[ValueT]):
         self._assignment.undo = None  # the records are handed over, so they must not be put back
         return taken
 
+    @when_called(_note_poller)
     async def poll_arrow(self, timeout: float = 1.0, max_records: int = ARROW_RECORDS) -> pa.Table:
         """Return the next records as an Arrow table. See :meth:`raftlog.Consumer.poll_arrow`."""
         take = partial(self._core.take_columns, check_count(max_records))
@@ -170,7 +183,8 @@ class Consumer(Handle, Generic[ValueT]):
 
     def __aiter__(self) -> AsyncIterator[Record[ValueT]]:
         """Iterate over the records until the consumer is closed."""
-        return self.records()
+        self._note_poller(sys._getframe().f_back)
+        return Records(self, None, None)
 
     def records(
         self, until: Literal["end"] | None = None, idle_timeout: float | None = None
@@ -179,6 +193,7 @@ class Consumer(Handle, Generic[ValueT]):
 
         A timeout around ``anext`` does not end the iteration.
         """
+        self._note_poller(sys._getframe().f_back)
         return Records(self, until, idle_timeout)
 
     async def assignment(self) -> list[TopicPartition]:
@@ -268,6 +283,7 @@ class Consumer(Handle, Generic[ValueT]):
         """Return the lag of each assigned partition. See :meth:`raftlog.Consumer.lag`."""
         return await self._perform(self._core.lag())
 
+    @when_called(_note_closer)
     async def close(self) -> None:
         """Stop reading and leave the group. Any task may call this. See :meth:`raftlog.Consumer.close`."""
         try:
@@ -281,9 +297,10 @@ class Consumer(Handle, Generic[ValueT]):
         return self._core.about()
 
     async def _revoke_all(self) -> None:
-        """Give up all partitions, unless the consumer is being used."""
+        """Give up all partitions. If the consumer is being used, only commit its finished records."""
         rebalance, use, me = self._core.in_group, self._use, asyncio.current_task()
         if use.user is not None and (use.user is not me or rebalance.in_progress):
+            await self._perform(rebalance.commit_finished())
             return
         is_reentrant = use.user is me
         use.user = me
@@ -353,6 +370,8 @@ class Records(Iteration, AsyncIterator[Record]):
         try:
             await consumer._enter(me, is_reentrant)
             self.user, use.iteration = me, self._me
+            if self._core.config.auto_commit:
+                self._core.in_group.stop_watcher.note_awaiting_poller(sys._getframe(1).f_back)
             found = await consumer._perform(self._find())
         except Closed:
             self._is_over = True

@@ -238,6 +238,15 @@ class AssignedPartition:
             return self.buffer.start
         return first + self.cursor if offsets is None else offsets[self.cursor]
 
+    @property
+    def last_returned(self) -> int | None:
+        """The offset of the latest record that was returned from ``decoded``, or None if there is none."""
+        # This property makes no calls, so that another thread cannot replace the batch while it is read.
+        first, offsets = self.first_offset, self._offsets
+        if first is None or self.cursor == 0:
+            return None
+        return first + self.cursor - 1 if offsets is None else offsets[self.cursor - 1]
+
     def offset_at(self, index: int) -> int:
         """Return the offset of ``decoded[index]``, or the batch's end offset if ``index`` is
         ``len(decoded)``.

@@ -216,6 +216,23 @@ class Assignment:
             return self.undo[each], UNKNOWN_TERM
         return each.position, each.position_term
 
+    def mark_finished(self) -> None:
+        """Record that the user requests more records, and has therefore finished the earlier ones."""
+        # Otherwise an iterator could return a record that ``before_last_poll`` does not cover.
+        self.current.ready = 0
+        self.before_last_poll = {}
+
+    def before_unfinished(self) -> dict[AssignedPartition, int]:
+        """Return the positions before the last poll's records, or before an iterator's current record.
+
+        Any thread may call this method.
+        """
+        current = self.current
+        starts = dict(self.before_last_poll)
+        if current in starts and current.ready:
+            starts[current] = max(starts[current], current.last_returned or 0)
+        return starts
+
     def uncommitted(self) -> list[AssignedPartition]:
         """Return the partitions whose position may differ from the committed offset."""
         # not removed here: enqueue_updated_partitions() still needs them

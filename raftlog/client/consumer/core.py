@@ -482,7 +482,7 @@ class ConsumerCore:
         """
         if self.rebalance is None or not self.rebalance.auto_commits:
             return
-        self.rebalance.note_poll()
+        self.assignment.mark_finished()
         if self._clock() >= self._commit_at:
             self._commit_at = self._clock() + AUTO_COMMIT_S
             yield from self.rebalance.commit_processed()

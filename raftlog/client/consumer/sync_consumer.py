@@ -6,6 +6,7 @@ The I/O thread only fetches records. They are taken from the buffer and decoded 
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import datetime
 from functools import partial, wraps
@@ -189,6 +190,8 @@ class Consumer(Handle, Generic[ValueT]):
         if assignment_state.undo is not None:
             restore_after_interrupt(assignment_state, is_reentrant=is_reentrant)
         if core.config.auto_commit:
+            caller_of_poll = sys._getframe(1).f_back
+            core.in_group.stop_watcher.note_poller(caller_of_poll)
             self._perform(core.commit_processed())
         while True:
             seen = core.arrivals
@@ -428,10 +431,18 @@ class Consumer(Handle, Generic[ValueT]):
     def close(self) -> None:
         """Stop reading, and leave the group.
 
-        Any thread may call this method. A waiting poll raises Closed, and an iteration ends. Positions are
-        committed only with ``auto_commit``, and not if an exception ends the consumer's ``with`` block. The
-        last poll stays uncommitted if an exception other than ``SystemExit(0)`` has become active since, as
-        in a ``finally`` block after Ctrl-C.
+        Any thread may call this method. A waiting poll raises Closed, and an iteration ends.
+
+        Positions are committed only with ``auto_commit``, and not if an exception ends the consumer's
+        ``with`` block. The last poll, or an iterator's current record, stays uncommitted in these cases, and
+        a warning is logged:
+
+        - An exception other than ``SystemExit(0)`` has become active since the poll, as in a ``finally``
+          block after Ctrl-C.
+        - A signal handler has called this method or ``sys.exit``.
+        - Another thread or task calls this method before the function that polled has returned.
+
+        To close without committing, call :meth:`seek_to_committed` first.
 
         ``on_revoked`` is called first, unless another thread is using the consumer.
 
@@ -455,11 +466,12 @@ class Consumer(Handle, Generic[ValueT]):
         return self._core.about()
 
     def _revoke_all(self) -> None:
-        """Give up all partitions, unless the consumer is being used."""
+        """Give up all partitions. If the consumer is being used, only commit its finished records."""
         rebalance, assignment_state, use, me = self._core.in_group, self._assignment, self._use, get_ident()
         if use.user is not None and (
             use.user != me or assignment_state.undo is not None or rebalance.in_progress
         ):
+            self._perform(rebalance.commit_finished())
             return
         is_reentrant = use.user == me
         try:
@@ -467,10 +479,14 @@ class Consumer(Handle, Generic[ValueT]):
             restore_after_interrupt(assignment_state, is_reentrant=is_reentrant)
             self._perform_one(Rebalance(rebalance, rebalance.revoke_all()))
         except ConcurrentUse:
-            return
+            pass
         finally:
             if not is_reentrant and use.user == me:
                 use.user = None
+        # If another thread is iterating, ``revoke_all`` has not run. This call stands outside the ``except``
+        # block, because an active exception would prevent the commit.
+        if not assignment_state.closed:
+            self._perform(rebalance.commit_finished())
 
     def __enter__(self) -> Self:
         self._check_open()
@@ -529,6 +545,9 @@ class Records(Iteration, Iterator[Record]):
             consumer._enter(me)
             restore_after_interrupt(self._assignment, is_reentrant=is_reentrant)
             self.user, use.iteration = me, self._me
+            if self._core.config.auto_commit:
+                caller_of_next = sys._getframe(1).f_back
+                self._core.in_group.stop_watcher.note_poller(caller_of_next)
             found = consumer._perform(self._find())
         except Closed:
             self._is_over = True

@@ -1,0 +1,290 @@
+"""Decides whether a program had finished its last records when it closed a consumer with ``auto_commit``.
+
+A program shows that it has finished its records by requesting more. No request follows the last poll, so the
+circumstances of ``close()`` have to decide. Committing unfinished records would skip them. Never committing
+the last poll is no solution either, because a job that polls only once would never advance. The last poll is
+therefore committed, unless one of these has interrupted the work:
+
+- an exception other than ``SystemExit(0)``, or the cancellation of the task that polled;
+- a signal handler, which has called ``close()`` or ``sys.exit(0)``;
+- another thread or task, which has called ``close()`` before the function that polled has returned.
+
+Python offers no direct way to detect the last two, so this module inspects stack frames. It never keeps a
+frame. A frame would keep the function's variables alive, and a consumer that the program has dropped would
+then stay in its group.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import signal
+import sys
+import threading
+from collections.abc import Callable, Coroutine, Iterator
+from dataclasses import dataclass
+from functools import update_wrapper
+from traceback import walk_tb
+from types import CodeType, FrameType
+from typing import Any, Final, TypeVar, cast
+
+AsyncMethod = TypeVar("AsyncMethod", bound=Callable[..., Coroutine[Any, Any, Any]])
+
+_POOL_PACKAGES: Final = frozenset({"anyio", "asyncio", "concurrent", "multiprocessing", "threading", "trio"})
+"""These packages run a poll on behalf of other code, and do not process its records themselves."""
+_GENERATOR_FLAGS: Final = inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR
+_EXPRESSIONS: Final = frozenset({"<lambda>", "<listcomp>", "<setcomp>", "<dictcomp>"})
+
+
+@dataclass(frozen=True, slots=True)
+class Interruption:
+    """The reason why a program may not have finished its last records."""
+
+    cause: str
+    """A phrase that completes "the consumer was closed ..."."""
+    is_failure: bool = False
+    """True for an exception. It may concern any record that an iterator has returned from its current batch,
+    whereas the other causes concern only the current record.
+    """
+
+
+@dataclass(slots=True)
+class _Poller:
+    """The function that last requested records, and the thread and task in which it did so."""
+
+    thread: int
+    task: asyncio.Task[Any] | None
+    was_cancelled: bool
+    """Whether the task had already been cancelled when it polled."""
+    code: CodeType | None
+    """The function's code, or None if a thread pool called the consumer directly."""
+    frame_id: int
+
+    def runs_in(self, frame: FrameType) -> bool:
+        return frame.f_code is self.code and id(frame) == self.frame_id
+
+    def is_cancelled_elsewhere(self) -> bool:
+        """Return whether the task was cancelled after its poll, and is not the current task.
+
+        The current task either has an active CancelledError, or has caught it and ends normally.
+        """
+        if self.task is None or self.task is _current_task():
+            return False
+        return self.task.cancelling() > 0 and not self.was_cancelled
+
+    def has_returned(self) -> bool:
+        frames = list(_stack(sys._current_frames().get(self.thread)))
+        if self.task is not None:
+            frames += _suspended_frames(self.task)
+        return not any(self.runs_in(frame) for frame in frames)
+
+
+@dataclass(frozen=True, slots=True)
+class _Closer:
+    """The circumstances in which ``close()`` was called."""
+
+    thread: int
+    task: asyncio.Task[Any] | None
+    error: BaseException | None
+    is_in_signal_handler: bool
+
+
+class StopWatcher:
+    """Records who polls a consumer and who closes it, to find out whether the close interrupts the work."""
+
+    def __init__(self) -> None:
+        self._poller: _Poller | None = None
+        self._closer: _Closer | None = None
+        self._error_at_poll: BaseException | None = None
+        """The exception that the program was handling when it last requested records."""
+
+    def note_poller(self, caller: FrameType | None) -> None:
+        """Record that the function in the given frame requests records."""
+        function = _receiver_of_records(caller)
+        code = None if function is None else function.f_code
+        task = _current_task()
+        was_cancelled = task is not None and task.cancelling() > 0
+
+        self._poller = _Poller(threading.get_ident(), task, was_cancelled, code, id(function))
+        self._error_at_poll = _active_exception()
+        self._closer = None
+
+    def note_awaiting_poller(self, caller: FrameType | None) -> None:
+        """Record the poller like :meth:`note_poller`, from inside a coroutine that is already running.
+
+        If that coroutine is a task of its own, as in ``create_task(anext(records))``, the frame belongs to
+        the event loop. The function that was recorded earlier then remains the poller.
+        """
+        if caller is not None and caller.f_code.co_flags & (inspect.CO_COROUTINE | _GENERATOR_FLAGS):
+            self.note_poller(caller)
+
+    def note_closer(self, caller: FrameType | None) -> None:
+        """Record that the function in the given frame calls ``close()``.
+
+        The first call counts. When a Log closes its consumers, that is the call of the Log's ``close()``.
+        """
+        self._closer = self._closer or self._describe_closer(caller)
+
+    def _describe_closer(self, caller: FrameType | None) -> _Closer:
+        is_in_signal_handler = self._is_under_signal_handler(caller)
+        return _Closer(threading.get_ident(), _current_task(), _active_exception(), is_in_signal_handler)
+
+    def closing_error(self) -> BaseException | None:
+        """Return the exception that has become active between the last poll and this close, if any."""
+        error = _active_exception()
+        if error is None and self._closer is not None:
+            error = self._closer.error
+        # A program that polls and closes inside an ``except`` block was not interrupted by that exception.
+        return None if error is self._error_at_poll else error
+
+    def find_interruption(self, *, has_block_failed: bool) -> Interruption | None:
+        """Return what may have kept the program from finishing the last poll. Call this from ``close``.
+
+        Args:
+            has_block_failed: Whether an exception has ended the consumer's ``with`` block.
+        """
+        poller = self._poller
+        if poller is None:
+            return None
+        closer = self._closer or self._describe_closer(sys._getframe(1))
+
+        error = self.closing_error()
+        is_caused_by_signal = closer.is_in_signal_handler
+        if isinstance(error, SystemExit) and error.code in (0, None) and not has_block_failed:
+            is_caused_by_signal |= self._is_under_signal_handler(_raising_frame(error))
+            # The exit may hide a failure, as in ``except KeyboardInterrupt: sys.exit()``.
+            error = error.__context__
+        if error is not None and error is not self._error_at_poll:
+            return Interruption(f"during {type(error).__name__}", is_failure=True)
+
+        if poller.is_cancelled_elsewhere():
+            return Interruption("during CancelledError", is_failure=True)
+
+        if is_caused_by_signal:
+            return Interruption("by a signal handler")
+        if (closer.thread, closer.task) != (poller.thread, poller.task) and not poller.has_returned():
+            return Interruption("by another thread or task")
+        return None
+
+    def _is_under_signal_handler(self, innermost: FrameType | None) -> bool:
+        """Return whether a frame belongs to a signal handler, or to a function that one has called."""
+        for frame in _stack(innermost):
+            if self._poller is not None and self._poller.runs_in(frame):
+                return False  # A handler further out has started the poll, and has not interrupted it.
+            if _is_signal_handler(frame) or _runs_signal_callback(frame):
+                return True
+        return False
+
+
+def when_called(hook: Callable[[Any, FrameType | None], None]) -> Callable[[AsyncMethod], AsyncMethod]:
+    """Return a decorator that makes an ``async`` method call ``hook(self, caller)`` as soon as it is called.
+
+    The method's own body cannot find its caller, because ``shield``, ``gather`` and ``wait_for`` run it
+    later, in a new task.
+    """
+
+    def decorate(method: AsyncMethod) -> AsyncMethod:
+        def call(self: object, /, *args: Any, **kwargs: Any) -> Any:
+            hook(self, sys._getframe().f_back)
+            return method(self, *args, **kwargs)
+
+        # Frameworks and mocks use ``inspect.iscoroutinefunction`` to decide whether to await a callback.
+        if sys.version_info >= (3, 12):
+            inspect.markcoroutinefunction(call)
+        else:
+            # Python 3.11 lacks that mark. This flag changes what ``inspect`` reports, not how a call runs.
+            call.__code__ = call.__code__.replace(co_flags=call.__code__.co_flags | inspect.CO_COROUTINE)
+        return cast(AsyncMethod, update_wrapper(call, method))
+
+    return decorate
+
+
+# -- stack frames --------------------------------------------------------------------------------------------
+
+
+def _receiver_of_records(frame: FrameType | None) -> FrameType | None:
+    """Return the frame of the function that polls, given the frame that has called the consumer.
+
+    Generators, lambdas and comprehensions pass their records on, and leave the stack before the records are
+    processed. The function that uses them counts instead.
+    """
+    receiver = None
+    while frame is not None:
+        code = frame.f_code
+        if frame.f_globals.get("__name__", "").partition(".")[0] not in _POOL_PACKAGES:
+            receiver = frame
+            if not code.co_flags & _GENERATOR_FLAGS and code.co_name not in _EXPRESSIONS:
+                break
+        elif not code.co_flags & inspect.CO_COROUTINE:  # A coroutine, such as ``wait_for``, has a caller.
+            break
+        frame = frame.f_back
+    return receiver
+
+
+def _is_signal_handler(frame: FrameType) -> bool:
+    """Return whether Python has called this frame's function to handle a signal.
+
+    Python passes a handler the signal's number and the interrupted frame, which is also the handler's caller.
+    This evidence is better than the list of installed handlers. A handler may uninstall itself, and a
+    program may call its handler as an ordinary function when it has finished.
+    """
+    code = frame.f_code
+    has_varargs = code.co_flags & inspect.CO_VARARGS
+    if frame.f_back is None or (code.co_argcount < 2 and not has_varargs):
+        return False
+
+    variables = frame.f_locals
+    names = code.co_varnames[: code.co_argcount]
+    varargs_index = code.co_argcount + code.co_kwonlyargcount
+    varargs = variables.get(code.co_varnames[varargs_index]) if has_varargs else ()
+    if isinstance(varargs, tuple) and all(name in variables for name in names):
+        arguments = [*(variables[name] for name in names), *varargs]
+        return any(argument is frame.f_back for argument in arguments[1:])
+
+    # The function has discarded its arguments, as with ``del signum, frame``.
+    handlers = (signal.getsignal(number) for number in signal.valid_signals())
+    return any(getattr(handler, "__code__", None) is code for handler in handlers)
+
+
+def _runs_signal_callback(frame: FrameType) -> bool:
+    """Return whether asyncio's loop runs a callback of ``loop.add_signal_handler`` in this frame."""
+    if frame.f_code is not asyncio.Handle._run.__code__:
+        return False
+    # The loop has no public way to list these callbacks, and uvloop runs them without a frame.
+    handle = frame.f_locals.get("self")
+    callbacks = getattr(getattr(handle, "_loop", None), "_signal_handlers", {})
+    return handle in callbacks.values()
+
+
+def _stack(frame: FrameType | None) -> Iterator[FrameType]:
+    """Yield a frame and its callers, from the innermost to the outermost."""
+    while frame is not None:
+        yield frame
+        frame = frame.f_back
+
+
+def _suspended_frames(task: asyncio.Task[Any]) -> Iterator[FrameType]:
+    """Yield the frames of the coroutines in which a task is waiting."""
+    coroutine: Any = task.get_coro()
+    while (frame := getattr(coroutine, "cr_frame", None)) is not None:
+        yield frame
+        coroutine = coroutine.cr_await
+
+
+def _raising_frame(error: BaseException) -> FrameType | None:
+    frames = [frame for frame, _ in walk_tb(error.__traceback__)]
+    return frames[-1] if frames else None
+
+
+def _active_exception() -> BaseException | None:
+    """Return the exception that is being handled, or else the one that has ended the program."""
+    error = sys.exception()
+    # When ``atexit`` functions run, Python has already printed the exception, and it is no longer active.
+    if error is None and hasattr(sys, "last_value") and not threading.main_thread().is_alive():
+        return sys.last_value
+    return error
+
+
+def _current_task() -> asyncio.Task[Any] | None:
+    # Checking for a loop is several times faster than catching the error of ``current_task``.
+    return None if asyncio._get_running_loop() is None else asyncio.current_task()
