@@ -52,13 +52,13 @@ class Interruption:
 class _Poller:
     """The function that last requested records, and the thread and task in which it did so."""
 
-    thread: int
-    task: asyncio.Task[Any] | None
-    was_cancelled: bool
-    """Whether the task had already been cancelled when it polled."""
     code: CodeType | None
     """The function's code, or None if a thread pool called the consumer directly."""
     frame_id: int
+    thread: int = 0
+    task: asyncio.Task[Any] | None = None
+    was_cancelled: bool = False
+    """Whether the task had already been cancelled when it polled."""
 
     def runs_in(self, frame: FrameType) -> bool:
         return frame.f_code is self.code and id(frame) == self.frame_id
@@ -100,12 +100,15 @@ class StopWatcher:
 
     def note_poller(self, caller: FrameType | None) -> None:
         """Record that the function in the given frame requests records."""
-        function = _receiver_of_records(caller)
-        code = None if function is None else function.f_code
-        task = _current_task()
-        was_cancelled = task is not None and task.cancelling() > 0
+        poller = self._poller
+        # A loop polls from the same frame every time, so most polls need not search the stack.
+        if poller is None or caller is None or not poller.runs_in(caller):
+            function = _receiver_of_records(caller)
+            poller = self._poller = _Poller(None if function is None else function.f_code, id(function))
 
-        self._poller = _Poller(threading.get_ident(), task, was_cancelled, code, id(function))
+        poller.thread = threading.get_ident()
+        poller.task = task = _current_task()
+        poller.was_cancelled = task is not None and task.cancelling() > 0
         self._error_at_poll = _active_exception()
         self._closer = None
 
