@@ -38,7 +38,9 @@ class ExclusiveUse:
     __slots__ = ("_lock", "iteration", "user")
 
     def __init__(self) -> None:
-        self._lock = threading.Lock()
+        # In Python 3.14, entering a ``with`` block is a call, after which a signal handler may run. If that
+        # handler closes or commits, it needs the lock that its own thread already holds.
+        self._lock = threading.RLock()
         self.user: Any = None
         """The thread id or task that is currently inside a call, or None if there is none."""
         self.iteration: weakref.ref[Any] | None = None
@@ -50,7 +52,7 @@ class ExclusiveUse:
         Raises:
             ConcurrentUse: Another thread or task is inside a call.
         """
-        with self._lock:  # no function calls inside, so no signal handler runs while it is held
+        with self._lock:  # no function calls inside, so no signal handler runs between these lines
             if self.user is None:
                 self.user = me
                 return

@@ -27,6 +27,7 @@ import uvloop
 from waiting import PATIENCE_S, until
 
 from raftlog import aio
+from raftlog.client.consumer.exclusive_use import ExclusiveUse
 from raftlog.errors import Closed
 from raftlog.testing import LocalCluster
 from tests.client.idle_world import IdleWorld
@@ -549,6 +550,14 @@ def test_a_signal_at_any_step_skips_nothing(cluster, handler, iterates):
     run(-1)
     for at in range(1, step_counts[0] + 1, max(step_counts[0] // 25, 1)):
         run(at)
+
+
+@pytest.mark.parametrize("step", range(1, 4))
+def test_a_signal_handler_can_claim_a_consumer_that_is_being_claimed(step):
+    use = ExclusiveUse()
+    with Steps(step, lambda: use.enter("main thread")):
+        use.enter("main thread")
+    assert use.user == "main thread"
 
 
 SERVICE = """
