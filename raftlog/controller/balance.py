@@ -12,22 +12,33 @@ goals, in order of priority. Each goal only chooses among the plans that satisfy
 The plan moves as little as possible: a balanced assignment does not change, and between two unequal brokers
 only the difference moves. Balance is measured by sums of squares, as in the goals of Cruise Control for
 Kafka.
+
+Goals 3 and 5 decide how many replicas and leaderships move. Among the partitions that could move, the planner
+takes those that spread each topic most evenly (``topic_spread.py``), so that a busy topic profits from a new
+broker. An uneven topic alone never causes a move.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_left, insort
-from collections import Counter, deque
-from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from collections import Counter, defaultdict, deque
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
 from enum import Enum
 from itertools import islice
 from typing import Final, TypeAlias
 
+from raftlog.controller.topic_spread import TopicSpread
+
 _CANDIDATES_MAX: Final = 16
-"""The maximum number of partitions that the planner considers when it chooses one to move.
+"""The maximum number of partitions that the planner considers when it chooses one to move, and of brokers
+when it chooses one for a new replica.
 
 This is enough to find a partition of about the right size.
+"""
+_LEADER_TARGETS_MAX: Final = 4
+"""The maximum number of brokers that are compared as the recipient of a leadership. Each one may cost a pass
+over the topics of the present leader.
 """
 _BYTES_TOLERANCE_RATIO: Final = 0.2
 _BYTES_TOLERANCE_MIN: Final = 1 << 30
@@ -117,6 +128,14 @@ _Load: TypeAlias = tuple[int, int, int]
 """The key by which brokers are sorted by load: (number of replicas, bytes, broker id)."""
 
 
+@dataclass(slots=True)
+class _Blocked:
+    """The zones and nodes to which none of a broker's replicas can currently move."""
+
+    zones: set[str] = field(default_factory=set)
+    nodes: set[str] = field(default_factory=set)
+
+
 class Planner:
     """Computes one plan of replica and leader moves.
 
@@ -144,12 +163,20 @@ class Planner:
         """
         self._bytes: Counter[int] = Counter()
         self._partitions_led_by: dict[int, dict[int, None]] = {broker_id: {} for broker_id in self._brokers}
+
+        topic_numbers: dict[bytes, int] = {}
+        topics = [topic_numbers.setdefault(partition.topic_id, len(topic_numbers)) for partition in current]
+        self._replicas_by_topic = TopicSpread(topics)
+        self._leaders_by_topic = TopicSpread(topics)
+
         for number, replicas in enumerate(self._planned_replicas):
             for broker_id in replicas:
                 self._partitions_on[broker_id][number] = None
+                self._replicas_by_topic.add(broker_id, number)
                 self._bytes[broker_id] += current[number].size
             if replicas:
                 self._partitions_led_by[replicas[0]][number] = None
+                self._leaders_by_topic.add(replicas[0], number)
         self._sorted_broker_loads = sorted(self._load_of(broker.id) for broker in self._alive_brokers)
         """The loads of the live brokers, least loaded first."""
         nodes_of = {
@@ -158,6 +185,9 @@ class Planner:
         }
         self._nodes_per_zone = {zone: len(nodes) for zone, nodes in nodes_of.items()}
         self._cost_lower_bounds: dict[int, _Cost] = {}
+        replica_count = sum(partition.factor for partition in current)
+        self._mean_replica_count = replica_count / max(1, len(self._alive_brokers))
+        """The number of replicas that each live broker has once all are balanced."""
 
     def _zones(self) -> set[str]:
         return {broker.zone for broker in self._alive_brokers}
@@ -225,18 +255,22 @@ class Planner:
             self._replace(number, None, new, Reason.FACTOR)
         while len(self._planned_replicas[number]) > current.factor:
             self._replace(number, self._choose_replica_to_remove(number), None, Reason.FACTOR)
-        planned = self._planned_replicas[number]
-        if planned and self._brokers[planned[0]].state in (BrokerState.LOST, BrokerState.DRAINING):
+        if current.brokers and self._brokers[current.brokers[0]].state not in STAYING_STATES:
             self._prefer_staying_broker(number, reason)
 
     def _prefer_staying_broker(self, number: int, reason: Reason) -> None:
-        staying = [
-            each for each in self._planned_replicas[number] if self._brokers[each].state is BrokerState.ALIVE
-        ]
+        """Give the partition's leadership to the live replica that leads the fewest others of its topic."""
+        planned = self._planned_replicas[number]
+
+        def other_leaderships(broker_id: int) -> tuple[int, int]:
+            # A replacement for the leader's replica has inherited this leadership, which must not count.
+            inherited = broker_id == planned[0]
+            in_topic = self._leaders_by_topic.count(broker_id, number)
+            return in_topic - inherited, len(self._partitions_led_by[broker_id]) - inherited
+
+        staying = [broker_id for broker_id in planned if self._brokers[broker_id].state is BrokerState.ALIVE]
         if staying:
-            self._set_preferred_leader(
-                number, min(staying, key=lambda each: len(self._partitions_led_by[each])), reason
-            )
+            self._set_preferred_leader(number, min(staying, key=other_leaderships), reason)
 
     def _choose_broker(self, number: int, instead_of: int | None) -> int | None:
         """Choose the broker that should receive a new replica of the partition, or return None if none is
@@ -247,13 +281,31 @@ class Planner:
         nodes = Counter(self._brokers[each].node_id for each in others)
         zones = Counter(self._brokers[each].zone for each in others)
         for rank in sorted({zones[zone] for zone in self._nodes_per_zone}):
-            for _, _, broker_id in self._sorted_broker_loads:
-                broker = self._brokers[broker_id]
-                if zones[broker.zone] == rank and not nodes[broker.node_id] and broker_id not in planned:
-                    return broker_id
+            suitable = (
+                broker.id
+                for broker in (self._brokers[broker_id] for _, _, broker_id in self._sorted_broker_loads)
+                if zones[broker.zone] == rank and not nodes[broker.node_id] and broker.id not in planned
+            )
+            if candidates := list(islice(suitable, _CANDIDATES_MAX)):
+                return self._best_for_topic(number, candidates)
         free = (self._brokers[rank[2]] for rank in self._sorted_broker_loads if rank[2] not in planned)
         found = min(free, key=lambda broker: (nodes[broker.node_id], zones[broker.zone]), default=None)
         return None if found is None else found.id
+
+    def _best_for_topic(self, number: int, candidates: list[int]) -> int:
+        """Return the broker that has the fewest replicas of the partition's topic, among the candidates that
+        need further replicas anyway. ``candidates`` are sorted by load, and the first one is the fallback.
+        """
+        with_room = [
+            broker_id
+            for broker_id in candidates
+            if len(self._partitions_on[broker_id]) + 1 <= self._mean_replica_count
+        ]
+        return min(
+            with_room,
+            key=lambda broker_id: self._replicas_by_topic.count(broker_id, number),
+            default=candidates[0],
+        )
 
     def _choose_replica_to_remove(self, number: int) -> int:
         """Return the broker whose replica of the partition is the best one to remove."""
@@ -346,8 +398,10 @@ class Planner:
             del self._sorted_broker_loads[bisect_left(self._sorted_broker_loads, self._load_of(broker_id))]
         if number in self._partitions_on[broker_id]:
             del self._partitions_on[broker_id][number]
+            self._replicas_by_topic.remove(broker_id, number)
         else:
             self._partitions_on[broker_id][number] = None
+            self._replicas_by_topic.add(broker_id, number)
         self._bytes[broker_id] += size
         if is_ranked:
             insort(self._sorted_broker_loads, self._load_of(broker_id))
@@ -361,10 +415,14 @@ class Planner:
         self._reasons.setdefault(number, reason)
 
     def _update_leader(self, number: int, first: int | None) -> None:
-        planned = self._planned_replicas[number]
-        if first is not None and first != planned[0]:
+        leader = self._planned_replicas[number][0]
+        if leader == first:
+            return
+        if first is not None:
             del self._partitions_led_by[first][number]
-        self._partitions_led_by[planned[0]][number] = None
+            self._leaders_by_topic.remove(first, number)
+        self._partitions_led_by[leader][number] = None
+        self._leaders_by_topic.add(leader, number)
 
     # -- replicas --------------------------------------------------------------------------------------------
 
@@ -374,76 +432,107 @@ class Planner:
         Replicas move from the fullest broker to the emptiest for as long as their counts differ by two or
         more.
         """
-        blocked: set[tuple[int, str]] = set()
+        blocked: defaultdict[int, _Blocked] = defaultdict(_Blocked)
         has_changed = False
         while self._move_one_replica(blocked):
             has_changed = True
         return has_changed
 
-    def _move_one_replica(self, blocked: set[tuple[int, str]]) -> bool:
+    def _move_one_replica(self, blocked: defaultdict[int, _Blocked]) -> bool:
         """Move one replica to a broker with fewer replicas, and return whether such a move was found.
 
-        ``blocked`` caches failed searches. A pair (broker id, zone) in it means that no partition of that
-        broker can currently move to that zone.
+        ``blocked`` caches the failed searches of each broker.
         """
-        for source_count, _, source_id in reversed(self._sorted_broker_loads):
+        for _, _, source_id in reversed(self._sorted_broker_loads):
             source = self._brokers[source_id]
-            for target_count, _, target_id in self._sorted_broker_loads:
-                target = self._brokers[target_id]
-                if source_count - target_count < 2:
-                    break
-                if (source.id, target.zone) in blocked:
+            held = self._partitions_on[source_id]
+            places = blocked[source_id]
+            for target in self._targets_for(source):
+                if target.zone in places.zones or target.node_id in places.nodes:
                     continue
-                number = self._choose_partition(source, target)
-                if number is not None:
-                    self._replace(number, source.id, target.id, Reason.BALANCE)
-                    others = {*self._planned_replicas[number], source.id}
-                    blocked.difference_update([each for each in blocked if each[0] in others])
+
+                chosen = self._choose_partition(source, target)
+                if chosen is not None:
+                    self._replace(chosen, source.id, target.id, Reason.BALANCE)
+                    self._unblock(blocked, chosen)
                     return True
-                if not any(
-                    self._can_move_to_zone(each, source, target) for each in self._partitions_on[source.id]
-                ):
-                    blocked.add((source.id, target.zone))
+
+                if not any(self._can_move_to_zone(number, source, target.zone) for number in held):
+                    places.zones.add(target.zone)
+                elif not any(self._can_move_to_node(number, source, target.node_id) for number in held):
+                    places.nodes.add(target.node_id)
         return False
+
+    def _unblock(self, blocked: defaultdict[int, _Blocked], number: int) -> None:
+        """Forget the failed searches that would now find this partition, which has just moved.
+
+        Forgetting more would repeat a search through all of a broker's partitions after every move.
+        """
+        for broker_id in self._planned_replicas[number]:
+            broker = self._brokers[broker_id]
+            places = blocked[broker_id]
+            places.zones = {zone for zone in places.zones if not self._can_move_to_zone(number, broker, zone)}
+            places.nodes = {node for node in places.nodes if not self._can_move_to_node(number, broker, node)}
+
+    def _targets_for(self, source: BrokerSummary) -> Iterator[BrokerSummary]:
+        """Yield the brokers that have at least two replicas fewer than ``source``, the best target first.
+
+        The best target is the emptiest broker of the source's own zone, provided that it is below the mean
+        and so needs replicas anyway. A partition with a replica in each zone cannot change zones, so moves
+        between zones would take all their replicas from the few topics that have a lower replication factor.
+        """
+        loads = self._sorted_broker_loads
+        source_count = len(self._partitions_on[source.id])
+        emptier = loads[: bisect_left(loads, (source_count - 1,))]
+
+        for count, _, broker_id in emptier:
+            if count < self._mean_replica_count and self._brokers[broker_id].zone == source.zone:
+                yield self._brokers[broker_id]
+                break
+        for _, _, broker_id in emptier:
+            yield self._brokers[broker_id]
 
     def _choose_partition(self, source: BrokerSummary, target: BrokerSummary) -> int | None:
         """Choose a partition to move from ``source`` to ``target``, or return None if none can move.
 
-        The choice prefers the partition that best balances the two brokers' bytes, and then their leader
-        counts.
+        The partition comes from a topic of which ``source`` has the largest surplus over ``target``. A
+        leader's replica takes the leadership with it, so the choice then prefers a partition that evens out
+        the topic's leaders, and finally the one that best balances the two brokers' bytes.
         """
-        wanted = (self._bytes[source.id] - self._bytes[target.id]) // 2
-        leads = len(self._partitions_led_by[source.id]) - len(self._partitions_led_by[target.id]) >= 2
-        here = self._partitions_on[target.id]
-        legal = (
-            number
-            for number in self._partitions_on[source.id]
-            if number not in here and self._can_move(number, source, target)
-        )
-        return min(
-            islice(legal, _CANDIDATES_MAX),
-            key=lambda number: (
-                abs(self._current_assignments[number].size - wanted),
-                (self._planned_replicas[number][0] == source.id) != leads,
-            ),
-            default=None,
-        )
+        on_target = self._partitions_on[target.id]
+        wanted_bytes = (self._bytes[source.id] - self._bytes[target.id]) // 2
+
+        def can_move(number: int) -> bool:
+            return number not in on_target and self._can_move(number, source, target)
+
+        def leaders_then_bytes(number: int) -> tuple[bool, int]:
+            moves_leader = self._planned_replicas[number][0] == source.id
+            should_move_leader = self._leaders_by_topic.surplus(source.id, target.id, number) >= 2
+            size = self._current_assignments[number].size
+            return moves_leader != should_move_leader, abs(size - wanted_bytes)
+
+        candidates = self._replicas_by_topic.candidates(source.id, target.id, can_move, _CANDIDATES_MAX)
+        return min(candidates, key=leaders_then_bytes, default=None)
 
     def _can_move(self, number: int, source: BrokerSummary, target: BrokerSummary) -> bool:
         """Return whether the partition stays at least as well spread if its replica moves from ``source`` to
         ``target``.
         """
-        if source.node_id != target.node_id:
-            nodes = [self._brokers[each].node_id for each in self._planned_replicas[number]]
-            if nodes.count(target.node_id) > nodes.count(source.node_id) - 1:
-                return False
-        return source.zone == target.zone or self._can_move_to_zone(number, source, target)
+        if not self._can_move_to_node(number, source, target.node_id):
+            return False
+        return self._can_move_to_zone(number, source, target.zone)
 
-    def _can_move_to_zone(self, number: int, source: BrokerSummary, target: BrokerSummary) -> bool:
-        if source.zone == target.zone:
+    def _can_move_to_node(self, number: int, source: BrokerSummary, node_id: str) -> bool:
+        if source.node_id == node_id:
+            return True
+        nodes = [self._brokers[broker_id].node_id for broker_id in self._planned_replicas[number]]
+        return nodes.count(node_id) <= nodes.count(source.node_id) - 1
+
+    def _can_move_to_zone(self, number: int, source: BrokerSummary, zone: str) -> bool:
+        if source.zone == zone:
             return True
         zones = [self._brokers[each].zone for each in self._planned_replicas[number]]
-        return zones.count(target.zone) <= zones.count(source.zone) - 1
+        return zones.count(zone) <= zones.count(source.zone) - 1
 
     # -- bytes -----------------------------------------------------------------------------------------------
 
@@ -527,24 +616,46 @@ class Planner:
             leadership either.
         """
         least = len(self._partitions_led_by[source]) - 2
-        reached: dict[int, int | None] = {source: None}
+        previous: dict[int, int | None] = {source: None}  # The broker from which each one was reached.
         queue = deque([source])
         while queue:
             holder = queue.popleft()
             if len(self._partitions_led_by[holder]) <= least:
-                while (number := reached[holder]) is not None:
-                    previous = self._planned_replicas[number][0]
-                    self._set_preferred_leader(number, holder, Reason.LEADERS)
-                    holder = previous
+                # Other brokers may be just as good an end of the path.
+                targets = [
+                    broker_id
+                    for broker_id in (holder, *queue)
+                    if previous[broker_id] == previous[holder]
+                    and len(self._partitions_led_by[broker_id]) <= least
+                ]
+                while (giver := previous[holder]) is not None:
+                    self._pass_leadership(giver, targets)
+                    holder = giver
+                    targets = [giver]
                 return set()
-            if len(reached) == len(self._alive_brokers) and not queue:
-                break
             for number in self._partitions_led_by[holder]:
+                if len(previous) == len(self._alive_brokers):
+                    break
                 for follower in self._planned_replicas[number]:
-                    if follower not in reached and self._brokers[follower].state is BrokerState.ALIVE:
-                        reached[follower] = number
+                    if follower not in previous and self._brokers[follower].state is BrokerState.ALIVE:
+                        previous[follower] = holder
                         queue.append(follower)
-        return set(reached)
+        return set(previous)
+
+    def _pass_leadership(self, source: int, targets: list[int]) -> None:
+        """Pass one of ``source``'s leaderships to one of ``targets``, so that a topic is evened out most.
+
+        Each target must have a replica of a partition that ``source`` leads.
+        """
+        least_loaded = sorted(targets, key=lambda broker_id: len(self._partitions_led_by[broker_id]))
+        handovers = []
+        for target in least_loaded[:_LEADER_TARGETS_MAX]:
+            has_replica = self._partitions_on[target].__contains__
+            (number,) = self._leaders_by_topic.candidates(source, target, has_replica, limit=1)
+            handovers.append((target, number))
+
+        target, number = max(handovers, key=lambda pair: self._leaders_by_topic.surplus(source, *pair))
+        self._set_preferred_leader(number, target, Reason.LEADERS)
 
 
 def plan(

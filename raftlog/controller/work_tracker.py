@@ -26,7 +26,8 @@ _Key: TypeAlias = tuple[bytes, int]
 _PLAN_INTERVAL_MS_PER_PARTITION: Final = 2
 """The minimum interval between two routine recomputations of the replica moves, per partition in the cluster.
 
-Planning takes less than 0.1 ms per partition, so it uses only a small share of a core.
+Planning takes about 0.03 ms per partition in a balanced cluster, and up to 0.5 ms while half of all replicas
+have to move. It therefore uses at most a quarter of a core, and usually far less.
 """
 
 
