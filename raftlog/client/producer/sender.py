@@ -267,8 +267,7 @@ class Sender:
                     self._advance(queue)
             if queue.is_empty():
                 del self._active[queue]
-                if queue.view.deleted:
-                    self._by_view.pop(queue.view, None)
+                self._forget_if_deleted(queue)
         self._outbox.flush()
         if late:
             self._cluster.refresh_soon(late)
@@ -545,13 +544,15 @@ class Sender:
 
     def forget_deleted_partitions(self) -> None:
         """Drop the idle queues of deleted topics."""
-        for view, queue in list(self._by_view.items()):
-            # Keep a queue that is still active, or whose partition the open transaction has written to. In
-            # the second case, the transaction needs the queue to detect that its records were deleted with
-            # the topic.
-            is_needed = queue in self._active or (self._transactional and queue.window.has_acknowledged)
-            if view.deleted and not is_needed:
-                del self._by_view[view]
+        for queue in list(self._by_view.values()):
+            self._forget_if_deleted(queue)
+
+    def _forget_if_deleted(self, queue: PartitionQueue) -> None:
+        # Keep a queue that is still active, or whose partition the open transaction has written to. In the
+        # second case, the commit needs the queue to detect that its records were deleted with the topic.
+        is_needed = queue in self._active or (self._transactional and queue.window.has_acknowledged)
+        if queue.view.deleted and not is_needed:
+            self._by_view.pop(queue.view, None)
 
     def _move_to_recreated_topic(self, queue: PartitionQueue) -> None:
         """Move the unacknowledged batches of a deleted topic to the recreated topic of the same name.
