@@ -18,7 +18,6 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-import signal
 import sys
 import threading
 from collections.abc import Callable, Coroutine, Iterator
@@ -27,6 +26,8 @@ from functools import update_wrapper
 from traceback import walk_tb
 from types import CodeType, FrameType
 from typing import Any, Final, TypeVar, cast
+
+from raftlog.util.signal_handlers import is_signal_handler
 
 AsyncMethod = TypeVar("AsyncMethod", bound=Callable[..., Coroutine[Any, Any, Any]])
 
@@ -174,7 +175,7 @@ class StopWatcher:
         for frame in _stack(innermost):
             if self._poller is not None and self._poller.runs_in(frame):
                 return False  # A handler further out has started the poll, and has not interrupted it.
-            if _is_signal_handler(frame) or _runs_signal_callback(frame):
+            if is_signal_handler(frame) or _runs_signal_callback(frame):
                 return True
         return False
 
@@ -222,31 +223,6 @@ def _receiver_of_records(frame: FrameType | None) -> FrameType | None:
             break
         frame = frame.f_back
     return receiver
-
-
-def _is_signal_handler(frame: FrameType) -> bool:
-    """Return whether Python has called this frame's function to handle a signal.
-
-    Python passes a handler the signal's number and the interrupted frame, which is also the handler's caller.
-    This evidence is better than the list of installed handlers. A handler may uninstall itself, and a
-    program may call its handler as an ordinary function when it has finished.
-    """
-    code = frame.f_code
-    has_varargs = code.co_flags & inspect.CO_VARARGS
-    if frame.f_back is None or (code.co_argcount < 2 and not has_varargs):
-        return False
-
-    variables = frame.f_locals
-    names = code.co_varnames[: code.co_argcount]
-    varargs_index = code.co_argcount + code.co_kwonlyargcount
-    varargs = variables.get(code.co_varnames[varargs_index]) if has_varargs else ()
-    if isinstance(varargs, tuple) and all(name in variables for name in names):
-        arguments = [*(variables[name] for name in names), *varargs]
-        return any(argument is frame.f_back for argument in arguments[1:])
-
-    # The function has discarded its arguments, as with ``del signum, frame``.
-    handlers = (signal.getsignal(number) for number in signal.valid_signals())
-    return any(getattr(handler, "__code__", None) is code for handler in handlers)
 
 
 def _runs_signal_callback(frame: FrameType) -> bool:
