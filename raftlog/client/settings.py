@@ -60,14 +60,16 @@ class ProducerSettings(TypedDict, total=False):
       determines the value, it is 262144.
     - buffer_bytes = 67108864: The maximum total size of unacknowledged records, across all partitions.
       ``send`` blocks when the limit is reached.
-    - compression = 'lz4': How batches are compressed: lz4, zstd or none. A large batch stays uncompressed if
-      samples of it do not shrink, as with images.
+    - compression = 'lz4': How batches are compressed: lz4, zstd or none. A batch that does not shrink is
+      stored uncompressed. A large record that is alone in its batch is compressed only if samples of it
+      shrink, which saves time with images.
     - delivery_timeout_ms = 120000: A record is either acknowledged or fails within this time after ``send``.
       A producer's first batch for a partition is retried for at most an hour, including any time in which its
       machine is suspended.
     - request_timeout_ms = 10000: How long to wait for the response to a single produce attempt.
     - max_block_ms = 60000: How long ``send`` may wait for room in the buffer or for a topic's metadata. After
-      that it raises BufferFull, or the error that kept it from getting the metadata.
+      that it raises BufferFull, or the error that kept it from getting the metadata. A commit waits equally
+      long for the calls of its transaction that are still running.
     - max_in_flight = 5: The maximum number of batches in flight per partition. Order is preserved at any
       value. The limit is 5 because a partition remembers only the last five batches of each producer.
     - key_serializer = None: Converts keys to bytes. Pass a function or a serde from ``raftlog.serde``. By
@@ -116,9 +118,9 @@ class ConsumerSettings(TypedDict, Generic[ValueT], total=False):
       partitions that are added later from their beginning.
     - auto_commit = ...: Commit offsets automatically after processing, which gives at-least-once semantics.
       Records count as processed when the program polls for the next ones or closes the consumer, unless an
-      exception has interrupted it. Offsets are committed every few seconds, and before a partition is
-      revoked. Without this setting, only ``commit()`` commits them. If nothing else determines the value, it
-      is False.
+      exception, a signal handler or another thread or task has interrupted it. Offsets are committed every
+      few seconds, and before a partition is revoked. Without this setting, only ``commit()`` commits them. If
+      nothing else determines the value, it is False.
     - enable_auto_commit = ...: Deprecated, because it does not mean what Kafka's ``enable.auto.commit``
       means. Makes ``poll`` commit the offsets of its records before it returns them, so a crash can skip
       records. Use ``auto_commit`` for Kafka's behaviour, or ``semantics="at-most-once"`` for this one. If

@@ -18,7 +18,6 @@ from raftlog.broker.partitions.partition_replica import PartitionReplica
 from raftlog.client.admin.topics import Admin
 from raftlog.client.consumer.core import ConsumerCore
 from raftlog.client.producer.core import ProducerCore
-from raftlog.client.producer.delivery import Delivery
 from raftlog.config import ConsumerConfig, ProducerConfig
 from raftlog.errors import CorruptFrame, DamagedData, OffsetOutOfRange, RaftlogError, RecordTooLarge
 from raftlog.record.batch import BatchHeader
@@ -497,8 +496,7 @@ class Workload:
         await producer.load_topic(RUSH, 60.0)
         pending = []
         for partition in range(number, RUSH_PARTITIONS, VISITORS):
-            delivery = producer.send(RUSH, b"", None, (), partition, None)
-            assert isinstance(delivery, Delivery), delivery
+            delivery = producer.send(producer.accumulator.gate, RUSH, b"", None, (), partition, None)
             pending.append(delivery)
         consumer = ConsumerCore(client, ConsumerConfig(), (RUSH,), loop, loop.call_soon)
         await consumer.start()
@@ -539,11 +537,12 @@ class Workload:
                 value = self._value(name, partition, number)
                 send = self.history.sends[value] = Send(name, _place(partition), value)
                 try:
-                    delivery = producer.send(TOPIC, value, None, (), partition, None)
+                    delivery = producer.send(
+                        producer.accumulator.gate, TOPIC, value, None, (), partition, None
+                    )
                 except RecordTooLarge:
                     send.outcome, send.ended = Outcome.FAILED, loop.time()
                     continue
-                assert isinstance(delivery, Delivery), delivery
                 pending.append(loop.create_task(self._note(send, delivery)))
             if rng.random() < 0.5:
                 await asyncio.sleep(rng.uniform(0, 0.3))
@@ -592,8 +591,7 @@ class Workload:
         for partition in range(self.profile.partitions):
             value = b"prober/%d" % partition
             send = self.history.sends[value] = Send("prober", _place(partition), value)
-            delivery = producer.send(TOPIC, value, None, (), partition, None)
-            assert isinstance(delivery, Delivery), delivery
+            delivery = producer.send(producer.accumulator.gate, TOPIC, value, None, (), partition, None)
             await self._note(send, delivery)
         producer.sender.stop()
         await client.close()

@@ -147,7 +147,9 @@ class Host:
         await producer.load_topic(TOPIC, 60.0)
         for number in range(self.count, self.count + count):
             value = b"%d:" % number
-            sent = producer.send(TOPIC, value + b"x" * (size - len(value)), None, (), 0, None)
+            sent = producer.send(
+                producer.accumulator.gate, TOPIC, value + b"x" * (size - len(value)), None, (), 0, None
+            )
             assert offsets_between(0, (await sent).offset) == number
         producer.sender.stop()
         await client.close()

@@ -109,14 +109,14 @@ def test_disk_full_for_longer_than_the_delivery_timeout(world: World) -> None:
         await producer.load_topic(TOPIC, 10.0)
 
         async def send(value: bytes) -> int:
-            delivery = producer.send(TOPIC, value, None, (), None, None)
+            delivery = producer.send(producer.accumulator.gate, TOPIC, value, None, (), None, None)
             assert isinstance(delivery, Delivery)
             return (await delivery).offset
 
         written.append(await send(b"before"))
         fill(world, 0, 1, 2)
         while world.broker(leader).store.fault is None:
-            producer.send(TOPIC, BIG, None, (), None, None)
+            producer.send(producer.accumulator.gate, TOPIC, BIG, None, (), None, None)
             await asyncio.sleep(0.02)
         start = loop.time()
         try:

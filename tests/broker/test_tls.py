@@ -52,7 +52,10 @@ def test_requiring_tls_fails_no_send_and_changes_no_leader(seed: int) -> None:
             await producer.load_topic(TOPIC, 60.0)
             sent = 0
             while not is_over:
-                deliveries = [producer.send(TOPIC, b"x", None, (), each, None) for each in range(6)]
+                deliveries = [
+                    producer.send(producer.accumulator.gate, TOPIC, b"x", None, (), each, None)
+                    for each in range(6)
+                ]
                 await asyncio.gather(*deliveries)
                 sent += len(deliveries)
                 await asyncio.sleep(0.05)

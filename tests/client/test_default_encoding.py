@@ -9,9 +9,10 @@ import pydantic
 import pytest
 
 import raftlog
-from raftlog import aio
+from raftlog import aio, serde
 from raftlog.errors import InvalidRecord
 from raftlog.testing import LocalCluster
+from tests.client.fake_cluster import TOPIC, SimWorld
 
 pytestmark = pytest.mark.slow
 
@@ -136,3 +137,34 @@ def test_the_asyncio_classes(cluster, topic):
                 return table[1], table["2"]
 
     assert asyncio.run(use()) == (b"task", b'{"n":2}')
+
+
+class SizedReadings:
+    """Has a length, but yields the same dict for each item, as some data sets do."""
+
+    def __len__(self) -> int:
+        return 5
+
+    def __iter__(self):
+        state = {}
+        for step in range(5):
+            state["step"] = step
+            yield state
+
+
+@pytest.mark.parametrize("has_serializer", [False, True])
+@pytest.mark.parametrize("make", [SizedReadings, lambda: iter(SizedReadings())], ids=["sized", "generator"])
+def test_send_batch_encodes_each_item_before_it_reads_the_next(world: SimWorld, make, has_serializer) -> None:
+    world.cluster.create(TOPIC)
+    settings = {"value_serializer": serde.json, "key_serializer": serde.json} if has_serializer else {}
+
+    async def work() -> list:
+        async with world.log() as log:
+            async with log.producer(**settings) as producer:
+                await producer.send_batch(TOPIC, make(), make() if has_serializer else None)
+            return [record async for record in log.consumer(TOPIC).records(until="end")]
+
+    records = world.run(work())
+    expected = [b'{"step":%d}' % step for step in range(5)]
+    assert [record.value for record in records] == expected
+    assert [record.key for record in records] == (expected if has_serializer else [None] * 5)

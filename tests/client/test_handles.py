@@ -242,7 +242,9 @@ def test_callback_can_reuse_its_records_buffer_space_and_never_blocks(world: Rea
             took.append(time.monotonic() - began)
         done.set()
 
-    producer.send(TOPIC, value).add_done_callback(callback)
+    producer.send(TOPIC, b"loads the topic").result(PATIENCE_S)
+    # This thread could add the callback after the acknowledgement, and would then run it itself.
+    producer._io.call_soon(lambda: producer.send(TOPIC, value).add_done_callback(callback))
     assert done.wait(PATIENCE_S)
     assert outcomes == [None, BufferFull, BufferFull, RuntimeError]
     assert max(took) < 30, "a callback must not block the I/O thread for max_block_ms (a minute)"

@@ -279,7 +279,7 @@ def test_records_without_a_timestamp_or_with_an_undecodable_header_are_copied(so
     with source.cluster.log.producer() as producer:
         for at in times:
             producer.send(source.topic, b"0", partition=0, timestamp_ms=at).result()
-        producer._core.buffer_batch(producer._core.encoded_elsewhere(source.topic, 0, batch, 1))
+        producer._send_encoded(source.topic, 0, batch, 1)
     source.copy()
     assert [each.timestamp_ms for each in source.records()] == [*times, 9000]
     assert "offset 60 has a header whose name is not UTF-8" in caplog.text

@@ -90,11 +90,17 @@ async def wait_until(register: Register, timeout: float | None) -> bool:
 class Deadline:
     """The point in time at which a timeout expires."""
 
-    __slots__ = ("_clock", "_expires_at")
+    __slots__ = ("_clock", "_expires_at", "_timeout")
 
     def __init__(self, timeout: float | None, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock
+        self._timeout = timeout
         self._expires_at = None if timeout is None else clock() + timeout
+
+    def restart(self) -> None:
+        """Let the whole timeout run again from now."""
+        if self._timeout is not None:
+            self._expires_at = self._clock() + self._timeout
 
     def left(self) -> float | None:
         """Return the remaining seconds (at least 0), or None if there is no limit."""

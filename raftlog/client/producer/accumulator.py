@@ -23,11 +23,13 @@ from typing import Any, Final
 import msgspec
 
 from raftlog.client.cluster.inbox import Inbox
-from raftlog.client.cluster.waiting import Call, Waiters
-from raftlog.client.producer.batches import Gate, PartitionQueue, ProducerBatch
+from raftlog.client.cluster.waiting import Call
+from raftlog.client.producer.batches import PartitionQueue, ProducerBatch
 from raftlog.client.producer.delivery import NO_OFFSET, Completion, Delivery, when_all_done
+from raftlog.client.producer.gate import BuildError, Gate
 from raftlog.client.producer.headers import Pairs
 from raftlog.client.producer.routes import Route
+from raftlog.client.producer.waiting_line import WaitingLine
 from raftlog.errors import Closed, InvalidTransaction, RaftlogError
 from raftlog.record.batch import UnsealedBatch
 from raftlog.record.codec import BatchBuilder
@@ -81,8 +83,14 @@ class Accumulator:
         self._loop = loop
         self._batch_bytes = batch_bytes
         self.buffer_bytes = buffer_bytes
-        self.inbox = Inbox(loop, wake, self._take_all)
-        self._gate = Gate()
+        self._limit_bytes = buffer_bytes
+        """How far a new record may fill the buffer. While sends are waiting, this is 0, so that every new one
+        has to ask the line. A separate check would slow down ``append``.
+        """
+        self.inbox = Inbox(loop, wake, self.take_all)
+        self.line = WaitingLine(loop, self)
+        self.gate = Gate(self._call_soon)
+        """The gate of the calls that begin now. No other gate is open."""
         self._inbox_bytes = 0
         """The size of the records in the inbox. Any thread may add to this count. An interrupted thread may
         have counted a record that never arrived, so the loop resets the count to 0 whenever the inbox is
@@ -100,7 +108,6 @@ class Accumulator:
         """The open batches that are still waiting for more records. They are sent early if a caller needs
         buffer space.
         """
-        self._room_waiters = Waiters()
 
     @property
     def used(self) -> int:
@@ -109,8 +116,14 @@ class Accumulator:
 
     # -- any thread ------------------------------------------------------------------------------------------
 
+    def has_room(self, size: int) -> bool:
+        """Return whether the buffer can take this many bytes. An empty buffer takes any size."""
+        used = self.used
+        return used + size <= self.buffer_bytes or not used
+
     def append(
         self,
+        gate: Gate,
         where: PartitionQueue | Route,
         partitions: int | None,
         timestamp_ms: int,
@@ -118,27 +131,30 @@ class Accumulator:
         value: bytes | None,
         headers: Pairs,
         size: int,
+        bypasses_line: bool,
     ) -> Delivery | None:
         """Add one validated record to the inbox.
 
         Args:
+            gate: The gate that was current when the program called ``send``.
             where: The partition's queue, or the topic's route if the loop is to choose the partition.
             partitions: If the key determines the partition, the topic's current number of partitions, and
                 otherwise None. The topic may grow before the loop hashes the key.
             size: The number of bytes that the record takes in the buffer.
+            bypasses_line: Whether to add the record even if other sends are waiting.
 
         Returns:
-            The record's Delivery, or None if the buffer is full and the record was not added.
+            The record's Delivery, or None if the record has to wait and was not added.
 
         Raises:
-            RaftlogError: The producer does not accept records, because it is closed or has no open
-                transaction.
+            RaftlogError: The gate is closed, because the producer is closed or the transaction has ended.
         """
-        gate = self._gate
-        if gate.refusal is not None:
-            raise gate.refusal()
-        if self._inbox_bytes + self._batched_bytes + size > self.buffer_bytes and self.used:
-            return None  # Only an empty buffer accepts a record of any size.
+        if not gate.is_open:
+            raise gate.error()
+        if self._inbox_bytes + self._batched_bytes + size > self._limit_bytes and not (
+            bypasses_line and self.has_room(size)
+        ):
+            return None
         inbox = self.inbox
         delivery = Delivery(inbox, 0, timestamp_ms, None)
         arrival = _Arrival(delivery, gate, where, partitions, timestamp_ms, key, value, headers, size)
@@ -151,17 +167,17 @@ class Accumulator:
         except BaseException:  # interrupted, perhaps after the record was added and before the loop was woken
             inbox.wake_loop()
             raise
-        if self._gate is not gate:
-            self._raise_if_rejected(delivery)
+        if not gate.is_open:  # Another thread has closed the gate since the check above.
+            self._raise_if_rejected(delivery)  # type: ignore[unreachable]
         return delivery
 
-    def add_batch(self, queue: PartitionQueue, unsealed: UnsealedBatch) -> ProducerBatch | None:
+    def add_batch(self, gate: Gate, queue: PartitionQueue, unsealed: UnsealedBatch) -> ProducerBatch | None:
         """Add an encoded batch after the buffered records. Return None if the buffer is full."""
-        gate, size = self._gate, unsealed.size
-        if gate.refusal is not None:
-            raise gate.refusal()
-        if self.used + size > self.buffer_bytes and self.used:
+        gate.check_open()
+        size = unsealed.size
+        if not self.has_room(size):
             return None
+
         batch = ProducerBatch(queue, self._loop)
         batch.unsealed, batch.count, batch.bytes = unsealed, unsealed.count, size
         batch.gate, batch.closed = gate, True
@@ -170,19 +186,10 @@ class Accumulator:
             self.inbox.arrivals.append(batch)
         finally:
             self.inbox.wake_loop()
-        if self._gate is not gate:
+
+        if not gate.is_open:  # Another thread has closed the gate since the check above.
             self._raise_if_rejected(batch)
         return batch
-
-    def when_room(self, callback: Call) -> Call:
-        """Call ``callback`` once, on the loop, when the buffer may have room again.
-
-        Open batches are sent without waiting for more records, to free their space. Return a function that
-        unregisters the callback.
-        """
-        waiting: list[Call] = []
-        self.inbox.put(lambda: waiting.append(self._wait_for_room(callback)))
-        return partial(self._unregister, waiting)
 
     def when_flushed(self, batches: list[Completion], callback: Call) -> Call:
         """Send everything that is buffered now, and call ``callback`` on the loop once all of it is
@@ -213,8 +220,11 @@ class Accumulator:
             for each in waiting:
                 each()
 
-        with contextlib.suppress(Closed):  # the loop has ended, so no callback will run
-            self.inbox.put(unregister)
+        self._call_soon(unregister)
+
+    def _call_soon(self, function: Callable[[], None]) -> None:
+        with contextlib.suppress(Closed):  # The loop has ended, so nothing waits there any more.
+            self.inbox.put(function)
 
     def hurry(self, batch: ProducerBatch) -> None:
         """Skip an open batch's linger time, because a caller is waiting for it.
@@ -243,7 +253,7 @@ class Accumulator:
         inbox.turn += 1
         self._in_turn = True
         backlog = len(inbox.arrivals)
-        self._take(min(backlog, ARRIVALS_MAX), self._gate)
+        self._take(min(backlog, ARRIVALS_MAX), self._open_gate())
         arrived, self._arrived = self._arrived, []
         changed, self._changed = self._changed, []
         for queue in changed:
@@ -257,12 +267,12 @@ class Accumulator:
 
     def close_open_batches(self) -> list[ProducerBatch]:
         """Close all open batches so that they are sent now, and return all unresolved batches."""
-        self._take_all()
+        self.take_all()
         return self._close_all()
 
     def unresolved(self) -> list[ProducerBatch]:
         """Return all batches that are not yet acknowledged or failed, oldest first."""
-        self._take_all()
+        self.take_all()
         return list(self._unresolved)
 
     def count_unresolved(self) -> int:
@@ -277,7 +287,7 @@ class Accumulator:
             count += batch.count if batch.builder is None else batch.builder.count
         return count
 
-    def refuse_records(self, refusal: Callable[[], RaftlogError]) -> list[ProducerBatch]:
+    def refuse_records(self, refusal: BuildError) -> list[ProducerBatch]:
         """Stop accepting records, and send everything that is buffered now.
 
         Args:
@@ -286,17 +296,47 @@ class Accumulator:
         Returns:
             All batches that are not yet acknowledged or failed.
         """
-        before, self._gate = self._gate, Gate(refusal)
-        # A thread that still sees the old gate after adding its record must have added it before the line
+        was_open = self._open_gate()
+        self.gate.close(refusal)
+        # A thread that still finds the gate open after adding its record must have added it before the line
         # above, so the record is accepted here.
-        self._take(len(self.inbox.arrivals), before)
+        self._take(len(self.inbox.arrivals), was_open)
+
         batches = self._close_all()
-        self._room_waiters.wake()
+        self.line.wake()
         return batches
 
-    def accept_records(self) -> None:
-        """Accept records again."""
-        self._gate = Gate()
+    def accept_records(self) -> Gate:
+        """Accept records again, through a new gate, and return that gate."""
+        ensure(not self.gate.is_open, "the previous gate must be closed first")
+        self.gate = Gate(self._call_soon)
+        return self.gate
+
+    def wait_for_transaction(self, refusal: BuildError) -> None:
+        """Replace the gate by one for the time until the next transaction begins."""
+        between = Gate(self._call_soon)
+        between.is_between_transactions = True
+        between.close(refusal)
+
+        self.gate.close(_transaction_ended)
+        self.gate = between
+
+    def set_has_line(self, has_line: bool) -> None:
+        """Note whether sends are waiting, which new records must not simply pass."""
+        self._limit_bytes = 0 if has_line else self.buffer_bytes
+
+    def send_lingering_batches(self) -> None:
+        """Send the open batches without waiting for more records, because a send needs their space."""
+        used_before = self.used
+        self.take_all()
+        if self.used < used_before:  # The inbox had rejected records, or the count of an interrupted thread.
+            self.line.wake()
+
+        lingering = self._lingering
+        self._lingering = {}
+        for batch in lingering:
+            batch.hurried = True
+            self._mark_changed(batch.queue)
 
     def close(self) -> None:
         """Stop accepting records permanently."""
@@ -344,22 +384,27 @@ class Accumulator:
         self._batched_bytes -= batch.bytes
         del self._unresolved[batch]
         ensure(self._batched_bytes >= 0, "more was released than was buffered")
-        if self._room_waiters:
-            self._room_waiters.wake()
+        if self.line.places:
+            self.line.note_released(batch.bytes, batch.generation)
 
     # -- the inbox -------------------------------------------------------------------------------------------
 
-    def _take_all(self) -> None:
-        self._take(len(self.inbox.arrivals), self._gate)
+    def take_all(self) -> None:
+        """Move everything that is in the inbox into batches."""
+        self._take(len(self.inbox.arrivals), self._open_gate())
 
-    def _take(self, count: int, gate: Gate) -> None:
+    def _open_gate(self) -> Gate | None:
+        return self.gate if self.gate.is_open else None
+
+    def _take(self, count: int, gate: Gate | None) -> None:
         """Move ``count`` items from the inbox into batches, rejecting those that were added under a different
         gate.
 
         The loop runs once for each record, so it calls no Python function while a record fits into an open
         batch.
         """
-        arrivals, current_gate = self.inbox.arrivals, self._gate
+        arrivals = self.inbox.arrivals
+        current_gate = self._open_gate()
         # ``batch``, its ``builder`` and its ``append`` belong to ``previous``, which is the destination of
         # the previous record.
         previous = append = None
@@ -375,8 +420,8 @@ class Accumulator:
                 self._count_taken(taken)
                 taken, previous = 0, None
                 self._take_other(arrival, gate)
-                if self._gate is not current_gate:
-                    gate = current_gate = self._gate
+                if self._open_gate() is not current_gate:  # The function has ended or begun a transaction.
+                    gate = current_gate = self._open_gate()
                 continue
             where = arrival.where
             if arrival.partitions is not None:
@@ -408,10 +453,10 @@ class Accumulator:
         if not arrivals:
             self._inbox_bytes = 0
 
-    def _take_other(self, arrival: _Arrival | ProducerBatch | Callable[[], None], gate: Gate) -> None:
+    def _take_other(self, arrival: _Arrival | ProducerBatch | Callable[[], None], gate: Gate | None) -> None:
         """Take a batch, a function to call, or a record that has arrived too late."""
         if isinstance(arrival, _Arrival):
-            self._refuse_record(arrival.delivery, arrival.size)
+            self._refuse_record(arrival)
         elif isinstance(arrival, ProducerBatch):
             self._take_batch(arrival, gate)
         else:
@@ -475,46 +520,34 @@ class Accumulator:
         batch.waited = waited
         return batch, 0
 
-    def _refuse_record(self, delivery: Delivery, size: int) -> None:
-        self._inbox_bytes -= size
+    def _refuse_record(self, arrival: _Arrival) -> None:
+        self._inbox_bytes -= arrival.size
         placeholder = Completion("", NO_OFFSET, self._loop)
         placeholder.count = 1
-        self._refuse(placeholder)
-        delivery._batch = placeholder
+        self._refuse(placeholder, arrival.gate)
+        arrival.delivery._batch = placeholder
 
-    def _take_batch(self, batch: ProducerBatch, gate: Gate) -> None:
+    def _take_batch(self, batch: ProducerBatch, gate: Gate | None) -> None:
         self._inbox_bytes -= batch.bytes
         if batch.gate is not gate:
-            self._refuse(batch)
+            assert batch.gate is not None, "a batch in the inbox must have the gate of its call"
+            self._refuse(batch, batch.gate)
             return
         queue = batch.queue
         if queue.open is not None:
             self._close_open(queue)
         self._batched_bytes += batch.bytes
+        batch.generation = self.line.generation
         queue.ready.append(batch)
         self._arrived.append(batch)
         self._unresolved[batch] = None
         self._mark_changed(queue)
 
-    def _refuse(self, placeholder: Completion) -> None:
-        """Fail a record or batch that was added just as the producer stopped accepting records."""
+    def _refuse(self, placeholder: Completion, gate: Gate) -> None:
+        """Fail a record or batch that was added just as its gate closed."""
         placeholder.refused = True
-        refusal = self._gate.refusal
-        placeholder.complete(
-            NO_OFFSET,
-            InvalidTransaction("the transaction has already ended") if refusal is None else refusal(),
-        )
+        placeholder.complete(NO_OFFSET, gate.error())
         placeholder.run_callbacks()
-
-    def _wait_for_room(self, callback: Call) -> Call:
-        unregister = self._room_waiters.add(callback)
-        lingering, self._lingering = self._lingering, {}
-        for batch in lingering:
-            batch.hurried = True
-            self._mark_changed(batch.queue)
-        if not self._batched_bytes:
-            self._room_waiters.wake()
-        return unregister
 
     # -- batches ---------------------------------------------------------------------------------------------
 
@@ -526,6 +559,7 @@ class Accumulator:
     def _open(self, queue: PartitionQueue, builder: BatchBuilder) -> ProducerBatch:
         batch = queue.open = ProducerBatch(queue, self._loop)
         batch.builder = builder
+        batch.generation = self.line.generation
         batch.hurry = partial(self.hurry, batch)
         self._arrived.append(batch)
         self._unresolved[batch] = self._lingering[batch] = None
@@ -562,3 +596,10 @@ class Accumulator:
 def closed() -> RaftlogError:
     """Build the error for using a producer after it was closed."""
     return Closed("the producer is closed")
+
+
+def _transaction_ended() -> RaftlogError:
+    return InvalidTransaction(
+        "the transaction in which this call began has ended, so the call has no effect",
+        hint="wait for all calls of a transaction inside its block",
+    )

@@ -4,15 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable
 from math import inf
 from typing import Final
 
 from raftlog.client.cluster.metadata_cache import PartitionView, TopicView
 from raftlog.client.cluster.producer_id_pool import Identity
 from raftlog.client.producer.delivery import Completion
+from raftlog.client.producer.gate import Gate
 from raftlog.client.producer.inflight_window import InflightWindow
-from raftlog.errors import RaftlogError
 from raftlog.net.connection import RpcConnection
 from raftlog.net.rpc import ProducePartition
 from raftlog.record.batch import SEQUENCE_MODULUS, Compression, UnsealedBatch
@@ -21,20 +20,6 @@ from raftlog.record.frame import Buffer
 from raftlog.record.partitioner import DefaultPartitioner
 
 NO_SEQUENCE: Final = -1
-
-
-class Gate:
-    """Represents one period during which the producer accepts or rejects records.
-
-    Each change creates a new gate, so a record that carries an old gate is recognised as having arrived too
-    late.
-    """
-
-    __slots__ = ("refusal",)
-
-    def __init__(self, refusal: Callable[[], RaftlogError] | None = None) -> None:
-        self.refusal = refusal
-        """Builds the error that ``send`` raises. It is None while records are accepted."""
 
 
 class ProducerBatch(Completion):
@@ -48,6 +33,7 @@ class ProducerBatch(Completion):
         "deadline",
         "encoded",
         "gate",
+        "generation",
         "hurried",
         "identity",
         "in_doubt",
@@ -74,9 +60,11 @@ class ProducerBatch(Completion):
         self.bytes = 0
         """The number of bytes that the batch takes in the producer's buffer."""
         self.gate: Gate | None = None
-        """The gate that was current when ``send_batch`` added this batch. It is None for batches built from
-        single records.
+        """The gate of the ``send_batch`` that added this batch. It is None for batches built from single
+        records.
         """
+        self.generation = 0
+        """The waiting line's generation when the batch was buffered. See ``waiting_line``."""
         self.closed = False
         """True once no more records can be added to the batch."""
         self.hurried = False

@@ -8,20 +8,17 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Awaitable, Callable, Iterator, Sized
+from dataclasses import dataclass
 from functools import partial
-from typing import Any, Protocol, TypeAlias
+from typing import Any, Protocol
 
-from raftlog.client.cluster.waiting import wait_until
 from raftlog.client.producer.accumulator import Accumulator
 from raftlog.client.producer.batches import ProducerBatch
 from raftlog.client.producer.delivery import NO_OFFSET, BatchDelivery, Completion, Delivery
-from raftlog.client.producer.routes import EncodedBatch, Pending
+from raftlog.client.producer.gate import Gate, RunningCall
+from raftlog.client.producer.transaction_manager import TransactionManager
+from raftlog.client.producer.waiting_sends import Chunk, PendingRecord, WaitingSends
 from raftlog.errors import RaftlogError
-
-Work: TypeAlias = Callable[[Completion], Awaitable[None]]
-"""A coroutine function that buffers the records of a deferred send. If it is cancelled, it is called again
-and resumes.
-"""
 
 
 class Core(Protocol):
@@ -30,17 +27,30 @@ class Core(Protocol):
     @property
     def accumulator(self) -> Accumulator: ...
     @property
+    def waiting_sends(self) -> WaitingSends: ...
+    @property
+    def transactions(self) -> TransactionManager | None: ...
+    @property
     def max_block_s(self) -> float: ...
 
     async def load_topic(self, name: str, timeout: float, partition: int | None = None) -> None: ...
-    def resume(self, pending: Pending) -> Delivery | Pending: ...
     def split(
-        self, topic: str, values: Any, keys: Any, partition: int | None, timestamp_ms: int | None
-    ) -> Iterator[EncodedBatch]: ...
-    def buffer_batch(self, encoded: EncodedBatch) -> ProducerBatch | None: ...
+        self, gate: Gate, topic: str, values: Any, keys: Any, partition: int | None, timestamp_ms: int | None
+    ) -> Iterator[Chunk]: ...
     def complete_deferred(
         self, placeholder: Completion, error: BaseException | None, offset: int = NO_OFFSET
     ) -> None: ...
+
+
+@dataclass(frozen=True, slots=True)
+class _Deferred:
+    """One deferred ``send`` or ``send_batch``."""
+
+    call: RunningCall
+    """The call lasts until the records are buffered, so that a commit waits for them."""
+    placeholder: Completion
+    buffer: Callable[[Gate, Completion], Awaitable[None]]
+    """Buffers the records. If the coroutine is cancelled, the function is called again and resumes."""
 
 
 class DeferredSends:
@@ -54,61 +64,75 @@ class DeferredSends:
     def __init__(self, core: Core, keep_running: Callable[[Callable[[], Any]], None]) -> None:
         self._core = core
         self._keep_running = keep_running
-        self._waiting: dict[str, list[tuple[Work, Completion]]] = {}
+        self._waiting: dict[str, list[_Deferred]] = {}
         """The deferred sends of each topic, in call order."""
 
-    def send(self, pending: Pending) -> Delivery:
+    def send(self, pending: PendingRecord) -> Delivery:
         """Buffer a record as soon as its topic is known."""
-        placeholder = self._put(pending.topic, 1, partial(self._send, pending))
-        return Delivery(placeholder, 0, pending.arguments[-1])
+        placeholder = self._put(pending.gate, pending.record.topic, 1, partial(self._send, pending))
+        return Delivery(placeholder, 0, pending.record.timestamp_ms)
 
-    def send_batch(self, topic: str, values: Any, keys: Any, *how: Any) -> BatchDelivery:
+    def send_batch(self, gate: Gate, topic: str, values: Any, keys: Any, *how: Any) -> BatchDelivery:
         """Buffer the records of a ``send_batch`` as soon as their topic is known.
 
         Errors that ``send_batch`` would raise are reported through the returned delivery instead.
         """
         batches = _Batches(self._core, topic, (_defensive_copy(values), _defensive_copy(keys), *how))
-        placeholder = self._put(topic, len(values) if isinstance(values, Sized) else 1, batches.send)
+        count = len(values) if isinstance(values, Sized) else 1
+        placeholder = self._put(gate, topic, count, batches.send)
         batches.delivery = BatchDelivery([placeholder])
         return batches.delivery
 
-    def _put(self, topic: str, count: int, work: Work) -> Completion:
+    def _put(
+        self, gate: Gate, topic: str, count: int, buffer: Callable[[Gate, Completion], Awaitable[None]]
+    ) -> Completion:
+        call = RunningCall(gate)
+
         accumulator = self._core.accumulator
         placeholder = Completion(topic, NO_OFFSET, accumulator.inbox.loop)
         placeholder.count = count
         accumulator.expected[placeholder] = None
+
         waiting = self._waiting.setdefault(topic, [])
-        waiting.append((work, placeholder))
+        waiting.append(_Deferred(call, placeholder, buffer))
         if len(waiting) == 1:
             self._keep_running(partial(self._send_all, topic))
         return placeholder
 
     async def _send_all(self, topic: str) -> None:
-        core, waiting = self._core, self._waiting[topic]
-        unknown: RaftlogError | None = None
+        core = self._core
+        waiting = self._waiting[topic]
+        lookup_error: RaftlogError | None = None
         try:
             await core.load_topic(topic, core.max_block_s)
         except RaftlogError as error:
-            unknown = error
+            lookup_error = error
+
         while waiting:
-            work, placeholder = waiting[0]
+            deferred = waiting[0]
             try:
-                if unknown is not None:
-                    raise unknown
-                await work(placeholder)
-            except RaftlogError as error:
-                self._core.complete_deferred(placeholder, error)
+                if lookup_error is not None:
+                    raise lookup_error
+                deferred.call.join_transaction(core.accumulator.gate)
+                await deferred.buffer(deferred.call.gate, deferred.placeholder)
+            except Exception as error:  # noqa: BLE001  The program's generator may raise anything.
+                self._fail(deferred, error)
+            deferred.call.end(None)
             waiting.pop(0)
+
         del self._waiting[topic]
         core.accumulator.close_open_batches()  # skip linger: these records have already waited
 
-    async def _send(self, pending: Pending, placeholder: Completion) -> None:
-        core = self._core
-        while not isinstance(sent := core.resume(pending), Delivery):
-            if sent.needs_topic:
-                await core.load_topic(pending.topic, core.max_block_s, pending.partition)
-            else:
-                await wait_until(core.accumulator.when_room, None)
+    def _fail(self, deferred: _Deferred, error: Exception) -> None:
+        # The callback has got a Delivery, so the record counts as sent. Like any other record that is not
+        # delivered, it must keep its transaction from committing.
+        if self._core.transactions is not None:
+            self._core.transactions.fail_for_call(deferred.call.gate, error)
+        self._core.complete_deferred(deferred.placeholder, error)
+
+    async def _send(self, pending: PendingRecord, gate: Gate, placeholder: Completion) -> None:
+        pending.gate = gate
+        sent = await self._core.waiting_sends.send(pending, timeout=None)
         sent.add_done_callback(partial(self._sent, placeholder))
 
     def _sent(self, placeholder: Completion, sent: Delivery) -> None:
@@ -128,30 +152,32 @@ class _Batches:
         self._core = core
         self._topic = topic
         self._arguments = arguments
-        self._encoded: Iterator[EncodedBatch] | None = None
-        self._next: EncodedBatch | None = None
-        self._buffered: list[ProducerBatch] = []
+        self._unread: Iterator[Chunk] | None = None
+        self._chunks: list[Chunk] = []
+        """The chunks that have been read. Only the last one may have batches that are not buffered yet."""
         self.delivery: BatchDelivery
 
-    async def send(self, placeholder: Completion) -> None:
-        """Encode and buffer the batches, resuming where a cancelled call stopped. See :data:`Work`."""
+    async def send(self, gate: Gate, placeholder: Completion) -> None:
+        """Encode and buffer the batches, resuming where a cancelled call stopped."""
         core = self._core
         try:
-            if self._encoded is None:
+            if self._unread is None:
                 await core.load_topic(self._topic, core.max_block_s, partition=self._arguments[2])
-                self._encoded = core.split(self._topic, *self._arguments)
-            while (each := self._next or next(self._encoded, None)) is not None:
-                self._next = each
-                while (batch := core.buffer_batch(each)) is None:
-                    await wait_until(core.accumulator.when_room, None)
-                self._next = None
-                self._buffered.append(batch)
-        except RaftlogError:
-            self.delivery.stand_for([*self._buffered, placeholder], placeholder)
+                self._unread = core.split(gate, self._topic, *self._arguments)
+            if self._chunks:
+                await core.waiting_sends.send_chunk(self._chunks[-1], timeout=None)
+            for chunk in self._unread:
+                self._chunks.append(chunk)
+                await core.waiting_sends.send_chunk(chunk, timeout=None)
+        except Exception:
+            self.delivery.stand_for([*self._buffered(), placeholder], placeholder)
             raise
-        self.delivery.when_sent(
-            self._buffered, placeholder, partial(core.complete_deferred, placeholder, None)
-        )
+
+        complete = partial(core.complete_deferred, placeholder, None)
+        self.delivery.when_sent(self._buffered(), placeholder, complete)
+
+    def _buffered(self) -> list[ProducerBatch]:
+        return [batch for chunk in self._chunks for batch in chunk.buffered]
 
 
 def _defensive_copy(given: Any) -> Any:

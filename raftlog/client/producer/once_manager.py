@@ -163,10 +163,10 @@ class OnceManager(TransactionManager):
             self.once_id,
         )
 
-    async def commit(self, timeout: float | None) -> None:
+    async def commit(self, timeout: float | None, thread: int | None = None) -> None:
         """Deliver all records, and commit them. Without any, the id stays unused."""
         try:
-            await super().commit(timeout)
+            await super().commit(timeout, thread)
         except RaftlogError as error:
             await self.raise_cause(error)
             _replace_hint(error)

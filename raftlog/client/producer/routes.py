@@ -1,8 +1,8 @@
-"""What a producer knows about a topic, and the records that are on their way into its buffer."""
+"""What a producer knows about a topic, and the batches that are on their way into its buffer."""
 
 from __future__ import annotations
 
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from raftlog.client.cluster.cluster_client import is_beyond, partition_of
 from raftlog.client.cluster.metadata_cache import TopicView
@@ -113,25 +113,6 @@ class EncodedBatch(NamedTuple):
 
     queue: PartitionQueue
     batch: UnsealedBatch
-
-
-class Pending:
-    """A record that could not be buffered yet, because its topic or partition is not loaded
-    (``needs_topic``), or because the buffer is full.
-    """
-
-    __slots__ = ("arguments", "needs_topic", "topic")
-
-    def __init__(self, topic: str, needs_topic: bool, arguments: tuple[Any, ...]) -> None:
-        self.topic = topic
-        self.needs_topic = needs_topic
-        self.arguments = arguments
-
-    @property
-    def partition(self) -> int | None:
-        """The partition that the user has asked for, if any."""
-        partition: int | None = self.arguments[3]
-        return partition
 
 
 def too_large(size: int, bytes_max: int, topic: str) -> RecordTooLarge:

@@ -166,7 +166,10 @@ def test_an_open_producer_loses_nothing_when_batches_have_to_be_smaller(host: Ho
             for limit in steps:
                 await Admin(client).alter_topic(TOPIC, {"max_message_bytes": limit}, 30.0)
             for _ in range(2):
-                sent = [producer.send(TOPIC, bytes(1000), None, (), 0, None) for _ in range(10)]
+                sent = [
+                    producer.send(producer.accumulator.gate, TOPIC, bytes(1000), None, (), 0, None)
+                    for _ in range(10)
+                ]
                 for each in sent:
                     await each
                 await asyncio.sleep(15)
@@ -195,7 +198,7 @@ def test_an_open_producer_is_told_when_a_topic_needs_keys(host: Host) -> None:
 
         async def send(key: bytes | None) -> None:
             try:
-                await producer.send(TOPIC, b"v", key, (), 0, None)
+                await producer.send(producer.accumulator.gate, TOPIC, b"v", key, (), 0, None)
             except InvalidRecord:
                 outcomes.append(InvalidRecord)
             else:
@@ -209,7 +212,7 @@ def test_an_open_producer_is_told_when_a_topic_needs_keys(host: Host) -> None:
             await send(key)
         await asyncio.sleep(15)
         with pytest.raises(InvalidRecord):
-            producer.send(TOPIC, b"v", None, (), 0, None)
+            producer.send(producer.accumulator.gate, TOPIC, b"v", None, (), 0, None)
         await Admin(client).alter_topic(TOPIC, {"cleanup_policy": None}, 30.0)
         await asyncio.sleep(15)
         await send(None)

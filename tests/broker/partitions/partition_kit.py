@@ -39,7 +39,7 @@ class Compacted(Moving):
         producer = ProducerCore(client, config, self.loop, self.loop.call_soon)
         await producer.load_topic(TOPIC, 60.0)
         for key, value in records:
-            sent = await producer.send(TOPIC, value, key, (), 0, None)
+            sent = await producer.send(producer.accumulator.gate, TOPIC, value, key, (), 0, None)
             assert sent.offset == self.count
             self.newest[key] = sent.offset, value
             self.count += 1

@@ -118,7 +118,9 @@ def test_retention_by_age_uses_log_time_and_not_record_timestamps() -> None:
         producer = ProducerCore(client, ProducerConfig(linger_ms=0), host.loop, host.loop.call_soon)
         await producer.load_topic(TOPIC, 60.0)
         for number in range(60):
-            await producer.send(TOPIC, number.to_bytes(4, "big") * 2000, None, (), 0, 1000 + number)
+            await producer.send(
+                producer.accumulator.gate, TOPIC, number.to_bytes(4, "big") * 2000, None, (), 0, 1000 + number
+            )
         producer.sender.stop()
         await client.close()
 

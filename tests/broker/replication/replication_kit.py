@@ -96,7 +96,9 @@ class Writer:
         await producer.load_topic(TOPIC, 60.0)
         while not self._stop:
             began = loop.time()
-            meta = await producer.send(TOPIC, b"%d:" % self.sent + b"x" * 500, None, (), 0, None)
+            meta = await producer.send(
+                producer.accumulator.gate, TOPIC, b"%d:" % self.sent + b"x" * 500, None, (), 0, None
+            )
             assert meta.offset == self.sent
             self.sent += 1
             self.worst_s = max(self.worst_s, loop.time() - began)

@@ -42,7 +42,9 @@ class Wide(Host):
         producer = ProducerCore(client, config, self.loop, self.loop.call_soon)
         await producer.load_topic("wide", 60.0)
         for number in range(self.partitions):
-            await producer.send("wide", b"x" * RECORD_BYTES, None, (), number, None)
+            await producer.send(
+                producer.accumulator.gate, "wide", b"x" * RECORD_BYTES, None, (), number, None
+            )
         producer.sender.stop()
         await client.close()
 

@@ -58,7 +58,7 @@ class Chaos:
         await producer.load_topic(TOPIC, 60.0)
         for number in range(VALUES):
             value = b"%d:" % number + b"x" * 3000
-            metadata = await producer.send(TOPIC, value, None, (), 0, None)
+            metadata = await producer.send(producer.accumulator.gate, TOPIC, value, None, (), 0, None)
             assert metadata.offset not in self.acknowledged
             self.acknowledged[metadata.offset] = value
             await asyncio.sleep(self.random.uniform(0, 0.01))

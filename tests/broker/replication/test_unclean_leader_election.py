@@ -80,7 +80,7 @@ def test_the_loss_can_be_accepted_on_a_leaderless_partition(way: str) -> None:
         )
         await producer.load_topic(TOPIC, 10.0)
         with pytest.raises(DeliveryTimeout, match="lost power together") as told:
-            await producer.send(TOPIC, b"x", None, (), None, None)
+            await producer.send(producer.accumulator.gate, TOPIC, b"x", None, (), None, None)
         assert command in str(told.value)
         producer.sender.stop()
         if way == "setting":
