@@ -22,6 +22,7 @@ from simulator.kafka.profile import KafkaProfile, draw_kafka
 from simulator.life.profile import LifeProfile, draw_life
 from simulator.workloads.bounded_reads import ReadsProfile, draw_reads
 from simulator.workloads.compacted_topic import CompactedProfile, draw_compacted
+from simulator.workloads.late_calls import LateCallsProfile, draw_late_calls
 from simulator.workloads.once_tasks import OnceProfile, draw_once
 from simulator.workloads.pipeline_profile import CLIENT_FAULTS, PipelineProfile, draw_pipeline
 from simulator.workloads.processors import ProcessorsProfile, draw_processors
@@ -161,6 +162,8 @@ class Profile:
     """Groups and transactions, if the run has any."""
     once: OnceProfile | None = None
     """Tasks that use ``log.once``, if the run has any."""
+    late_calls: LateCallsProfile | None = None
+    """Transactions that end while calls are still running, if the run has any."""
     reads: ReadsProfile | None = None
     """Bounded reads behind open transactions, if the run has any."""
     shared_reads: SharedReadsProfile | None = None
@@ -274,7 +277,12 @@ def draw(seed: int) -> Profile:
             forgets = {"offsets_retention_ms": pipeline.offsets_retention_ms}
             profile = replace(profile, config=profile.config.model_copy(update=forgets))
         profile = replace(
-            profile, pipeline=pipeline, once=draw_once(seed), reads=draw_reads(seed), weights=weights
+            profile,
+            pipeline=pipeline,
+            once=draw_once(seed),
+            late_calls=draw_late_calls(seed),
+            reads=draw_reads(seed),
+            weights=weights,
         )
     deletions = random.Random(f"deletions {seed}")
     profile = replace(

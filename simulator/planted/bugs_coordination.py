@@ -9,6 +9,7 @@ from typing import Any, Final
 from simulator.checks.shared_reads import SharedReadsProfile
 from simulator.planted.mutation import Mutation
 from simulator.workloads.bounded_reads import ReadsProfile
+from simulator.workloads.late_calls import LateCallsProfile
 from simulator.workloads.once_tasks import OnceProfile
 from simulator.workloads.pipeline_profile import PipelineProfile
 
@@ -56,6 +57,8 @@ _ZOMBIES: Final = _FAR_APART | {
 timeout."""
 _RETRIES: Final = _FAR_APART | {"pipeline": None, "once": OnceProfile(tasks=30, stall=0.0)}
 """Settings in which several attempts at the same id of ``log.once`` often run at the same time."""
+_LATE_CALLS: Final = _FAR_APART | {"pipeline": None, "late_calls": LateCallsProfile()}
+"""Settings in which transactions end while their calls wait for a topic or for room."""
 _READS: Final = _FAR_APART | {"pipeline": None, "reads": ReadsProfile(timeout_ms=15_000)}
 """Settings in which bounded reads wait for some transactions, and warn about others."""
 _CHECK_THEN_FENCE: Final = """
@@ -102,6 +105,27 @@ COORDINATION: Final = (
         "found is not None and (found.producer_id, found.epoch) == identity",
         "found is not None",
         _RETRIES | {"once": OnceProfile(tasks=30, timeout_ms=10_000, stall=0.3)},
+    ),
+    _planted(
+        "a waiting send joins the next transaction",
+        "raftlog.client.producer.waiting_sends",
+        "self._core.send_checked(self.gate, self.record)",
+        "self._core.send_checked(self._core.accumulator.gate, self.record)",
+        _LATE_CALLS,
+    ),
+    _planted(
+        "a late finish joins the next transaction",
+        "raftlog.client.producer.queue_tasks",
+        "                await _send(core, gate, result)\n",
+        "                await _send(core, gate := manager.gate, result)\n",
+        _LATE_CALLS,
+    ),
+    _planted(
+        "a commit does not wait for running calls",
+        "raftlog.client.producer.transaction_manager",
+        "                await self._wait_for_running_calls(thread)\n",
+        "                pass\n",
+        _LATE_CALLS,
     ),
     _planted(
         "a bounded read ends at the first open transaction",

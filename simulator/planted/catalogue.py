@@ -423,9 +423,9 @@ def check_applies(mutation: Mutation) -> None:
 def shaped(mutation: Mutation, profile: Profile) -> Profile:
     """Give a profile the faults and settings that reveal a rare bug.
 
-    Kafka clients, queues, lifecycle runs, ``log.process``, ``log.once``, bounded reads, deletions and the
-    ``last_voters`` scenario are included only if the bug's own profile requests them, and so are passing read
-    errors. A simulated year replaces the whole run.
+    Kafka clients, queues, lifecycle runs, ``log.process``, ``log.once``, late calls, bounded reads,
+    deletions and the ``last_voters`` scenario are included only if the bug's own profile requests them, and
+    so are passing read errors. A simulated year replaces the whole run.
     """
     kafka, queue = mutation.profile.get("kafka"), mutation.profile.get("queue")
     profile = replace(profile, kafka=kafka, queue=queue, life=None, last_voters=False, unflushed_bytes_max=0)
@@ -433,6 +433,7 @@ def shaped(mutation: Mutation, profile: Profile) -> Profile:
         profile,
         processors=mutation.profile.get("processors"),
         once=mutation.profile.get("once"),
+        late_calls=mutation.profile.get("late_calls"),
         reads=mutation.profile.get("reads"),
         shared_reads=mutation.profile.get("shared_reads"),
         deleted_damage=mutation.profile.get("deleted_damage"),

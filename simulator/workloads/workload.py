@@ -45,6 +45,8 @@ from simulator.workloads.bounded_reads import BoundedReads
 from simulator.workloads.compacted_topic import TOPIC as COMPACTED
 from simulator.workloads.compacted_topic import CompactedTopic
 from simulator.workloads.growing_pipeline import GrowingPipeline
+from simulator.workloads.late_calls import PREFIX as LATE
+from simulator.workloads.late_calls import LateCalls
 from simulator.workloads.next_cluster import go_on_elsewhere
 from simulator.workloads.once_tasks import TOPIC as ONCE
 from simulator.workloads.once_tasks import OnceTasks
@@ -121,6 +123,11 @@ class Workload:
         if profile.once is not None:
             rng = random.Random(f"once tasks of {profile.seed}")
             self.once = OnceTasks(self.cluster, profile.once, profile.replication, rng)
+        self.late_calls: LateCalls | None = None
+        """Transactions that end while calls are still running, if the profile has any."""
+        if profile.late_calls is not None:
+            rng = random.Random(f"late calls of {profile.seed}")
+            self.late_calls = LateCalls(self.cluster, profile.late_calls, profile.replication, rng)
         self.reads: BoundedReads | None = None
         """Bounded reads behind open transactions, if the profile has any."""
         if profile.reads is not None:
@@ -205,6 +212,8 @@ class Workload:
             self.pipeline.start()
         if self.once is not None:
             self.once.start()
+        if self.late_calls is not None:
+            self.late_calls.start()
         if self.reads is not None:
             self.reads.start()
         if self.kafka is not None:
@@ -325,6 +334,8 @@ class Workload:
             self._wait_until(self.kafka.are_writers_done)
         if self.once is not None:
             self.once.finish(self._wait_until)
+        if self.late_calls is not None:
+            self.late_calls.finish(self._wait_until)
         if self.reads is not None:
             self.reads.finish(self._wait_until)
         if self.processors is not None:
@@ -348,6 +359,8 @@ class Workload:
         self.cluster.run(self._audit(self.cluster, "auditor"), node="auditor", seconds=QUIET_SECONDS)
         if self.once is not None:
             self.once.audit(self.cluster)
+        if self.late_calls is not None:
+            self.late_calls.audit()
         if self.kafka is not None:
             self.cluster.run(self.kafka.audit(), node="auditor", seconds=QUIET_SECONDS)
             self.kafka.stop()
@@ -697,7 +710,7 @@ class Workload:
 def _has_own_checks(topic: str) -> bool:
     """Return whether a topic is checked by its own clients instead of the checker, because its values are not
     unique."""
-    prefixes = QUEUE, PROCESSED, STAGE_PREFIX + PROCESSED, BOUNDED
+    prefixes = QUEUE, PROCESSED, STAGE_PREFIX + PROCESSED, BOUNDED, LATE
     return topic in (COMPACTED, LETTERS, ONCE) or topic.startswith(prefixes)
 
 

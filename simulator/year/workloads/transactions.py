@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 from contextlib import ExitStack
 from functools import cached_property
 from typing import Final
 
 from raftlog import aio
 from raftlog.errors import TransactionAborted
+from raftlog.net.network import ignore_exception
 from simulator.year.workloads.workload import Workload
 
 _TOPIC: Final = "transfers-log"
@@ -40,8 +42,12 @@ class Transactions(Workload):
         while True:
             try:
                 async with self.producer.transaction() as transaction:
-                    await (await transaction.send(_TOPIC, value))
+                    # The transaction may end before this call does, for example while the topic is looked up.
+                    sending = asyncio.create_task(transaction.send(_TOPIC, value))
+                    sending.add_done_callback(ignore_exception)
+                    await asyncio.sleep(0)
                     if not commit:
+                        await (await sending)  # The aborted record has to reach the log.
                         await transaction.abort()
             except TransactionAborted:
                 if not self.site.is_disturbed:
