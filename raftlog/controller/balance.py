@@ -205,7 +205,30 @@ class Planner:
             )
             if tuple(planned) != current.brokers
         ]
-        return sorted(found, key=lambda move: urgency[move.reason])
+        return sorted(self._interleave_topics(found), key=lambda move: urgency[move.reason])
+
+    def _interleave_topics(self, moves: list[Move]) -> list[Move]:
+        """Order the moves for balance so that a broker receives all topics at the same relative pace.
+
+        Nodes usually join one after another, and each makes the previous plan obsolete. If a broker had been
+        filled topic by topic, it would by then be full of the first topics, and never receive the last ones.
+        """
+        partition_counts = Counter(partition.topic_id for partition in self._current_assignments)
+        held = Counter(
+            (broker_id, partition.topic_id)
+            for partition in self._current_assignments
+            for broker_id in partition.brokers
+        )
+
+        # This is the fraction of the topic that the receiving broker holds halfway through each move.
+        fractions = []
+        for move in moves:
+            topic_id = move.current.topic_id
+            receivers = [(broker_id, topic_id) for broker_id in move.added if move.reason is Reason.BALANCE]
+            least_held = min((held[receiver] + 0.5 for receiver in receivers), default=0)
+            fractions.append(least_held / partition_counts[topic_id])
+            held.update(receivers)
+        return [moves[position] for position in sorted(range(len(moves)), key=fractions.__getitem__)]
 
     # -- one partition ---------------------------------------------------------------------------------------
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import time
 from collections import Counter, defaultdict
 from dataclasses import replace
+from itertools import product
 from random import Random
 from typing import NamedTuple
 
@@ -46,7 +47,9 @@ def is_uneven(topic: Assignments, brokers: int) -> bool:
     )
 
 
-def settle(current: Assignments, sites: list[BrokerSummary]) -> tuple[Assignments, int]:
+def settle(
+    current: Assignments, sites: list[BrokerSummary], passes_max: int = 1_000
+) -> tuple[Assignments, int]:
     """Move as the controller does: plan, start a few copies for each broker, and plan again.
 
     Returns:
@@ -54,7 +57,11 @@ def settle(current: Assignments, sites: list[BrokerSummary]) -> tuple[Assignment
     """
     states = {site.id: site.state for site in sites}
     copied_bytes = 0
-    while moves := plan(current, sites):
+    for _ in range(passes_max):
+        moves = plan(current, sites)
+        if not moves:
+            break
+
         handovers = [
             replace(move, brokers=_brokers_with_live_leader_first(move, states))
             for move in moves
@@ -92,6 +99,22 @@ def test_every_topic_uses_the_added_brokers(zones: int) -> None:
     for topic in by_topic(apply_moves(current, moves)):
         assert counted(topic) == dict.fromkeys(range(6), 6)
         assert led(topic) == dict.fromkeys(range(6), 2)
+
+
+@pytest.mark.slow
+def test_topics_spread_evenly_if_a_node_joins_while_replicas_move_to_another() -> None:
+    on_three = [
+        replace(partition, topic_id=b"%d" % topic)
+        for topic, partitions in enumerate([12, 12, 18, 6])
+        for partition in ring(partitions, 3)
+    ]
+    topics = []
+    for passes_with_four, passes_with_five in product(range(1, 10), (0, 1, 3, 20)):
+        on_four, _ = settle(on_three, one_per_node(4), passes_with_four)
+        on_five, _ = settle(on_four, one_per_node(5), passes_with_five)
+        on_six, _ = settle(on_five, one_per_node(6))
+        topics += by_topic(on_six)
+    assert sum(is_uneven(topic, 6) for topic in topics) <= 0.02 * len(topics)
 
 
 def test_a_topic_with_fewer_replicas_than_zones_is_spread_too() -> None:
@@ -210,7 +233,7 @@ def random_change(seed: int, *, is_growth: bool, has_similar_sizes: bool) -> Out
     ("is_growth", "has_similar_sizes", "uneven_share_max", "copied_ratio_in_1_7"),
     [
         (True, True, 0.02, 1.018),
-        (True, False, 0.1, 1.226),
+        (True, False, 0.05, 1.226),
         (False, True, 0.02, 0.995),
         (False, False, 0.05, 1.075),
     ],
