@@ -224,6 +224,27 @@ def latency(figures: Figures) -> str:
     )
 
 
+def commits(figures: Figures) -> str:
+    """Show how soon a commit returns, and how soon its record reaches a consumer."""
+    titles = {
+        "raftlog": "raftlog",
+        "raftlog-kafka": "raftlog, Kafka client",
+        "kafka-synced": "Kafka, synced",
+        "kafka-unsynced": "Kafka, not synced",
+    }
+    columns = {
+        "returned_p50_ms": "the commit returns, median ms",
+        "returned_p99_ms": "p99 ms",
+        "received_p50_ms": "at the consumer, median ms",
+        "received_p99_ms": "p99 ms",
+    }
+    rows = [
+        [title, *(mid(figures["delays"][name][metric], 2) for metric in columns)]
+        for name, title in titles.items()
+    ]
+    return table(["", *columns.values()], rows)
+
+
 def throughput(figures: Figures) -> str:
     """Show the throughput of raftlog's own client."""
     titles = {
@@ -749,6 +770,7 @@ BLOCKS: Final = {
     "kafka": section("kafka", kafka),
     "producers": section("producers", producers),
     "network": section("network", network),
+    "commits": section("commits", commits),
     "process": section("process", process),
     "models": section("models", models),
     "windows": section("windows", windows),

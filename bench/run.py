@@ -62,8 +62,9 @@ class Part(NamedTuple):
     shares_kafka: bool = False
 
 
-# Of the parts that share Kafka, `producers` is first and `process` is last. Consumers and transactions leave
-# internal topics with 50 partitions each, which could add to Kafka's cost of replicating a small write.
+# Of the parts that share Kafka, `producers` is first, and those with transactions are last. Consumers and
+# transactions leave internal topics with 50 partitions each, which could add to Kafka's cost of replicating a
+# small write.
 PARTS: Final = {
     "producers": Part(
         "producers.py",
@@ -82,6 +83,13 @@ PARTS: Final = {
     "kafka": Part(
         "kafka_clients.py",
         "--rounds 1 --seconds 0.02 --warm-up 0",
+        ("ray", *_KAFKA),
+        _WARM_LIMIT_S,
+        shares_kafka=True,
+    ),
+    "commits": Part(
+        "commits.py",
+        "--rounds 1 --transactions 10 --warm-up 0",
         ("ray", *_KAFKA),
         _WARM_LIMIT_S,
         shares_kafka=True,
