@@ -89,6 +89,7 @@ nav:
   - Reference:
       - docs/reference/performance.md
       - docs/reference/tested.md
+      - docs/reference/batches.md
       - docs/reference/glossary.md
       - API:
           - docs/reference/api.md

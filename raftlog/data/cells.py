@@ -18,11 +18,12 @@ from typing import Any, Final
 
 import msgspec
 
-from raftlog.data.restoring import check_digits, restored, type_at
+from raftlog.data.restoring import PRECISION_LOSS_MESSAGE, check_digits, restored, type_at
 from raftlog.data.typed import plain_column
 from raftlog.errors import ConfigError, InvalidRecord
 from raftlog.record.arrow import np, pa
 from raftlog.schemas.fields import Field, field_of
+from raftlog.schemas.json_rows import EXACT_MAX
 from raftlog.schemas.json_writing import texts_of
 from raftlog.util import json_values
 
@@ -76,6 +77,9 @@ class CellEncoder:
                 cells = [None if isinstance(cell, float) and isnan(cell) else cell for cell in cells]
             elif all(isinstance(cell, datetime) for cell in cells) and (times := _short_times(cells)):
                 return self._arrow(times, given)
+            # The cells are encoded in groups of one type, which would hide the nulls from check_digits.
+            if self.restores and _may_have_lost_digits(cells, given):
+                raise InvalidRecord(f"column {self.name!r}: {PRECISION_LOSS_MESSAGE}")
             return self._cells(cells, given)
         except (TypeError, ValueError, OverflowError, RecursionError, pa.ArrowException) as error:
             if isinstance(error, InvalidRecord | ConfigError):
@@ -130,6 +134,37 @@ class CellEncoder:
         if all(each.keys() == objects[0].keys() for each in objects):
             objects = [{name: each[name] for name in objects[0]} for each in objects]
         return list(map(_raw, objects))
+
+
+def _may_have_lost_digits(cells: list[Any], given: pa.DataType) -> bool:
+    """Return whether a part of the cells that was an integer has both nulls and very large floats.
+
+    NumPy converts integers with nulls to doubles, also inside objects and lists.
+    """
+    if pa.types.is_integer(given):
+        floats = [cell for cell in cells if isinstance(cell, float)]
+        has_null = any(cell is None for cell in cells) or any(map(isnan, floats))
+        return has_null and any(abs(number) >= EXACT_MAX for number in floats)
+
+    if not _has_integers(given):
+        return False
+    if pa.types.is_struct(given):
+        objects = [cell if isinstance(cell, Mapping) else {} for cell in cells]
+        return any(
+            _may_have_lost_digits([cell.get(part.name) for cell in objects], part.type) for part in given
+        )
+
+    lists = [cell for cell in cells if isinstance(cell, list | tuple) or _is_float_or_object_array(cell)]
+    return _may_have_lost_digits([item for cell in lists for item in cell], type_at(given, (None,)))
+
+
+def _has_integers(kind: pa.DataType) -> bool:
+    parts = (kind.field(index).type for index in range(kind.num_fields))
+    return pa.types.is_integer(kind) or any(map(_has_integers, parts))
+
+
+def _is_float_or_object_array(cell: Any) -> bool:
+    return isinstance(cell, np.ndarray) and cell.ndim == 1 and cell.dtype.kind in "fO"
 
 
 def _raw(value: Any) -> msgspec.Raw:

@@ -20,6 +20,7 @@ from ray.data.block import BlockAccessor
 
 from raftlog.data import unchanged
 from raftlog.data.cells import CellEncoder, cells_of
+from raftlog.data.empty_results import EmptyResultWatch
 from raftlog.data.naming import (
     ERROR,
     PLAIN_COLUMNS,
@@ -49,6 +50,8 @@ if TYPE_CHECKING:
 logger = logging.getLogger("raftlog.data")
 
 _FORMATS: Final = ("numpy", "pandas", "pyarrow")
+_REPEATED_VALUES: Final = "repeated values"
+"""Stands for the warning about repeated values, among the names of fields that have had a warning."""
 _WITHOUT_SCHEMA: Final = Naming({name: name for name in SCHEMA.names}, {}, is_plain=True)
 
 
@@ -186,12 +189,17 @@ class ColumnBatches:
             marks_nans=batch_format == "numpy",
         )
 
-    # A worker creates the next three attributes itself, so that one of release 1.6 can unpickle this object.
+    # A worker creates the next four attributes itself, so that earlier releases can unpickle this object.
 
     @cached_property
     def inference(self) -> LiveInference | None:
         """If the columns are inferred, this is set, and each batch needs a :meth:`plan`."""
         return LiveInference() if self._typed is not None and self._typed.seen else None
+
+    @cached_property
+    def empty_results(self) -> EmptyResultWatch:
+        """Warns if the function drops every row."""
+        return EmptyResultWatch()
 
     @cached_property
     def _warned(self) -> set[str]:
@@ -252,18 +260,32 @@ class ColumnBatches:
         described = dict(zip(typed.naming.fields, fields, strict=False))
         return DecodedBatch(rows, passed, left_out, self._format, typed.naming, described)
 
-    def encode(self, returned: Iterable[Any], batch: DecodedBatch) -> list[list[bytes | None]] | Unclear:
+    def encode(
+        self, returned: Iterable[Any], batch: DecodedBatch, *, may_repeat: bool
+    ) -> list[list[bytes | None]] | Unclear:
         """Encode the batches that the function has returned, and return the values for each of its records.
 
         A value is None for a tombstone.
+
+        Args:
+            may_repeat: Whether the function may be called again for these records.
 
         Raises:
             ConfigError: The function is wrong. The message describes what it has returned.
             InvalidRecord: JSON cannot represent one of the rows.
         """
-        parts = [part for part in map(Part.of, returned) if part.size]
-        if isinstance(owners := owners_of(parts, batch.records, batch.rows), str):
+        all_parts = list(map(Part.of, returned))
+        self.empty_results.note_result(all_parts, len(batch.records))
+        parts = [part for part in all_parts if part.size]
+
+        owners = owners_of(parts, batch.records, batch.rows, batch.naming)
+        if owners == "repeated values":
+            self._warn_of_repeated_values(may_repeat=may_repeat)
+            if not may_repeat:
+                owners = list(range(len(batch.records)))
+        if isinstance(owners, str):
             return owners
+
         left = iter(owners)
         paired = [(part, list(islice(left, part.size))) for part in parts]
         for part, some in paired:
@@ -288,6 +310,22 @@ class ColumnBatches:
                     None if is_tombstone else msgspec.json.encode(dict(zip(keys, cells, strict=True)))
                 )
         return values
+
+    def _warn_of_repeated_values(self, *, may_repeat: bool) -> None:
+        if _REPEATED_VALUES in self._warned:
+            return
+        self._warned.add(_REPEATED_VALUES)
+
+        if may_repeat:
+            handling = "such batches are processed again, one record at a time"
+        else:
+            handling = "with at-most-once, the rows are paired with the records by position"
+        logger.warning(
+            "the batch function has repeated some values of a field and left out others, as both np.clip and "
+            "a chunker do: %s. A chunker needs _partition and _offset, and other functions may keep them to "
+            'avoid this message. Pass record_columns=["partition", "offset"], and keep both in each row.',
+            handling,
+        )
 
     def _results_among_own_columns(
         self, part: Part, owners: list[int], batch: DecodedBatch

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, TypeAlias
 import pyarrow.compute as pc
 
 from raftlog.data.cells import cells_of
+from raftlog.data.naming import Naming
 from raftlog.errors import ConfigError, InvalidRecord
 from raftlog.record.arrow import pa
 from raftlog.record.columns import SCHEMA
@@ -18,8 +19,11 @@ if TYPE_CHECKING:
     from raftlog.record.types import Record
 
 _KEY_TYPE: Final = SCHEMA.field("key").type
-Unclear: TypeAlias = Literal["reordered", "unpaired"]
-"""Why rows cannot be paired: they are in another order, or some records have no row or several."""
+_IDENTIFYING_COLUMNS: Final = ("key", "topic", "partition", "offset", "timestamp")
+Unclear: TypeAlias = Literal["reordered", "unpaired", "repeated values"]
+"""Why rows cannot be paired: they are in another order, or some records have no row or several. Repeated
+values in a field may mean the latter, but may also be the function's result, as with ``np.clip``.
+"""
 
 
 class Part(NamedTuple):
@@ -73,16 +77,22 @@ class Part(NamedTuple):
         return None
 
 
-def owners_of(parts: Sequence[Part], records: Sequence[Record], given: pa.Table) -> list[int] | Unclear:
+def owners_of(
+    parts: Sequence[Part], records: Sequence[Record], given: pa.Table, naming: Naming
+) -> list[int] | Unclear:
     """Return the position of each row's record in ``records``, from which the table ``given`` was decoded."""
     count = sum(part.size for part in parts)
     if len(records) == 1 or not count:
         return [0] * count
     if (owners := _by_reserved_columns(parts, records)) is not None:
         return owners
-    if count != len(records):
-        return "unpaired"
-    return _evidence_against_positions(parts, given) or list(range(count))
+
+    doubt = _evidence_against_positions(parts, given, naming) if count == len(records) else "unpaired"
+    if doubt is None:
+        return list(range(count))
+    if naming.is_plain and (owners := _by_default_columns(parts, given)) is not None:
+        return owners
+    return doubt
 
 
 def _by_reserved_columns(parts: Sequence[Part], records: Sequence[Record]) -> list[int] | None:
@@ -98,14 +108,39 @@ def _by_reserved_columns(parts: Sequence[Part], records: Sequence[Record]) -> li
     return None
 
 
-def _evidence_against_positions(parts: Sequence[Part], given: pa.Table) -> Unclear | None:
+def _by_default_columns(parts: Sequence[Part], given: pa.Table) -> list[int] | None:
+    """Pair the rows of a filter by the record's columns that a function gets without ``record_columns``.
+
+    All of them must match, because the function may use one of these names for a result.
+    """
+    given_columns = [cells_of(given[name]) for name in _IDENTIFYING_COLUMNS]
+    positions = {identity: at for at, identity in enumerate(zip(*given_columns, strict=True))}
+
+    owners = []
+    for part in parts:
+        kept_columns = [part.cast(name, given[name].type) for name in _IDENTIFYING_COLUMNS]
+        if any(column is None for column in kept_columns):
+            return None
+        for identity in zip(*map(cells_of, kept_columns), strict=True):
+            if identity not in positions:
+                return None
+            owners.append(positions[identity])
+
+    # A chunker may number its chunks in a column named offset, and those numbers may match by chance.
+    has_record_with_two_rows = len(set(owners)) < len(owners)
+    return None if has_record_with_two_rows else owners
+
+
+def _evidence_against_positions(parts: Sequence[Part], given: pa.Table, naming: Naming) -> Unclear | None:
     """Compare a DataFrame's index, and the columns that the function has kept, with those of the input."""
     positions = list(range(len(given)))
     labels = parts[0].labels if len(parts) == 1 else None
     if labels is not None and labels != positions and {*labels} == {*positions}:
         return "reordered"
     # explode() repeats labels. An index of only zeros instead comes from concatenating single rows.
-    has_repeats = labels is not None and {0} != {*labels} < {*positions} and labels == sorted(labels)
+    has_repeated_records = labels is not None and {0} != {*labels} < {*positions} and labels == sorted(labels)
+
+    has_repeated_values = False
     is_confirmed = False
     for name, before in zip(given.column_names, given.columns, strict=True):
         if pa.types.is_nested(before.type):  # Such a column cannot be sorted or counted.
@@ -125,5 +160,13 @@ def _evidence_against_positions(parts: Sequence[Part], given: pa.Table) -> Uncle
                 # A record's own key or offset outweighs another column, which may match by chance.
                 if is_repeated and (name in ("_key", "_offset") or (name, before.type) == ("key", _KEY_TYPE)):
                     return "unpaired"
-                has_repeats |= is_repeated
-    return "unpaired" if has_repeats and not is_confirmed else None
+                if name in naming.record:
+                    has_repeated_records |= is_repeated
+                else:
+                    has_repeated_values |= is_repeated
+
+    if is_confirmed:
+        return None
+    if has_repeated_records:
+        return "unpaired"
+    return "repeated values" if has_repeated_values else None

@@ -217,7 +217,8 @@ def _judge_field(
         return set(), {}
     chosen = next((expected[place] for place in batch if place in expected), [*expected.values()][-1])
     return {place for place, name in types.items() if name != chosen}, {
-        place: f"{_name(path)} is {types[place]}, but {expected[place]} in the records around it"
+        place: f"{_name(path)} is {types[place]}, but {expected[place]} in the records around it; to "
+        "choose the field's type yourself, or to leave the field out, pass a pydantic model as schema="
         for place in batch
         if types.get(place) != expected.get(place)
     }

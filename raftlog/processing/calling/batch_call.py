@@ -9,6 +9,7 @@ from typing import Any, Final
 from raftlog.client.work.runner import Raised
 from raftlog.client.work.work import Output, Work
 from raftlog.compat.former_paths import pickled_under_original_path, register_original_path
+from raftlog.config import ProcessConfig
 from raftlog.errors import ConfigError, DeserializationError
 from raftlog.processing.calling.output import CallResult, Converter
 from raftlog.processing.calling.output_check import FailedResult, InvalidReturnValue
@@ -36,6 +37,15 @@ class Unpaired(Exception):
         'record_columns=["partition", "offset"], and keep the columns _partition and _offset in each row. '
         'With several source topics, add "topic"'
     )
+
+
+class RepeatedValues(Exception):
+    """The function's rows repeat the values of a field, so this batch may or may not have been split."""
+
+
+def may_repeat_calls(config: ProcessConfig) -> bool:
+    """Return whether the function may be called again for a record that it has already seen."""
+    return config.semantics != "at-most-once" or config.retries > 0
 
 
 def batch_call(function: Callable[[Any], Any], converter: Converter, work: Work, plan: Any) -> BatchCall:
@@ -100,14 +110,17 @@ class ColumnCall(BatchCall):
         outputs: list[list[Output]] = [[] for _ in passed]
         if passed and (made is not None or self._work.sink is not None):
             parts = list(map(snapshot, made)) if isinstance(made, Iterator) else [made]
+            may_repeat = may_repeat_calls(self._work.config)
             try:
-                values = self._work.columns.encode(parts, self._batch)
+                values = self._work.columns.encode(parts, self._batch, may_repeat=may_repeat)
             except ConfigError as error:
                 raise InvalidReturnValue(error.message) from error
             if values == "reordered":  # After this has happened twice, the records are passed one at a time.
                 raise Reordered(list(range(len(records))))
             if values == "unpaired":
                 raise Unpaired
+            if values == "repeated values":
+                raise RepeatedValues
             outputs = [
                 [Output(value, record.key) for value in some]
                 for some, record in zip(values, passed, strict=True)

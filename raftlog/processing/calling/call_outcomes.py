@@ -12,7 +12,7 @@ from raftlog.client.work.retry_later import RetryLater
 from raftlog.client.work.runner import Raised, release_frames
 from raftlog.client.work.work import ProcessStats, Work
 from raftlog.errors import ProcessingFailed
-from raftlog.processing.calling.batch_call import Reordered, Unpaired
+from raftlog.processing.calling.batch_call import Reordered, RepeatedValues, Unpaired, may_repeat_calls
 from raftlog.processing.calling.call_queue import CallQueue
 from raftlog.processing.calling.output import CallResult
 from raftlog.processing.calling.output_check import (
@@ -123,6 +123,9 @@ class CallOutcomes:
             self._call_again_reordered([items[at] for at in error.positions])
         elif isinstance(error, Unpaired):
             self._call_singly(items)
+        elif isinstance(error, RepeatedValues):
+            self._stats.retries += len(items)
+            self._queue.put_back([item for item in items if not item.is_discarded], size=1)
         elif len(items) == 1 or isinstance(error, InvalidReturnValue):
             await self.conclude(items[:1], [raised], ticket)
         elif isinstance(error, RetryLater):
@@ -148,7 +151,7 @@ class CallOutcomes:
 
     @property
     def _may_repeat(self) -> bool:
-        return self._config.semantics != "at-most-once" or self._config.retries > 0
+        return may_repeat_calls(self._config)
 
     def _call_singly(self, items: list[Item[Any]]) -> None:
         """Pass one record at a time from now on, so that all rows of a call belong to its record."""

@@ -215,6 +215,27 @@ def test_without_a_sink_the_function_gets_tombstones(world):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("absent", [{"id": None, "email": "a"}, None])
+def test_a_large_integer_beside_a_null_keeps_its_digits_in_a_changed_object(world, absent):
+    users = [{"id": 2**60 + at, "email": "a"} if at % 3 else absent for at in range(6)]
+    world.send([{"user": user} for user in users])
+
+    def hide(user):
+        return user and user | {"email": "***"}
+
+    world.call(lambda batch: {"user": [hide(user) for user in batch["user"]]}, schema="json")
+    assert world.results() == {at: {"user": hide(user)} for at, user in enumerate(users)}
+
+
+@pytest.mark.slow
+def test_the_dead_letter_of_a_record_with_a_rare_type_names_the_remedy(world):
+    world.send([{"a": "007" if at == 20 else 1} for at in range(30)])
+    world.call(lambda batch: {"a": batch["a"]}, schema="json")
+    (dead_letter,) = world.records(DEAD)
+    assert any(b"schema=" in value for _, value in dead_letter.headers)
+
+
+@pytest.mark.slow
 def test_nulls_in_lists_survive_numpy(world):
     world.send([{"ids": [1, None]}, {"ids": [2, 3]}])
     world.call(lambda batch: batch, schema=pa.schema({"ids": pa.list_(pa.int64())}))

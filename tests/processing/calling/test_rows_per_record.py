@@ -103,7 +103,7 @@ def split_keeping_likes(batch):
 @pytest.mark.parametrize(
     ("batch_format", "split", "batch_size"),
     [
-        ("numpy", split_keeping_likes, 3),
+        ("numpy", split_keeping_likes, 4),
         ("numpy", split_numpy, 4),
         ("pandas", lambda rows: split_pandas(rows)[["word"]], 3),
     ],
@@ -120,8 +120,76 @@ def test_without_them_the_function_gets_one_record_at_a_time(world, batch_format
 def test_at_most_once_does_not_call_the_function_again(world):
     sizes = []
     with pytest.raises(InvalidRecord, match="keep the columns _partition and _offset"):
-        world.call(counted(split_keeping_likes, sizes), batch_size=3, semantics="at-most-once")
-    assert (sizes, world.rows()) == ([3], {})
+        world.call(counted(split_keeping_likes, sizes), batch_size=4, semantics="at-most-once")
+    assert (sizes, world.rows()) == ([4], {})
+
+
+def test_a_chunker_whose_counts_match_by_chance_is_repeated_for_each_batch(world):
+    sizes = []
+    world.call(counted(split_keeping_likes, sizes), batch_size=3)
+    assert {at: [{"word": row["word"]} for row in rows] for at, rows in world.rows().items()} == WORDS
+    assert sizes == [3, 1, 1, 1] * 4
+
+
+@pytest.mark.parametrize(("semantics", "repeated"), [("exactly-once", [1] * 4), ("at-most-once", [])])
+def test_clipped_values_affect_only_their_batch(world, semantics, repeated, caplog):
+    sizes = []
+    clip = counted(lambda batch: {"likes": batch["likes"].clip(1)}, sizes)
+    world.call(clip, batch_size=4, semantics=semantics)
+    assert world.results() == {at: {"likes": max(at, 1)} for at in range(12)}
+    assert sizes == [4, *repeated, 4, 4]
+    (message,) = (logged for logged in caplog.messages if "np.clip" in logged)
+    assert "A chunker needs _partition and _offset" in message
+
+
+@pytest.mark.parametrize("semantics", ["exactly-once", "at-most-once"])
+@pytest.mark.parametrize(
+    ("batch_format", "keep"),
+    [
+        ("pandas", lambda rows: rows.drop_duplicates("text")),
+        ("pyarrow", lambda rows: rows.take([2, 1, 0])),
+        ("numpy", lambda batch: {name: column[:3] for name, column in batch.items()}),
+    ],
+)
+def test_a_filter_is_paired_by_the_default_columns(world, batch_format, keep, semantics):
+    sizes = []
+    world.call(counted(keep, sizes), batch_format=batch_format, batch_size=12, semantics=semantics)
+    assert {at: row["likes"] for at, row in world.results().items()} == {0: 0, 1: 1, 2: 2}
+    assert sizes == [12]
+
+
+def test_a_chunkers_own_offsets_are_not_taken_for_those_of_the_records():
+    def split(rows):
+        words = split_pandas(rows)
+        return words.assign(offset=words.groupby(level=0).cumcount())
+
+    with ColumnWorld() as world:
+
+        async def send():
+            async with world.log() as log, log.producer() as producer:
+                await producer.send_batch(TOPIC, [{"text": "a b"}, {"text": "c d"}], [0, 0], partition=0)
+
+        world.run(send())
+        world.call(split, batch_format="pandas")
+        assert [row.get("offset") for row in world.rows()[0]] == [0, 1, 0, 1]
+
+
+@pytest.mark.parametrize(
+    ("function", "count", "warned_at"),
+    [
+        (lambda rows: rows.dropna(), 12, 12),
+        (lambda rows: rows.dropna(), 300, 100),
+        (lambda rows: rows.dropna(subset=["text"]), 12, None),
+        (lambda rows: rows[["text"]].head(0), 12, None),
+        (lambda rows: rows[rows["likes"] == 70], 300, None),
+    ],
+)
+def test_a_function_that_drops_every_row_gets_one_warning(function, count, warned_at, caplog):
+    with ColumnWorld() as world:
+        world.send([{"text": "a", "likes": at} for at in range(count)])
+        world.call(function, batch_format="pandas", batch_size=50)
+    warnings = [logged for logged in caplog.messages if "subset=" in logged]
+    assert [f"first {warned_at} records" in warning for warning in warnings] == [True] * bool(warned_at)
 
 
 def test_repeated_results_keep_their_batches_if_another_column_confirms_the_order(world):

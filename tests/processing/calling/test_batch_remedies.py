@@ -1,0 +1,193 @@
+"""Follows each remedy of the table in docs/reference/batches.md, and checks that its limit is still there."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from pathlib import Path
+
+import numpy as np
+import pytest
+from pydantic import BaseModel
+
+from tests.client.transaction_kit import TOPIC
+from tests.processing.calling.column_kit import ColumnWorld
+
+pytestmark = [pytest.mark.filterwarnings("ignore:::ray"), pytest.mark.slow]
+
+PAGE = Path(__file__).parents[3] / "docs/reference/batches.md"
+PLACE = ["partition", "offset"]
+REPLY = {"role": "assistant", "content": "ok"}
+
+
+class Titled(BaseModel):
+    text: str
+    title: str | None = None
+
+
+class Chat(BaseModel):
+    messages: list[dict]
+
+
+class Document(BaseModel):
+    meta: dict
+
+
+@dataclass
+class Limit:
+    values: list[dict]
+    expected: Callable[[dict], dict | None]
+    """Returns the right result for a record's value, or None if it should have none."""
+    function: Callable
+    settings: dict = field(default_factory=dict)
+    remedy_function: Callable | None = None
+    remedy_settings: dict = field(default_factory=dict)
+
+
+def chats(period: int) -> list[dict]:
+    parts = [{"type": "text", "text": "hi"}]
+    return [
+        {"messages": [{"role": "user", "content": "hi" if at % period else parts}]} for at in range(1, 31)
+    ]
+
+
+def sort_by_length(batch):
+    order = np.argsort([len(text) for text in batch["text"]])
+    kept = {name: batch[name][order] for name in ("_partition", "_offset") if name in batch}
+    return kept | {"answer": [text.upper() for text in batch["text"][order]]}
+
+
+def redact_in_place(rows):
+    for meta in rows["meta"]:
+        meta["email"] = "***"
+    return rows
+
+
+LIMITS = {
+    "dropna": Limit(
+        [{"x": at or None} for at in range(6)],
+        lambda value: value if value["x"] else None,
+        lambda rows: rows.dropna(),
+        {"batch_format": "pandas"},
+        remedy_function=lambda rows: rows.dropna(subset=["x"]),
+    ),
+    "drop_null": Limit(
+        [{"x": at or None} for at in range(6)],
+        lambda value: value if value["x"] else None,
+        lambda rows: rows.drop_null(),
+        {"batch_format": "pyarrow"},
+        remedy_function=lambda rows: rows.drop_columns(["_error", "_value"]).drop_null(),
+    ),
+    "sort": Limit(
+        [{"text": "x" * (6 - at)} for at in range(6)],
+        lambda value: {"answer": value["text"].upper()},
+        sort_by_length,
+        remedy_settings={"record_columns": PLACE},
+    ),
+    "groupby": Limit(
+        [{"user": f"u{at * 5 % 6}", "x": at} for at in range(6)],
+        lambda value: {"total": value["x"]},
+        lambda rows: rows.groupby("user").agg(total=("x", "sum")),
+        {"batch_format": "pandas"},
+        lambda rows: (
+            rows.groupby(["user", "_partition", "_offset"], as_index=False)
+            .agg(total=("x", "sum"))
+            .drop(columns="user")
+        ),
+        {"record_columns": PLACE},
+    ),
+    "edit in place": Limit(
+        [{"meta": {"email": f"u{at}@example.org"}} for at in range(6)],
+        lambda value: {"meta": {"email": "***"}},
+        redact_in_place,
+        {"batch_format": "pandas"},
+        remedy_function=lambda rows: rows.assign(meta=[meta | {"email": "***"} for meta in rows["meta"]]),
+    ),
+    "result named topic": Limit(
+        [{"id": at} for at in range(6)],
+        lambda value: value | {"topic": TOPIC},
+        lambda batch: {name: batch[name].copy() for name in batch} | {"topic": [TOPIC] * len(batch["id"])},
+        remedy_settings={"record_columns": []},
+    ),
+    "large integers": Limit(
+        [{"reply_to": 1234567890123456789 + at if at % 3 else None} for at in range(6)],
+        lambda value: {"parent": value["reply_to"]},
+        lambda batch: {"parent": batch["reply_to"]},
+        remedy_settings={"batch_format": "pyarrow"},
+    ),
+    "always null": Limit(
+        [{"text": "abc", "title": None}] * 6,
+        lambda value: {"t": "abc"},
+        lambda batch: {"t": [f"{a or ''}{b}" for a, b in zip(batch["title"], batch["text"], strict=True)]},
+        remedy_settings={"schema": Titled},
+    ),
+    "rare type": Limit(
+        chats(period=15),
+        lambda value: {"n": 1},
+        lambda batch: {"n": [len(messages) for messages in batch["messages"]]},
+        remedy_settings={"schema": Chat},
+    ),
+    "rare type in an unread field": Limit(
+        [{"text": "abc", "user": "u" if at == 9 else at} for at in range(20)],
+        lambda value: {"n": 3},
+        lambda batch: {"n": [len(text) for text in batch["text"]]},
+        remedy_settings={"schema": Titled},
+    ),
+    "mixed field": Limit(
+        chats(period=3),
+        lambda value: {"messages": [*value["messages"], REPLY]},
+        lambda batch: {"messages": [[*messages, REPLY] for messages in batch["messages"]]},
+        {},
+        lambda batch: {"messages": [[*map(json.loads, messages), REPLY] for messages in batch["messages"]]},
+        {"schema": Chat},
+    ),
+    "conversion to strings": Limit(
+        [{"zip": 10000 + at if at % 2 else f"LS{at}"} for at in range(12)],
+        lambda value: {"postcode": str(value["zip"])},
+        lambda batch: {"zip": [str(code) for code in batch["zip"]]},
+        remedy_function=lambda batch: {"postcode": [str(code) for code in batch["zip"]]},
+    ),
+    "different keys": Limit(
+        [{"meta": {"page": at} if at % 2 else {"lang": "en"}} for at in range(6)],
+        lambda value: {"m": value["meta"] | {"ok": 1}},
+        lambda batch: {"m": [meta | {"ok": 1} for meta in batch["meta"]]},
+        {},
+        lambda batch: {"m": [json.loads(meta) | {"ok": 1} for meta in batch["meta"]]},
+        {"schema": Document},
+    ),
+    "renamed dict": Limit(
+        [{"meta": {"page": at}} for at in range(6)],
+        lambda value: {"m": value["meta"]},
+        lambda batch: {"m": batch["meta"]},
+        {"schema": Document},
+        remedy_function=lambda batch: {"m": [json.loads(meta) for meta in batch["meta"]]},
+    ),
+}
+
+
+def run(limit: Limit, function: Callable, settings: dict) -> dict[int, dict]:
+    with ColumnWorld() as world:
+        world.send(limit.values)
+        world.call(function, **({"schema": "json", "batch_size": 64} | settings))
+        return world.results()
+
+
+@pytest.mark.parametrize("name", LIMITS)
+def test_the_remedy_gives_the_right_results(name):
+    limit = LIMITS[name]
+    expected = {at: row for at, value in enumerate(limit.values) if (row := limit.expected(value))}
+
+    without_remedy = run(limit, limit.function, limit.settings)
+    with_remedy = run(limit, limit.remedy_function or limit.function, limit.settings | limit.remedy_settings)
+
+    assert with_remedy == expected
+    if name == "conversion to strings":  # Its remedy changes the field's name, so compare only the values.
+        without_remedy = {at: {"postcode": row["zip"]} for at, row in without_remedy.items()}
+    assert without_remedy != expected, "the limit is gone, so remove it from the page"
+
+
+def test_each_row_of_the_table_has_a_case():
+    table = PAGE.read_text().partition("## Limits and their remedies")[2]
+    rows = [line for line in table.splitlines() if line.startswith("| ")][2:]
+    assert len(rows) == len(LIMITS) - 2  # Two rows have two cases each.
