@@ -121,7 +121,11 @@ class LiveInference:
                 *(*first, _name(path)),
             )
         for path in _mixed_paths(seen).keys() - _mixed_paths(self._seen):
-            logger.warning("field %s has values of several types, so its column holds strings", _name(path))
+            logger.warning(
+                "field %s has values of several types, so its column holds strings; to choose the type "
+                "yourself, pass a pydantic model as schema=",
+                _name(path),
+            )
         for path in self._new_maps(seen) if self._count else ():
             logger.warning("field %s has over %d different keys, so it becomes a map", _name(path), NAMES_MAX)
 

@@ -94,7 +94,9 @@ def test_a_mixed_field_is_strings(amounts, batch_size):
 def test_a_live_field_that_turns_out_to_be_mixed_becomes_strings(caplog):
     found = types_of([1, "a"] * 20, 1, has_backlog=False)
     assert found == ["int64", None, "int64"] + ["string"] * 37
-    assert caplog.messages == ["field amount has values of several types, so its column holds strings"]
+    (warning,) = caplog.messages
+    assert warning.startswith("field amount has values of several types, so its column holds strings")
+    assert "schema=" in warning
 
 
 @pytest.mark.parametrize("batch_size", [1, 7, 64])
