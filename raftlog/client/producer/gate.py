@@ -50,7 +50,7 @@ class Gate:
         self.calls: list[int | None] = []
         """One item for each running call: the id of the thread that it blocks, or None for a task."""
         self.failure: BaseException | None = None
-        """The error of a call that has failed after the gate stopped accepting new calls."""
+        """The error that a call, or the committing thread, has raised while a commit was waiting."""
         self.changed = Waiters()
         """Woken on the loop when the gate closes, and when a call ends that a commit may be waiting for."""
 
@@ -79,6 +79,24 @@ class Gate:
         if self.refusal is not None and self.is_open:
             self.failure = error
 
+    def has_running_calls(self, committing_thread: int | None) -> bool:
+        """Return whether a commit still has calls to wait for.
+
+        If the committing thread is itself inside a call, the commit comes from a signal handler. That call
+        cannot continue before the handler returns, so it does not count.
+        """
+        return any(thread is None or thread != committing_thread for thread in self.calls.copy())
+
+    def interrupt_commit(self, error: BaseException, committing_thread: int) -> None:
+        """Make a commit fail if it is still waiting for calls, because its thread has been interrupted.
+
+        A program usually reacts to Ctrl-C by stopping its other threads, so their calls would end early, and
+        the commit would continue in the background with only a part of their records.
+        """
+        if self.has_running_calls(committing_thread):
+            self.failure = error
+            self.wake_commit()
+
     def wake_commit(self) -> None:
         """Let a commit that waits for the running calls count them again."""
         if self.is_open:
@@ -95,14 +113,6 @@ class Gate:
         self.refusal = refusal  # Set first, because a thread that finds the gate closed builds this error.
         self.is_open = False
         self.changed.wake()
-
-    def has_running_calls(self, committing_thread: int | None) -> bool:
-        """Return whether a commit still has calls to wait for.
-
-        If the committing thread is itself inside a call, the commit comes from a signal handler. That call
-        cannot continue before the handler returns, so it does not count.
-        """
-        return any(thread is None or thread != committing_thread for thread in self.calls.copy())
 
 
 def _not_begun() -> RaftlogError:

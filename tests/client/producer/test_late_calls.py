@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import signal
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -185,7 +186,7 @@ def test_a_call_that_begins_while_the_commit_waits_is_rejected() -> None:
                 commit = asyncio.create_task(txn.commit())
                 await asyncio.sleep(0)
                 for sender in txn, producer:
-                    with pytest.raises(InvalidTransaction, match="is committing"):
+                    with pytest.raises(InvalidTransaction, match=r"is committing.*continues without it"):
                         await sender.send(TOPIC, b"too late")
                     with pytest.raises(InvalidTransaction, match="is committing"):
                         await sender.send_batch(TOPIC, [b"too late"])
@@ -403,6 +404,36 @@ def test_a_batch_of_a_callback_that_cannot_be_buffered_fails_the_transaction(clu
             txn.commit()
         with producer.transaction():
             producer.flush()  # The failure belongs to the earlier transaction.
+
+
+@pytest.mark.slow
+def test_ctrl_c_aborts_a_commit_that_is_waiting_for_a_call(cluster) -> None:
+    log = cluster.log
+    log.create_topic("ctrl-c")
+    pause = Pause()
+
+    with log.producer(transactional_id="ctrl-c", **SMALL_BUFFER) as producer, ThreadPoolExecutor(2) as pool:
+
+        def press_ctrl_c() -> None:
+            wait_until(lambda: producer._manager.state is State.COMMITTING)
+            signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
+
+        txn = producer.transaction().begin()
+        late = pool.submit(txn.send_batch, "ctrl-c", pause.rows())
+        assert pause.reached.wait(PATIENCE_S)
+        previous = signal.signal(signal.SIGINT, signal.default_int_handler)
+        pool.submit(press_ctrl_c)
+        try:
+            with pytest.raises(KeyboardInterrupt):
+                txn.commit()
+        finally:
+            signal.signal(signal.SIGINT, previous)
+            pause.released.set()
+        txn.abort()
+        late.exception(PATIENCE_S)
+
+    with log.consumer("ctrl-c") as consumer:
+        assert list(consumer.records(until="end")) == []
 
 
 @pytest.mark.slow
