@@ -29,7 +29,7 @@ from typing import Final, NamedTuple, Protocol, TypeAlias
 from raftlog.client.cluster.waiting import Call, Deadline, wait_until
 
 LISTED_KEYS_MAX: Final = 1000
-"""A batch with more keys than this claims all keys of its topic, because a lane for each would be slow."""
+"""A batch with more different keys claims all keys of its topic, because a lane for each would be slow."""
 HOLD_S: Final = 0.1
 """How long the line holds all sends at first, if the buffer frees no space in that time."""
 
@@ -62,12 +62,13 @@ def claim_keys(topic: str, keys: Sequence[bytes | None], partition: int | None) 
 
     Records that have neither a key nor a partition may go to any partition, so they have no order to keep.
     """
-    if len(keys) > LISTED_KEYS_MAX:
+    distinct_keys = dict.fromkeys(keys)
+    if len(distinct_keys) > LISTED_KEYS_MAX:
         return claim_all_keys(topic)
 
     if not isinstance(partition, Integral):
         partition = None  # An invalid partition is rejected once the topic is known.
-    names = dict.fromkeys(partition if key is None else key for key in keys)
+    names = (partition if key is None else key for key in distinct_keys)
     lanes: list[Lane] = [(topic, name) for name in names if name is not None]
     if not lanes:
         return Claim((), ())

@@ -221,13 +221,17 @@ class WaitingSends:
             place: The place that the call took before it looked up its topic. The first chunk uses it.
         """
         batches: list[ProducerBatch] = []
+        is_ahead_of_line = False
         for chunk in chunks:
-            if place is None:
-                await self.send_chunk(chunk, self._core.max_block_s)
-            else:
+            if place is not None:
                 place.deadline.restart()
                 await self._wait(place, chunk)
                 place = None
+                # The sends that have arrived during the lookup stay behind for as long as the chunks fit.
+                is_ahead_of_line = True
+            elif not (is_ahead_of_line and chunk.try_to_pass(bypasses_line=True)):
+                is_ahead_of_line = False
+                await self.send_chunk(chunk, self._core.max_block_s)
             batches += chunk.buffered
         return batches
 

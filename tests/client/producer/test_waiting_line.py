@@ -106,6 +106,20 @@ def test_a_batch_with_many_keys_is_not_passed_by_one_of_them(world: SimWorld) ->
     assert numbers_in(partition) == list(range(count + 1))
 
 
+def test_an_iterator_that_fits_is_not_passed_by_a_send_from_the_time_of_its_lookup(world: SimWorld) -> None:
+    (partition,) = world.cluster.create(TOPIC)
+
+    async def work() -> None:
+        async with world.log() as log, log.producer(buffer_bytes=64 * KIB) as producer:
+            values = (value(number, KIB) for number in range(300))  # several chunks, which compress well
+            await asyncio.gather(
+                producer.send_batch(TOPIC, values, iter(["k"] * 300)), producer.send(TOPIC, value(300), "k")
+            )
+
+    world.run(work())
+    assert numbers_in(partition) == list(range(301))
+
+
 def test_small_records_pass_a_large_one_only_until_it_would_fit(world: SimWorld) -> None:
     (partition,) = world.cluster.create(TOPIC)
 
@@ -172,14 +186,17 @@ def test_healthy_partitions_do_not_wait_for_a_record_that_cannot_fit(world: SimW
 
     async def work() -> None:
         async with world.log() as log:
-            producer = log.producer(**SMALL_BUFFER)
+            producer = log.producer(**SMALL_BUFFER | {"batch_bytes": 32 * KIB})
             await (await producer.send(TOPIC, b"", partition=1))
             world.cluster.move(down, None)
             await producer.send(TOPIC, bytes(50 * KIB), "stuck", partition=0)
+            count = 2 * LISTED_KEYS_MAX
             if call == "send":
                 large = asyncio.create_task(producer.send(TOPIC, bytes(20 * KIB), "large", partition=1))
             else:
-                large = asyncio.create_task(producer.send_batch(TOPIC, [bytes(20 * KIB)], ["large"], 1))
+                large = asyncio.create_task(
+                    producer.send_batch(TOPIC, [bytes(20)] * count, ["large"] * count, 1)
+                )
 
             for _ in range(10):
                 await asyncio.sleep(0.5)
