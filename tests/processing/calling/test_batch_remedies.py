@@ -58,6 +58,13 @@ def sort_by_length(batch):
     return kept | {"answer": [text.upper() for text in batch["text"][order]]}
 
 
+def split_into_words(batch):
+    words = [text.split() for text in batch["text"]]
+    counts = list(map(len, words))
+    kept = {name: np.repeat(batch[name], counts) for name in ("_partition", "_offset") if name in batch}
+    return kept | {"word": [word for some in words for word in some]}
+
+
 def redact_in_place(rows):
     for meta in rows["meta"]:
         meta["email"] = "***"
@@ -83,6 +90,12 @@ LIMITS = {
         [{"text": "x" * (6 - at)} for at in range(6)],
         lambda value: {"answer": value["text"].upper()},
         sort_by_length,
+        remedy_settings={"record_columns": PLACE},
+    ),
+    "chunker": Limit(
+        [{"text": text} for text in ("a1 a2", "", "c1")],
+        lambda value: {"word": value["text"].split()[-1]} if value["text"] else None,  # a key's last row
+        split_into_words,
         remedy_settings={"record_columns": PLACE},
     ),
     "groupby": Limit(
