@@ -49,12 +49,13 @@ from raftlog.broker.tuning.gc_tuning import raise_gc_thresholds
 from raftlog.broker.tuning.malloc_tuning import keep_freed_memory
 from raftlog.config import BrokerConfig
 from raftlog.environment import Environment
-from raftlog.errors import DamagedData, ForeignDataDir, NotRunning, RaftlogError
+from raftlog.errors import DamagedData, DataDirError, ForeignDataDir, NotRunning, RaftlogError
 from raftlog.kafka import check_installed
 from raftlog.net.network import ignore_exception, real_runtime
 from raftlog.net.tunnel_serve import Tunnels
 from raftlog.storage.identity import Identity, find_identity
 from raftlog.storage.real_disk import RealDisk
+from raftlog.storage.recovery.start_checks import check_unused
 from raftlog.storage.unreadable import is_unreadable
 from raftlog.util.shielding import shield
 from raftlog.version import software_version
@@ -109,7 +110,7 @@ class NodeProbe(msgspec.Struct, frozen=True):
     identities: dict[int, Identity]
     """The identity files found in the data directory, by broker id."""
     damaged: tuple[str, ...] = ()
-    """The paths of broker folders whose identity file is damaged."""
+    """The paths of broker folders whose identity file is damaged, or is missing beside other data."""
     known: tuple[Known, ...] = ()
     """The data directories that this node has recorded for clusters with the same name."""
     unsafe: str = ""
@@ -123,21 +124,24 @@ def broker_folder(data_dir: str, broker_id: int) -> Path:
     return resolve_data_dir(data_dir) / f"broker-{broker_id}"
 
 
-async def _identities(folders: list[Path]) -> tuple[dict[int, Identity], dict[str, DamagedData]]:
+async def _identities(folders: list[Path]) -> tuple[dict[int, Identity], dict[str, DataDirError]]:
     """Read the identity files in these broker folders.
 
     Returns:
-        The identities by broker id, and the error of each folder whose identity file is damaged, by path.
+        The identities by broker id, and the error of each folder whose identity file is damaged or lost, by
+        path.
     """
     found_here: dict[int, Identity] = {}
-    damaged = {}
+    damaged: dict[str, DataDirError] = {}
     for folder in folders:
         if not folder.name.removeprefix("broker-").isdecimal():
             continue  # ignore folders that were renamed, such as "broker-1.old"
         disk = RealDisk(folder)
         try:
             identity = await find_identity(disk)
-        except DamagedData as error:
+            if identity is None:
+                await check_unused(disk)
+        except (DamagedData, ForeignDataDir) as error:
             logger.error("%s: %s", folder, error)
             damaged[str(folder)] = error
             continue
@@ -161,7 +165,7 @@ def probe_here(data_dir: str, cluster: str) -> NodeProbe:
     return NodeProbe(node_id, software_version(), identities, tuple(damaged), known, unsafe)
 
 
-def _check_readable(folder: Path, damaged: dict[str, DamagedData]) -> str:
+def _check_readable(folder: Path, damaged: dict[str, DataDirError]) -> str:
     """Return the reason why the disk cannot read a data directory or its identity files, or "" if it can.
 
     Without this check, a node whose disk fails for a moment would look empty. It would get a new broker, and

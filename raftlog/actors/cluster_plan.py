@@ -104,7 +104,8 @@ def plan_cluster(
         if damaged := [folder for probe in probes for folder in probe.damaged]:
             raise DataDirError(
                 f"cannot start cluster {spec.name!r}: the identity files in these broker folders are "
-                f"damaged: {', '.join(damaged)}"
+                f"damaged or missing: {', '.join(damaged)}",
+                hint="if the folders are copies, finish copying them; otherwise move them away and keep them",
             )
         if count < 1:
             raise ConfigError(f"brokers must be at least 1, got {count}")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 
 from raftlog.broker.broker import Broker, BrokerPlace
 from raftlog.broker.metadata.metadata_replica import bootstrap_metadata_replica
@@ -11,9 +12,9 @@ from raftlog.config import BrokerConfig
 from raftlog.net.network import Runtime
 from raftlog.storage.config import StorageConfig
 from raftlog.storage.disk import Disk
-from raftlog.storage.identity import load_identity, store_identity
-from raftlog.storage.outdated import check_not_outdated
+from raftlog.storage.identity import store_identity
 from raftlog.storage.recovery.replicas import Progress
+from raftlog.storage.recovery.start_checks import check_metadata_replica, load_startable_identity
 from raftlog.storage.store import BrokerStore
 
 
@@ -35,10 +36,13 @@ async def start_broker(
         DataDirError: The directory was not bootstrapped, is locked by another process, belongs to another
             broker, is damaged, or is an old copy.
     """
-    identity = await load_identity(disk)
-    await check_not_outdated(disk)
+    identity = await load_startable_identity(disk)
     store = await BrokerStore.open(
-        disk, storage or StorageConfig(), disk_id=identity.disk_id, progress=progress
+        disk,
+        storage or StorageConfig(),
+        disk_id=identity.disk_id,
+        progress=progress,
+        check=partial(check_metadata_replica, identity),
     )
     try:
         await bootstrap_metadata_replica(identity, store)

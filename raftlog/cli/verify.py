@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -19,6 +20,7 @@ if TYPE_CHECKING:
 NUMERIC_COLUMNS = frozenset({"partition", "replica", "indexes", "offsets", "bytes"})
 SEARCH_DEPTH = 2
 """How many levels below the given directory to search for broker directories."""
+_BROKER_FOLDER = re.compile(r"broker-\d+")
 
 
 class NoData(DataDirError):
@@ -37,11 +39,14 @@ def verify(
 ) -> None:
     """Check every byte of a data directory, offline and without changing it. Exit with 1 if a problem is
     found.
+
+    The check includes everything for which a broker would reject its folder, such as a missing file. It
+    cannot notice that a broker's whole folder is missing, so check that it lists every broker.
     """
     import asyncio
 
     reports = {}
-    for broker in broker_folders(data_dir):
+    for broker in _folders_to_verify(data_dir):
         with waiting_for(f"every byte of {broker} to be read"):
             reports[str(broker)] = asyncio.run(_verify(broker))
     if as_json:
@@ -55,18 +60,48 @@ def verify(
 
 
 def broker_folders(data_dir: Path) -> list[Path]:
-    """Return the broker directories at or below ``data_dir``, sorted.
+    """Return the directories at or below ``data_dir`` that have a broker's identity file, sorted.
 
     Raises:
         NoData: No broker directory was found.
     """
+    return _sorted_folders(_folders_with_identity(data_dir), data_dir)
+
+
+def _folders_to_verify(data_dir: Path) -> list[Path]:
+    """Return the broker directories at or below ``data_dir``, including those that lack their identity file.
+
+    Raises:
+        NoData: No broker directory was found.
+    """
+    from raftlog.storage.manifest import MANIFEST_PATH
+
+    folders = _folders_with_identity(data_dir)
+    if (data_dir / MANIFEST_PATH).is_file():
+        folders.add(data_dir)
+
+    candidates = [data_dir, *_search(data_dir, "broker-*", SEARCH_DEPTH - 1)]
+    named = {path for path in candidates if _BROKER_FOLDER.fullmatch(path.name) and path.is_dir()}
+    # A mount point or a data directory may be called broker-0 too. The brokers' own folders are inside it.
+    parents = {parent for folder in folders | named for parent in folder.parents}
+    return _sorted_folders(folders | (named - parents), data_dir)
+
+
+def _folders_with_identity(data_dir: Path) -> set[Path]:
     from raftlog.storage.identity import IDENTITY_PATH
 
-    patterns = ["/".join(["*"] * depth + [IDENTITY_PATH]) for depth in range(SEARCH_DEPTH + 1)]
-    found = sorted({path.parent for pattern in patterns for path in data_dir.glob(pattern)})
-    if not found:
+    return {path.parent for path in _search(data_dir, IDENTITY_PATH, SEARCH_DEPTH)}
+
+
+def _search(folder: Path, pattern: str, depth_max: int) -> list[Path]:
+    """Return the matching paths in ``folder``, and in its subfolders down to ``depth_max`` levels."""
+    return [path for depth in range(depth_max + 1) for path in folder.glob("*/" * depth + pattern)]
+
+
+def _sorted_folders(folders: set[Path], data_dir: Path) -> list[Path]:
+    if not folders:
         raise NoData(f"no broker data was found in {data_dir}")
-    return found
+    return sorted(folders)
 
 
 async def _verify(folder: Path) -> VerifyReport:
@@ -88,7 +123,8 @@ async def _verify(folder: Path) -> VerifyReport:
 
 def _print_report(out: Console, folder: str, report: VerifyReport) -> None:
     stopped = "shut down cleanly" if report.clean else "not shut down cleanly"
-    out.print(f"[bold]{folder}[/bold]  broker {report.broker_id}, {stopped}")
+    broker = "unknown broker" if report.broker_id is None else f"broker {report.broker_id}"
+    out.print(f"[bold]{folder}[/bold]  {broker}, {stopped}")
     rows = Table(
         "topic",
         "partition",

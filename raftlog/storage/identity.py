@@ -68,12 +68,25 @@ class Identity(msgspec.Struct, frozen=True, array_like=True):
             f"incarnation={self.incarnation})"
         )
 
+    @property
+    def has_data(self) -> bool:
+        """Whether the directory must have a manifest and a replica of the metadata group.
+
+        That is the case once a broker has run in it, or a restore or ``raftlog recover`` has finished.
+        """
+        return self.incarnation > 0 or (bool(self.survivors) and not self.recovering)
+
     def next_incarnation(self) -> Identity:
         """Return the identity for the broker's next start, with the incarnation (epoch) increased by one."""
         return msgspec.structs.replace(self, incarnation=self.incarnation + 1)
 
     def check_recovered(self) -> None:
-        """Raise DataDirError if ``raftlog recover`` was started in this directory and has not finished."""
+        """Raise DataDirError if ``raftlog recover`` or a restore has not finished in this directory."""
+        if self.recovering and not self.incarnation:
+            raise DataDirError(
+                f"a restore from the archive, or `raftlog recover`, has not finished in broker "
+                f"{self.broker_id}'s directory: run the same command again"
+            )
         if self.recovering:
             raise DataDirError(
                 f"`raftlog recover` has not finished in broker {self.broker_id}'s directory: run it "

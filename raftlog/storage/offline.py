@@ -16,10 +16,10 @@ from raftlog.storage.config import ReplicaSpec, StorageConfig
 from raftlog.storage.disk import Disk
 from raftlog.storage.identity import NO_IDENTITY, Identity, find_identity
 from raftlog.storage.journal.confirmed import recall_confirmed
-from raftlog.storage.manifest import load_manifest
 from raftlog.storage.outdated import check_not_outdated
 from raftlog.storage.recovery.lost_writes import known_losses
 from raftlog.storage.recovery.replicas import RecoveredReplica, recover_directory
+from raftlog.storage.recovery.start_checks import check_has_manifest, load_or_create_manifest
 from raftlog.storage.segments.reader import SegmentReader
 from raftlog.storage.segments.segment import Segment
 
@@ -54,15 +54,16 @@ async def read_offline(disk: Disk, *, metadata_only: bool = False) -> OfflineSto
     Raises:
         DataDirError: The directory has no identity.
         ForeignDataDir: The directory's files belong to another disk.
-        DamagedData: The identity, the manifest or the journal is corrupt, or the directory is an old copy.
+        DamagedData: The identity is corrupt, the manifest or the journal is missing or corrupt, or the
+            directory is an old copy.
     """
     identity = await find_identity(disk)
     if identity is None:
         raise DataDirError(NO_IDENTITY)
     await check_not_outdated(disk)
-    manifest = await load_manifest(disk)
-    if manifest is None:
-        return OfflineStore(identity)
+    await check_has_manifest(disk, identity)
+
+    manifest = await load_or_create_manifest(disk, identity.disk_id)
     confirmed = await recall_confirmed(disk, manifest)
     if metadata_only:
         own = tuple(each for each in manifest.replicas if each.replica_id == identity.metadata_replica)

@@ -26,7 +26,7 @@ from raftlog.storage.journal.journal import Done, Journal
 from raftlog.storage.journal.replay import UnrecoveredReplica
 from raftlog.storage.journal.scan import JournalScan
 from raftlog.storage.log_tail import TailMemory
-from raftlog.storage.manifest import SOUND_PATH, Manifest, load_manifest, store_manifest
+from raftlog.storage.manifest import SOUND_PATH, Manifest, store_manifest
 from raftlog.storage.recovery.lost_writes import SuspectReplicas, find_losses
 from raftlog.storage.recovery.replicas import (
     Progress,
@@ -35,6 +35,7 @@ from raftlog.storage.recovery.replicas import (
     recover_directory,
 )
 from raftlog.storage.recovery.rewrite_unsynced import rewrite_unsynced, truncate_unsynced
+from raftlog.storage.recovery.start_checks import load_or_create_manifest
 from raftlog.storage.repair.damage_registry import DamageRegistry
 from raftlog.storage.replica_log import ConfirmInstall, RecoveredLogState, ReplicaLog
 from raftlog.storage.segments.ranges import count_up_to_index
@@ -116,16 +117,19 @@ class BrokerStore:
         *,
         disk_id: bytes,
         progress: Progress | None = None,
+        check: Callable[[RecoveredDirectory], None] | None = None,
     ) -> BrokerStore:
         """Lock the directory and recover its replicas.
 
         Args:
             disk_id: The disk id from the directory's identity.
+            check: Called with the recovered replicas before any data is changed. It may raise an error to
+                reject the directory.
 
         Raises:
             DataDirLocked: Another broker has the directory open.
             ForeignDataDir: The journal or the manifest belongs to another disk.
-            DamagedData: The manifest, or a synced part of the journal, is corrupt.
+            DamagedData: The manifest, or a synced part of the journal, is missing or corrupt.
             StorageFull, StorageFailed: The disk is full or has failed.
         """
         await disk.lock()
@@ -133,7 +137,7 @@ class BrokerStore:
             fitted = (config or StorageConfig()).for_device(await disk.device_bytes())
             store = cls(disk, fitted, disk_id)
             await store._disk_space.prepare()
-            await store._recover(progress)
+            await store._recover(progress, check)
         except BaseException:  # Release the lock, even on cancellation.
             await disk.close()
             raise
@@ -444,10 +448,10 @@ class BrokerStore:
 
     # -- recovery --------------------------------------------------------------------------------------------
 
-    async def _recover(self, progress: Progress | None) -> None:
-        manifest = await load_manifest(self._disk)
-        if manifest is None:
-            manifest = Manifest(self._disk_id, clean=True)
+    async def _recover(
+        self, progress: Progress | None, check: Callable[[RecoveredDirectory], None] | None
+    ) -> None:
+        manifest = await load_or_create_manifest(self._disk, self._disk_id)
         self.was_clean = manifest.clean
         self.rebooted = manifest.rebooted(self._disk.boot_id)
         self.metadata_index = manifest.metadata_index
@@ -456,6 +460,9 @@ class BrokerStore:
         found = await recover_directory(
             self._disk, self._config, manifest, self._disk_id, confirmed, progress
         )
+        if check is not None:
+            check(found)
+
         self.lost = {spec.replica_id: spec for spec in found.lost}
         for spec, held, error in found.damaged:
             self.damage.unrecovered[spec.replica_id] = UnrecoveredReplica.of(spec, held, error)

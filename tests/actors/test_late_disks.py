@@ -146,6 +146,14 @@ def test_a_plain_start_restores_a_cluster_that_is_not_awaited(site):
     assert isinstance(site.start(), Restored)
 
 
+def test_a_restore_does_not_overwrite_a_folder_that_lacks_only_its_identity(site):
+    manifest = site.root / "first" / "broker-0" / "MANIFEST"
+    manifest.parent.mkdir(parents=True)
+    manifest.write_bytes(b"newer than the archive")
+    assert "finish copying" in str(site.start())
+    assert list(manifest.parent.iterdir()) == [manifest]
+
+
 def test_an_actor_that_ray_has_restarted_awaits_its_cluster(site, monkeypatch):
     monkeypatch.setattr(cluster_host, "_was_restarted", lambda: True)
     assert isinstance(site.start(take_over=True, restores=True), DataNotFound)

@@ -66,7 +66,7 @@ def test_slow_command_says_what_it_is_waiting_for(monkeypatch: pytest.MonkeyPatc
 
     monkeypatch.setattr(waiting, "FIRST_S", 0.001)
     monkeypatch.setattr(session, "say", say)
-    monkeypatch.setattr(verify, "broker_folders", lambda folder: [folder])
+    monkeypatch.setattr(verify, "_folders_to_verify", lambda folder: [folder])
     monkeypatch.setattr(verify, "_verify", check)
     assert CliRunner().invoke(app, ["verify", "data"]).exit_code == 1
     assert said == ["waiting for every byte of data to be read"]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import json
+import shutil
 import subprocess
 from collections.abc import Callable
 from pathlib import Path
@@ -164,3 +165,26 @@ def test_unreadable_batch_is_reported(tmp_path: Path) -> None:
         assert what == f"{path}: a batch of broken-{partition}, {counts}"
     assert all(each["position"] > 0 for each in report["problems"])
     assert "stops readers, who can seek past it" in " ".join(verify(tmp_path).stdout.split())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("left_out", ["IDENTITY", "MANIFEST", "*"])
+def test_incomplete_folders_fail_beside_a_complete_one(data_dir: Path, left_out: str) -> None:
+    for path in list(data_dir.glob(f"broker-[12]/{left_out}")):
+        shutil.rmtree(path) if path.is_dir() else path.unlink()
+    for given in (data_dir, data_dir.parent):
+        result = verify("--json", given)
+        assert result.exit_code == 1
+        assert [bool(report["problems"]) for report in json.loads(result.stdout).values()] == [
+            False,
+            True,
+            True,
+        ]
+    assert "stops the broker" in " ".join(verify(data_dir / "broker-1").stdout.split())
+
+
+@pytest.mark.slow
+def test_a_mount_point_that_is_named_like_a_broker_is_not_verified(data_dir: Path) -> None:
+    mount = data_dir.rename(data_dir.with_name("broker-7"))
+    assert verify(mount).exit_code == 0
+    assert verify(mount.parent).exit_code == 0

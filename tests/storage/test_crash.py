@@ -18,7 +18,7 @@ from raftlog.raft.types import Append, Entry, HardState
 from raftlog.storage.disk import Write
 from raftlog.storage.journal.format import parse_journal_name
 from raftlog.storage.store import BrokerStore
-from raftlog.storage.verify import verify
+from raftlog.storage.verify import verify_files
 from simulator.environment.disk import SECTOR_BYTES, CrashMode, Op, SimDisk, Step, replay
 from tests.storage.storage_kit import DISK_ID, SMALL, Writer, append, contents, grow, run, spec
 
@@ -132,7 +132,7 @@ async def check(disk: SimDisk, recorder: Recorder, trace: list[Step], *, deep: b
     With ``deep``, also verify the disk, append more entries, and check that they survive a restart.
     """
     allowed = recorder.allowed(trace)
-    report = await verify(disk.copy()) if deep else None
+    report = await verify_files(disk.copy()) if deep else None
     store = await BrokerStore.open(disk, SMALL, disk_id=DISK_ID)
     assert not store.lost
     assert not store.damaged

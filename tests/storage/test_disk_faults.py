@@ -16,7 +16,7 @@ from raftlog.storage.identity import Identity, store_identity
 from raftlog.storage.journal.files import JournalFile, JournalFiles
 from raftlog.storage.journal.format import SYNC_MARK_BYTES
 from raftlog.storage.store import BrokerStore
-from raftlog.storage.verify import verify
+from raftlog.storage.verify import verify_files
 from simulator.environment.disk import CrashMode, SimDisk
 from tests.storage.storage_kit import (
     DISK_ID,
@@ -120,7 +120,7 @@ def test_lazy_flush_on_a_full_device_loses_nothing() -> None:
         await store.flush()
         assert log.flushed_index == 20
         await store.close()
-        assert not (await verify(disk)).problems
+        assert not (await verify_files(disk)).problems
 
     run(main())
 
@@ -364,7 +364,7 @@ def test_any_flipped_bit_is_detected_or_harmless() -> None:
 
     async def main() -> None:
         pristine, expected = await _filled()
-        assert not (await verify(pristine.copy())).problems
+        assert not (await verify_files(pristine.copy())).problems
         rng = random.Random(7)
         outcomes: dict[str, int] = {}
         for path in pristine.paths():
@@ -373,7 +373,7 @@ def test_any_flipped_bit_is_detected_or_harmless() -> None:
             for position in sorted(places):
                 disk = pristine.copy()
                 disk.flip(path, position, 1 << rng.randrange(8))
-                reported = (await verify(disk.copy())).problems
+                reported = (await verify_files(disk.copy())).problems
                 outcome = await _try(disk, expected)
                 outcomes[outcome] = outcomes.get(outcome, 0) + 1
                 suffix = path.rpartition(".")[2]
@@ -478,7 +478,7 @@ def test_a_missing_or_truncated_segment_damages_only_its_replica() -> None:
                 assert await contents(store.logs[2]) == expected[2]
                 await grow(store, store.logs[2], 2, term=3)
                 await store.close()
-                assert any("replicas/1" in problem.path for problem in (await verify(disk)).problems)
+                assert any("replicas/1" in problem.path for problem in (await verify_files(disk)).problems)
 
     run(main())
 
@@ -510,6 +510,6 @@ def test_reads_work_despite_a_damaged_index() -> None:
         assert await contents(store.logs[1]) == expected[1]
         assert b"".join(await store.logs[1].read(0, 1, 1)) == expected[1][0]
         await store.close()
-        assert {p.path for p in (await verify(disk)).problems} >= set(indexes[:1])
+        assert {p.path for p in (await verify_files(disk)).problems} >= set(indexes[:1])
 
     run(main())

@@ -13,7 +13,7 @@ from raftlog.record.frame import FrameKind
 from raftlog.storage.replica_log import ReplicaLog
 from raftlog.storage.snapshot_file import LogSnapshot
 from raftlog.storage.store import BrokerStore
-from raftlog.storage.verify import verify
+from raftlog.storage.verify import verify_files
 from simulator.environment.disk import CrashMode, SimDisk, replay
 from tests.storage.storage_kit import (
     DISK_ID,
@@ -123,7 +123,7 @@ def test_the_log_continues_after_the_snapshot() -> None:
             assert await contents(log) == expected
             assert len(await contents(store.logs[7])) == 3
         await store.close()
-        report = await verify(disk)
+        report = await verify_files(disk)
         assert not report.problems
         assert next(row for row in report.replicas if row.replica_id == 1).first_index == first
 
@@ -233,7 +233,7 @@ def test_a_crash_at_every_step_leaves_the_old_log_or_the_new_one(mode: CrashMode
         log.set_committed(log.recovered.hard_state.commit)
         await grow(store, log, 12, term=3, size=900)
         await store.close()
-        assert not (await verify(disk.copy())).problems
+        assert not (await verify_files(disk.copy())).problems
         return log.first_index != 1
 
     async def main() -> None:

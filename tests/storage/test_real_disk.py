@@ -21,7 +21,7 @@ from raftlog.storage.disk import DiskFile, Write
 from raftlog.storage.identity import Identity, store_identity
 from raftlog.storage.real_disk import RealDisk
 from raftlog.storage.store import BrokerStore
-from raftlog.storage.verify import verify
+from raftlog.storage.verify import verify_files
 from tests.storage.storage_kit import DISK_ID, SMALL, Writer, contents, grow, spec, submit
 
 
@@ -35,7 +35,7 @@ def test_store_on_a_real_directory(tmp_path: Path) -> None:
         await store.flush()
         assert [await contents(small), await contents(large)] == expected
         await store.close()
-        assert not (await verify(RealDisk(tmp_path))).problems
+        assert not (await verify_files(RealDisk(tmp_path))).problems
         # The second store is not stopped cleanly. Normally, only the end of its process would release the
         # directory's lock.
         store = await BrokerStore.open(RealDisk(tmp_path), SMALL, disk_id=DISK_ID)

@@ -8,7 +8,7 @@ import asyncio
 import msgspec
 import pytest
 
-from raftlog.errors import DataDirLocked, ForeignDataDir, RaftlogError
+from raftlog.errors import DamagedData, DataDirLocked, ForeignDataDir, RaftlogError
 from raftlog.raft.types import Append, ConfState, Entry
 from raftlog.record.frame import FrameKind
 from raftlog.storage import store as store_module
@@ -16,7 +16,7 @@ from raftlog.storage.config import StorageConfig
 from raftlog.storage.manifest import Manifest, store_manifest
 from raftlog.storage.snapshot_file import snapshot_path
 from raftlog.storage.store import BrokerStore
-from raftlog.storage.verify import verify
+from raftlog.storage.verify import verify_files
 from simulator.environment.disk import SimDisk
 from tests.storage.storage_kit import (
     DISK_ID,
@@ -57,7 +57,7 @@ def test_round_trip(clean: bool) -> None:
             expected[1] += [bytes(e.frame) for e in more]
             ends[1] += 5
         await store.close()
-        assert not (await verify(disk)).problems
+        assert not (await verify_files(disk)).problems
 
     run(main())
 
@@ -284,7 +284,7 @@ def test_a_damaged_snapshot_falls_back_to_an_older_one() -> None:
         assert found is not None
         assert found.index == ends[0]
         await store.close()
-        assert [problem.path for problem in (await verify(disk)).problems] == [newest]
+        assert [problem.path for problem in (await verify_files(disk)).problems] == [newest]
 
     run(main())
 
@@ -349,7 +349,7 @@ def test_drop_prefix_drops_whole_segments_below_a_snapshot() -> None:
             assert log.recovered.terms == ((first, 1),)
             assert frames_in(await log.read(0, 100, 1))[0] == first
         await store.close()
-        report = await verify(disk)
+        report = await verify_files(disk)
         assert not report.problems
         assert len([p for p in disk.paths() if p.endswith(".seg")]) == len(log.segments)
 
@@ -487,9 +487,10 @@ def test_locked_and_foreign_directories_are_refused() -> None:
         await store.close()
         with pytest.raises(ForeignDataDir):
             await BrokerStore.open(disk, SMALL, disk_id=b"e" * 16)
-        await disk.remove("MANIFEST")
-        with pytest.raises(ForeignDataDir):
-            await BrokerStore.open(disk, SMALL, disk_id=b"e" * 16)
+        await disk.rename("MANIFEST", "aside")
+        with pytest.raises(DamagedData, match="MANIFEST is missing"):
+            await BrokerStore.open(disk, SMALL, disk_id=DISK_ID)
+        await disk.rename("aside", "MANIFEST")
         store = await BrokerStore.open(disk, SMALL, disk_id=DISK_ID)
         assert store.fault is None
 

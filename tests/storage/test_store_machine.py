@@ -14,7 +14,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 from raftlog.raft.types import Entry, HardState
 from raftlog.record.frame import FrameKind, iter_frames
 from raftlog.storage.store import BrokerStore
-from raftlog.storage.verify import verify
+from raftlog.storage.verify import verify_files
 from simulator.environment.disk import CrashMode, SimDisk
 from simulator.environment.loop import SimLoop
 from tests.random_inputs import examples
@@ -99,7 +99,7 @@ class Machine(RuleBasedStateMachine):
     @rule()
     def stop_and_start(self) -> None:
         self.run(self.store.close())
-        report = self.run(verify(self.disk.copy()))
+        report = self.run(verify_files(self.disk.copy()))
         assert not report.problems, report.problems
         self.run(self.open())
 

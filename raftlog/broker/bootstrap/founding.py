@@ -18,6 +18,7 @@ from raftlog.errors import ConfigError, ForeignDataDir
 from raftlog.state.metadata import FIRST_REPLICA_ID
 from raftlog.storage.disk import Disk
 from raftlog.storage.identity import Identity, find_identity, store_identity
+from raftlog.storage.recovery.start_checks import check_unused
 
 
 @pickled_under_original_path
@@ -158,7 +159,8 @@ async def found(
         is_restored: If True, the broker must not start until its data has been restored from the archive.
 
     Raises:
-        ForeignDataDir: The directory belongs to another cluster, or to another broker of this cluster.
+        ForeignDataDir: The directory belongs to another cluster, or to another broker of this cluster, or it
+            has data but no identity.
     """
     known = await find_identity(disk)
     if known is not None:
@@ -169,6 +171,8 @@ async def found(
                 f"({plan.cluster_id}): give each broker a directory of its own"
             )
         return known
+
+    await check_unused(disk)
     identity = Identity(
         cluster_id=plan.cluster_id,
         cluster_name=plan.cluster_name,

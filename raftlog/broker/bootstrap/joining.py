@@ -19,7 +19,7 @@ from random import Random, SystemRandom
 from typing import Final
 
 from raftlog.compat.former_paths import pickled_under_original_path, register_original_path
-from raftlog.errors import ForeignDataDir, RaftlogError, RequestTimeout
+from raftlog.errors import RaftlogError, RequestTimeout
 from raftlog.net.dialer import Dialer
 from raftlog.net.handshake import LocalIdentity
 from raftlog.net.network import Runtime
@@ -28,7 +28,7 @@ from raftlog.state.metadata import MetadataState
 from raftlog.storage.checked_file import decode_checked, encode_checked
 from raftlog.storage.disk import Disk
 from raftlog.storage.identity import Identity, find_identity, store_identity
-from raftlog.storage.manifest import MANIFEST_PATH
+from raftlog.storage.recovery.start_checks import check_unused
 
 logger = logging.getLogger("raftlog.broker")
 
@@ -111,11 +111,7 @@ async def _disk_id(disk: Disk, random: Random) -> bytes:
     """Return the disk id saved by an earlier join attempt, or generate and save a new one."""
     if await disk.exists(JOINING_PATH):
         return bytes(decode_checked(_MAGIC, _VERSION, await disk.read_file(JOINING_PATH), JOINING_PATH))
-    if await disk.exists(MANIFEST_PATH):
-        raise ForeignDataDir(
-            "cannot join the cluster: the data directory has data but no identity file that says which "
-            "broker it belongs to; move its contents away"
-        )
+    await check_unused(disk)
     disk_id = random.randbytes(16)
     await disk.replace_file(JOINING_PATH, encode_checked(_MAGIC, _VERSION, disk_id))
     return disk_id

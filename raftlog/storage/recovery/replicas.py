@@ -44,7 +44,7 @@ from raftlog.storage.segments.segment import (
     segment_path,
 )
 from raftlog.storage.snapshot_file import LogSnapshot, parse_snapshot_name, read_snapshot
-from raftlog.storage.volumes.volume_file import is_volume_name, volume_path
+from raftlog.storage.volumes.volume_file import begins_below, is_volume_name, volume_path
 from raftlog.storage.volumes.volume_list import load_volume_list, volume_list_path
 
 Progress: TypeAlias = Callable[[int, int], None]
@@ -72,7 +72,7 @@ class RecoveredReplica:
     """The indexes of corrupt snapshots. The replica can run without them."""
     volumes: tuple[Volume, ...] | None
     """The volumes (files of older, compacted or archived records) that the replica reads. Their contents have
-    not been verified. The value is None if the file that lists them is corrupt.
+    not been verified. The value is None if the file that lists them is corrupt or lost.
     """
     missing_volumes: set[Volume]
     """The listed volumes whose files are missing."""
@@ -233,6 +233,10 @@ async def recover_replica(
             # The list of volume files is corrupt, and will be fetched from a peer. Keep the files themselves,
             # since most are still needed.
             volumes = None
+    elif any(begins_below(path, segments[0].base_offset) for path in loaded.unreferenced_files):
+        # There is no list, but some volumes have records that the log lacks. The list may have been left out
+        # of a copy, so these files are not leftovers: they may hold the only copy of those records.
+        volumes = None
     present = set(loaded.unreferenced_files)
     missing = {
         each

@@ -62,6 +62,12 @@ def is_volume_name(name: str) -> bool:
     return name.endswith((_SUFFIX, UNFINISHED_SUFFIX))
 
 
+def begins_below(path: str, offset: int) -> bool:
+    """Return whether this is the path of a finished volume file whose first offset is below ``offset``."""
+    # Names begin with the offset as hexadecimal digits of a fixed width, so they sort like the offsets.
+    return path.endswith(_SUFFIX) and path.rpartition("/")[2] < f"{offset:016x}"
+
+
 def sha256_in_name(path: str) -> bytes:
     """Return the SHA-256 in the path of a volume file, or b"" if the name contains none."""
     digest = path.removesuffix(_SUFFIX).rpartition("-")[2]

@@ -101,6 +101,8 @@ def test_nothing_is_skipped_while_the_last_copy_is_merely_down(host: Host, fate:
     assert read_all(host) == (all_but(lost), [])
     host.wait(lambda: host.find(new) and not host.replica(new).assignment.leaving, 120)
     assert host.replica(new).log.missing_ranges() == [(lost, lost + 1)]
+    # While the first broker still votes on the metadata, a second failure would cost it its majority.
+    host.wait(lambda: len(host.cluster.brokers[new].metadata.replica.node.conf.members) == 3, 120)
     host.cluster.kill_broker(next(each for each in host.cluster.brokers if each != new))
     host.produce(1)
     assert read_all(host) == (all_but(lost, host.count), [])

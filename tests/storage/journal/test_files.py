@@ -12,7 +12,7 @@ from raftlog.storage.journal.format import Record, RecordKind
 from raftlog.storage.journal.journal import Journal
 from raftlog.storage.journal.replay import ReplicaReplay
 from raftlog.storage.store import BrokerStore
-from raftlog.storage.verify import verify
+from raftlog.storage.verify import verify_files
 from simulator.environment.disk import SimDisk
 from tests.storage.storage_kit import DISK_ID, SMALL, Writer, append, contents, grow, reopen, run, spec
 
@@ -65,7 +65,7 @@ def test_an_idle_group_with_uncommitted_entries_does_not_pin_journal_files() -> 
         quiet.set_committed(4)
         await store.flush()
         await store.close()
-        assert not (await verify(disk)).problems
+        assert not (await verify_files(disk)).problems
 
     run(main())
 

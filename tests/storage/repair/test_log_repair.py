@@ -20,7 +20,7 @@ from raftlog.storage.real_disk import RealDisk
 from raftlog.storage.segments.damage import BrokenLog
 from raftlog.storage.segments.segment import SEGMENT_HEADER_BYTES, replica_folder, segment_path
 from raftlog.storage.store import BrokerStore
-from raftlog.storage.verify import verify
+from raftlog.storage.verify import verify_files
 from simulator.environment.disk import CrashMode, SimDisk
 from tests.storage.repair.repair_kit import (
     ENTRIES,
@@ -90,7 +90,7 @@ def test_damage_is_repaired_to_the_same_bytes(name: str, indexed: bool) -> None:
         assert segments(disk) == whole
         await grow(store, store.logs[1], 5, term=9)
         await store.close()
-        report = await verify(disk)
+        report = await verify_files(disk)
         assert not report.problems
         await peer.close()
 
@@ -450,7 +450,7 @@ def test_a_crash_in_the_middle_of_a_repair_is_harmless(name: str) -> None:
                 "no temporary repair file should remain"
             )
             await store.close()
-            assert not (await verify(disk)).problems
+            assert not (await verify_files(disk)).problems
         await peer.close()
 
     run(main())

@@ -10,7 +10,7 @@ from raftlog.storage.replica_log import ReplicaLog
 from raftlog.storage.segments.damage import BrokenSnapshot
 from raftlog.storage.snapshot_file import snapshot_path
 from raftlog.storage.store import BrokerStore
-from raftlog.storage.verify import Outcome, verify
+from raftlog.storage.verify import Outcome, verify_files
 from simulator.environment.disk import SimDisk
 from tests.storage.repair.repair_kit import (
     flip_in,
@@ -154,7 +154,7 @@ def test_verify_distinguishes_repairable_from_fatal_damage() -> None:
             for path in files:
                 disk = base.copy()
                 disk.flip(path, len(disk.content(path)) // 2 if path.endswith(".seg") else 24)
-                problems = (await verify(disk)).problems
+                problems = (await verify_files(disk)).problems
                 assert {problem.outcome for problem in problems} == {outcome}, (path, problems)
                 assert str(outcome) in str(problems[0])
 

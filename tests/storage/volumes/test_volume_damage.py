@@ -8,7 +8,7 @@ import pytest
 
 from raftlog.errors import DamagedData
 from raftlog.record.volume import Volume
-from raftlog.storage.verify import Outcome, verify
+from raftlog.storage.verify import Outcome, verify_files
 from raftlog.storage.volumes.check import check_volume
 from raftlog.storage.volumes.reader import VolumeReader
 from raftlog.storage.volumes.volume_file import volume_path
@@ -114,12 +114,12 @@ def test_verify_reads_every_byte_of_volumes() -> None:
         await partition.store.close()
         disk = partition.disk.kill()
         copy = disk.copy()
-        report = await verify(disk)
+        report = await verify_files(disk)
         assert report.problems == []
         assert [(row.start_offset, row.end_offset) for row in report.replicas] == [(0, 60)]
         copy.flip(path, 700)
         await copy.remove(missing)
-        first, second = (await verify(copy)).problems
+        first, second = (await verify_files(copy)).problems
         assert (first.path, first.outcome) == (path, Outcome.REPAIR)
         assert 0 < first.position <= 700
         assert (second.path, second.outcome) == (missing, Outcome.REPAIR)
