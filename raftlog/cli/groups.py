@@ -409,7 +409,7 @@ def rewind(
     """Rewind a pipeline to a restore point, or to other offsets with empty state. Stop its workers first.
 
     With --to-point, the pipeline gets the state that it had at that point. With --to, it starts with empty
-    state.
+    state. If that is interrupted, its workers stop with StateMismatch until you run the command again.
 
     With --to-point, the plan lists the outputs in the sink since the point, including transaction markers. It
     omits dead letters, late records, and outputs with a topic of their own. The sink of a stopped processor

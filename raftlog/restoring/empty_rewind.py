@@ -2,30 +2,54 @@
 
 A pipeline with ``regroup`` is rewound as a whole. Only the offsets in its original sources move, and its
 internal topics are emptied like its state.
+
+The steps cannot be one transaction. The rewind therefore first checks that it may take all of them, and marks
+the offsets until it has finished (see :mod:`raftlog.processing.stored_state.rewind_marker`).
 """
 
 from __future__ import annotations
 
-from typing import Literal, Self
+import logging
+from contextlib import suppress
+from datetime import UTC, datetime
+from functools import partial
+from typing import Final, Literal, Self
 
 from raftlog.client.admin.groups import ResetTo
+from raftlog.client.admin.methods import CALL_TIMEOUT_S
+from raftlog.client.admin.topic_changes import remove_topic
 from raftlog.client.cluster.cluster_client import ClusterClient
-from raftlog.client.consumer.offsets import PartitionName
+from raftlog.client.consumer.offsets import Offset, PartitionName, to_ms
 from raftlog.client.work.dead_letters import replication_factor_like
-from raftlog.errors import ConfigError
-from raftlog.net.rpc import OFFSET_EARLIEST
+from raftlog.errors import ConfigError, TopicExists, UnknownTopic
+from raftlog.net.rpc import NO_POINT, OFFSET_EARLIEST
 from raftlog.processing.growth.marker import describe, move_in
 from raftlog.processing.planning.internal_topics import Offsets, has_records, offsets_at
-from raftlog.record.pipeline_layout import internal_topic_of, pipeline_of, state_topic_of
+from raftlog.processing.stored_state.rewind_marker import rewind_marker, unfinished_rewind
+from raftlog.record.pipeline_layout import (
+    PipelineLayout,
+    internal_topic_of,
+    pipeline_of,
+    pipeline_of_stage,
+    state_topic_of,
+)
 from raftlog.record.types import TopicPartition
 from raftlog.restoring.positions import progress_now
 from raftlog.restoring.rewind import Rewind
 from raftlog.restoring.target import Target
 from raftlog.stateful import FOREVER
 
+log = logging.getLogger("raftlog.client")
+
+_NO_TOPIC_ID: Final = b"\0"
+"""No topic has this id, because it is too short."""
+
 
 class EmptyRewind(Rewind):
     """The plan for ``raftlog groups rewind --to``. Nothing changes until :meth:`run` is called."""
+
+    _unfinished: str | None = None
+    """The destination of an earlier rewind that was interrupted, or None if there is none."""
 
     @classmethod
     async def plan(cls, cluster: ClusterClient, group: str) -> Self:
@@ -35,7 +59,8 @@ class EmptyRewind(Rewind):
             ConfigError: The group has neither state nor stages, or is only one stage of a pipeline.
         """
         self = cls(await Target.without_archive(cluster), group)
-        if not self._layout.topics:
+        await self._find_unfinished_rewind()
+        if not self._layout.topics and self._unfinished is None:
             raise ConfigError(
                 f"group {group!r} has no state to rewind, because the topic {state_topic_of(group)!r} does "
                 "not exist",
@@ -43,32 +68,126 @@ class EmptyRewind(Rewind):
             )
         return self
 
+    async def _find_unfinished_rewind(self) -> None:
+        """Look for the marker of an interrupted rewind, and for stages that have lost their topic in it."""
+        target = self._target
+        stages = [group for group in await target.admin.groups() if pipeline_of_stage(group) == self._group]
+        rows = [await describe(target.cluster, group) for group in (self._group, *stages)]
+        self._unfinished = unfinished_rewind(offset for row in rows if row for offset in row.offsets)
+
+        # Stages are normally found by their internal topics. The interrupted rewind may have deleted such a
+        # topic without recreating it, and its stage would then stay half rewound.
+        if self._unfinished is not None:
+            self._layout = PipelineLayout.find(self._group, {*target.topics, *map(internal_topic_of, stages)})
+
     async def run(self, to: ResetTo | Literal["current"], *, require_point: bool = False) -> Offsets:
         """Rewind the pipeline, and return its new offsets in the source topics.
 
-        The offsets are reset before the state is emptied, and the reset fails if a worker is running. If the
-        command is interrupted between the two steps, workers stop with StateMismatch, and the user can repeat
-        the command.
+        If the rewind is interrupted, workers stop with StateMismatch until the user has repeated it.
+
+        Raises:
+            GroupNotEmpty: A worker is running.
+            PermissionDenied: The user may not take one of the steps. Nothing was changed.
         """
-        target, layout, found = self._target, self._layout, Offsets()
+        layout = self._layout
         await self._check_stopped(layout.groups)
         positions = {group: await self._position_of(group) for group in layout.groups}
         kept = await self._topics_to_keep(positions) if to == "current" else []
-        sources = {group: sorted({place.topic for place in each}) for group, each in positions.items()}
+        new_offsets = {group: await self._new_offsets(position, to) for group, position in positions.items()}
+        new_offsets = {group: offsets for group, offsets in new_offsets.items() if offsets}
+
+        emptied = [name for name in layout.topics if name in self._target.topics and name not in kept]
+        await self._check_may_empty(emptied)
+        await self._check_may_commit(list(new_offsets)[1:])
+
+        await self._commit_with_marker(new_offsets, to, require_point=require_point)
+        await self._empty_all(emptied, positions, kept)
+        for group, offsets in new_offsets.items():
+            await self._target.admin._commit(group, dict(offsets.items()), CALL_TIMEOUT_S)
+
+        self._warn_of_deleted_topics()
+        return {place: offset for offsets in new_offsets.values() for place, offset in offsets.items()}
+
+    async def _new_offsets(self, position: Offsets, to: ResetTo | Literal["current"]) -> Offsets:
+        """Return the offsets at which a stage continues in its sources, other than internal topics."""
+        offsets = Offsets()
+        for topic in sorted({place.topic for place in position if pipeline_of(place.topic) != self._group}):
+            start = await self._current(position, topic) if to == "current" else to
+            for place, offset in (await self._target.admin._targets(topic, start)).items():
+                offsets[place] = offset if isinstance(offset, int) else offset[0]
+        return offsets
+
+    async def _check_may_empty(self, names: list[str]) -> None:
+        """Raise PermissionDenied unless the user may delete and create these topics.
+
+        Brokers check a request's permissions first. Requests that must fail for another reason therefore test
+        the permissions without changing anything.
+        """
+        target = self._target
+        for name in names:
+            with suppress(UnknownTopic):
+                await remove_topic(target.cluster, name, CALL_TIMEOUT_S, NO_POINT, topic_id=_NO_TOPIC_ID)
+            with suppress(TopicExists):
+                row = target.topics[name]
+                await target.admin.create_topic(name, len(row.partitions), config=row.config)
+
+    async def _check_may_commit(self, groups: list[str]) -> None:
+        """Raise PermissionDenied unless the user may move these groups, by committing the offsets that they
+        already have. The first group to be moved needs no such check, because nothing has changed by then.
+        """
+        target = self._target
+        topic_ids = {row.topic_id for row in target.topics.values()}
+        for group in groups:
+            rows = [row for row in (await target.offsets(group)).values() if row.topic_id in topic_ids]
+            await target.admin._commit_rows(group, rows, CALL_TIMEOUT_S, NO_POINT)
+
+    async def _commit_with_marker(
+        self, new_offsets: dict[str, Offsets], to: ResetTo | Literal["current"], *, require_point: bool
+    ) -> None:
+        """Take a restore point, and commit each group's new offsets as those of an unfinished rewind."""
+        admin = self._target.admin
+        marker = rewind_marker(_format_destination(to))
+        for number, (group, offsets) in enumerate(new_offsets.items()):
+            marked: dict[PartitionName, Offset] = {
+                place: (offset, marker) for place, offset in offsets.items()
+            }
+            commit = partial(admin._commit, group, marked, CALL_TIMEOUT_S)
+            # A restore point covers the whole pipeline, so only the first change needs one.
+            if number == 0:
+                await admin._with_point(commit, CALL_TIMEOUT_S, is_required=require_point)
+            else:
+                await commit()
+
+    async def _empty_all(self, emptied: list[str], positions: dict[str, Offsets], kept: list[str]) -> None:
+        """Empty the internal topics, and then the state, which a repeated rewind needs to find readers."""
+        sources = {
+            group: sorted({place.topic for place in position}) for group, position in positions.items()
+        }
         counts = {group: self._partitions_of(group, topics, kept) for group, topics in sources.items()}
-        for group, topics in sources.items():
-            for topic in (each for each in topics if pipeline_of(each) != self._group):
-                start = await self._current(positions[group], topic) if to == "current" else to
-                found |= await target.admin._reset_stage(group, topic, start, require_point=require_point)
-        for topic in (each for each in map(internal_topic_of, layout.stages) if each not in kept):
-            readers = [group for group, topics in sources.items() if topic in topics]
-            await self._empty(topic, counts[readers[0]] if readers else 0)
-            for group in readers:
-                await target.admin._reset_stage(group, topic, "earliest")
-        for group in layout.groups:
-            if state_topic_of(group) in layout.state_topics:
+        for topic in map(internal_topic_of, self._layout.stages):
+            if topic in emptied:
+                readers = [group for group, topics in sources.items() if topic in topics]
+                await self._empty(topic, counts[readers[0]] if readers else 0)
+                for group in readers:
+                    await self._target.admin._reset_stage(group, topic, "earliest")
+
+        for group in self._layout.groups:
+            if state_topic_of(group) in emptied:
                 await self._empty(state_topic_of(group), counts[group])
-        return found
+
+    def _warn_of_deleted_topics(self) -> None:
+        """Warn of the topics that an interrupted rewind may have deleted without recreating them."""
+        if self._unfinished is None:
+            return
+
+        expected = [state_topic_of(self._group), *map(internal_topic_of, self._layout.stages)]
+        for name in expected:
+            if name not in self._target.topics:
+                log.warning(
+                    "topic %r does not exist. If the interrupted rewind has deleted it, the workers recreate "
+                    "it with the default settings, so repeat any changes that you had made to them",
+                    name,
+                )
 
     async def _position_of(self, group: str) -> Offsets:
         """Return a group's committed offsets or, if they have expired, those that its state includes."""
@@ -100,9 +219,15 @@ class EmptyRewind(Rewind):
         is read again from its original topic.
         """
         target, kept = self._target, []
-        if any(target.topics[name].is_restoring for name in self._layout.topics):
+        if any(target.topics[name].is_restoring for name in self._layout.topics if name in target.topics):
             raise ConfigError(
                 f"group {self._group!r} has no current position, because its rewind to a point is unfinished",
+                hint="rewind it to any point, to a time, or to earliest",
+            )
+        if self._unfinished not in (None, "current"):
+            raise ConfigError(
+                f"group {self._group!r} has no current position, because its rewind to {self._unfinished} is "
+                "unfinished",
                 hint="rewind it to any point, to a time, or to earliest",
             )
         for group in positions:
@@ -114,7 +239,8 @@ class EmptyRewind(Rewind):
                 )
         read_to = {place: offset for each in positions.values() for place, offset in each.items()}
         for stage in self._layout.stages:
-            if not await has_records(target.cluster, topic := internal_topic_of(stage), read_to):
+            topic = internal_topic_of(stage)
+            if topic not in target.topics or not await has_records(target.cluster, topic, read_to):
                 continue
             progress = (await progress_now(target, stage, skips_invalid=True)).values()
             if any(each.feeds_table for each in progress):
@@ -148,3 +274,10 @@ class EmptyRewind(Rewind):
         replicas = await replication_factor_like(self._target.cluster, [name])
         await admin.delete_topic(name)
         await admin.create_topic(name, partitions or len(row.partitions), replicas, row.config)
+
+
+def _format_destination(to: ResetTo | Literal["current"]) -> str:
+    """Return the value of ``--to`` that repeats a rewind."""
+    if isinstance(to, int | datetime):
+        return datetime.fromtimestamp(to_ms(to) / 1000, UTC).isoformat()
+    return str(to)

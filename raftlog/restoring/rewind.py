@@ -24,7 +24,7 @@ class Rewind:
         reject_stage(group, "raftlog groups rewind", target.cluster.name)
         self._target: Final = target
         self._group: Final = group
-        self._layout: Final = PipelineLayout.find(group, target.topics)
+        self._layout = PipelineLayout.find(group, target.topics)
 
     async def _check_stopped(self, groups: list[str]) -> None:
         """Raise an error if any stage has workers or is partly hidden from the user, so that the pipeline is

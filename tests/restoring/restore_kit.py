@@ -12,7 +12,18 @@ from raftlog import aio
 from raftlog.client.cluster.cluster_client import ClusterClient
 from tests.broker.archiving.archive_kit import Site
 
-_CHANGES = ("Mark", "Unmark", "BeginRestore", "Restore", "FinishRestore", "OffsetCommit", "Delete", "Keep")
+_CHANGES = (
+    "Mark",
+    "Unmark",
+    "BeginRestore",
+    "Restore",
+    "FinishRestore",
+    "OffsetCommit",
+    "Delete",
+    "Keep",
+    "CreateTopic",
+    "AlterQueue",
+)
 
 
 class Killed(Exception):

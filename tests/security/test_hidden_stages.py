@@ -103,6 +103,17 @@ def test_a_rewind_changes_nothing_if_a_stage_or_source_is_hidden(
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("denied", ["delete", "create"])
+def test_a_rewind_changes_nothing_if_a_topic_may_not_be_emptied(cluster: LocalCluster, denied: str) -> None:
+    cluster.log.allow("ann", "write", "transactional-id", "count-", prefix=True)
+    cluster.log.allow("ann", "read", "topic", "pay")
+    cluster.log.deny("ann", denied, "topic", "count.state")
+    result = run(cluster, "rewind", "count", "--to", "earliest", "--yes")
+    assert (result.exit_code, denied in result.output.lower()) == (1, True), result.output
+    assert send_and_count(cluster.log) == b"4"
+
+
+@pytest.mark.slow
 def test_commands_say_that_a_part_is_hidden(cluster: LocalCluster, caplog) -> None:
     for arguments in (["list"], ["describe", "count"]):
         output = run(cluster, *arguments).output

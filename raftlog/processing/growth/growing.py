@@ -31,6 +31,7 @@ from raftlog.net.rpc import GroupRow, TopicRow
 from raftlog.processing.growth.marker import CHECK_S, PATIENCE_S, Move, describe, move_in, phase_in
 from raftlog.processing.growth.mover import Mover, Stopped
 from raftlog.processing.stateful_stage.topic import STATE_CONFIG, sources_of_state
+from raftlog.processing.stored_state.rewind_marker import check_rewind_finished
 from raftlog.record.feature_levels import GROWTH_LEVEL
 from raftlog.record.partitioner import DefaultPartitioner
 from raftlog.record.pipeline_layout import pipeline_of, stage_of, state_topic_of
@@ -110,8 +111,14 @@ class Grower:
 
         Args:
             leave: Leaves the group, which the worker joins again when this method has returned.
+
+        Raises:
+            StateMismatch: A rewind has begun since the worker prepared the pipeline, and has not finished.
         """
         work = self._work
+        if (row := await describe(self._cluster, work.group)) is not None:
+            check_rewind_finished(row.offsets, work.pipeline, self._cluster.name)
+
         for stage in work.stages:
             topics = [name for name in stage.source if name in work.internal_topics]
             if topics and (stage.group == work.group or work.sink in topics):

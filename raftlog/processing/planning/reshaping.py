@@ -74,6 +74,7 @@ from raftlog.processing.stateful_stage.topic import (
     stored_partitioner,
     stored_progress,
 )
+from raftlog.processing.stored_state.rewind_marker import check_rewind_finished
 from raftlog.record.pipeline_layout import (
     PipelineLayout,
     internal_topic_of,
@@ -244,6 +245,7 @@ class _Reshaper:
         row = await describe(self._cluster, self._work.group)
         if row is None or not row.offsets:
             return False
+        check_rewind_finished(row.offsets, self._work.pipeline, self._cluster.name)
         views = [await self._cluster.topic(name, timeout=CALL_TIMEOUT_S) for name in self._work.source]
         return not {each.topic_id for each in row.offsets} <= {view.topic_id for view in views}
 
@@ -259,6 +261,7 @@ class _Reshaper:
         for group in (*self._sources, *removed):
             row = await describe(self._cluster, group)
             offsets = [] if row is None else row.offsets
+            check_rewind_finished(offsets, self._work.pipeline, self._cluster.name)
             survey.read[group] = {names[each.topic_id] for each in offsets if each.topic_id in names}
             if row is not None and row.members:
                 survey.running.add(group)

@@ -44,6 +44,7 @@ from raftlog.processing.stored_state.layout import (
     Progress,
     value_of,
 )
+from raftlog.processing.stored_state.rewind_marker import check_rewind_finished
 from raftlog.processing.stored_state.store import Store
 from raftlog.processing.stored_state.values import NeedsNewFormat
 from raftlog.processing.windows.aggregate_change import AggregateChange, window_in
@@ -264,6 +265,7 @@ class StateTopic:
         # This waits for every transaction that can still commit, so the end must be looked up afterwards.
         committed = await member.committed(views)
         end = await self._end_of(index)
+        check_rewind_finished(committed.values(), self._work.pipeline, self._cluster.name)
         store, record = await self._read(index, end)
         data = None if record is None else record.value
         stored = self._decode_progress(data)
