@@ -48,7 +48,9 @@ def verify(
     return io_thread().call(verify_point(bucket, point, int(time.time() * 1000), all_data=all_data))
 
 
-def restore(archive: str, to: PointName, *, name: str = "default", dry_run: bool = False) -> RestorePlan:
+def restore(
+    archive: str, to: PointName, *, name: str = "default", dry_run: bool = False, take_over: bool = False
+) -> RestorePlan:
     """Restore a stopped cluster to a restore point, and start it with the options of its last start.
 
     The brokers' folders are renamed and not deleted. To undo the restore, restore to "before-restore".
@@ -58,9 +60,13 @@ def restore(archive: str, to: PointName, *, name: str = "default", dry_run: bool
         to: A name, a point's number or a time.
         name: The name of the cluster.
         dry_run: Only return what the restore would do. The cluster may then be running.
+        take_over: Take the archive at once, even if another cluster still writes to it, or if it was
+            abandoned in a move. Otherwise, an archive whose cluster was not shut down is first watched for up
+            to two minutes.
 
     Raises:
         DataNotFound: There is no such point.
+        ArchiveInUse: Another cluster writes to the archive, or the archive was abandoned.
         AlreadyRunning: The cluster is running. Call ``raftlog.shutdown`` first.
     """
     plan = io_thread().call(plan_restore(open_cluster_folder(archive, name), to, int(time.time() * 1000)))
@@ -70,5 +76,5 @@ def restore(archive: str, to: PointName, *, name: str = "default", dry_run: bool
 
         check_stopped(name)
         options = replace(last_start_options(name), archive=archive, cut=plan.point.cut, restores=True)
-        connect.start(replace(options, take_over=plan.was_shut_down)).close()
+        connect.start(replace(options, take_over=take_over)).close()
     return plan

@@ -12,6 +12,7 @@ from raftlog.actors.broker_processes import RayBrokerProcesses, cancel
 from raftlog.actors.late_disks import RestoreSite
 from raftlog.actors.node_inventory import RayNode
 from raftlog.actors.options import FIRST_CALL_TIMEOUT_S
+from raftlog.actors.start_status import WATCHING_ARCHIVE
 from raftlog.archive.bucket import Bucket
 from raftlog.archive.cuts import Cut, newest_readable_cut
 from raftlog.archive.open_bucket import NO_ARCHIVE, open_bucket
@@ -138,9 +139,8 @@ class ClusterArchive:
 
         def report_wait() -> None:
             self.waits_for = (
-                f"a sign of life from the cluster that last used the archive {bucket.url}, for at most "
-                "two minutes (if you are sure that it has stopped, start again with --take-over to skip "
-                "the wait)"
+                f"{WATCHING_ARCHIVE} {bucket.url}, for at most two minutes (if you are sure that it has "
+                "stopped, repeat the command with --take-over to skip the wait)"
             )
 
         self.waits_for = f"the archive {bucket.url} to be read"
@@ -166,12 +166,12 @@ class ClusterArchive:
         if url.rstrip("/") == self._url:
             self._takeover_requested.set()
 
-    async def claim(self, cluster_id: str, log: MetadataLog | None) -> None:
+    async def claim(self, cluster_id: str, logs: Collection[MetadataLog]) -> None:
         """Claim the archive for a cluster that is recovering from its own disks.
 
         Args:
             cluster_id: The id of the cluster.
-            log: The most recent metadata log on those disks.
+            logs: The metadata logs on those disks.
 
         Raises:
             RaftlogError: The archive could not be claimed. See :class:`ArchiveClaim`.
@@ -184,7 +184,10 @@ class ClusterArchive:
                 hint="specify an empty data directory, or use "
                 f"{shell_command('raftlog archive restore --to POINT', cluster=spec.name)}",
             )
-        claim = ArchiveClaim(self._open_folder, cluster_id, log, take_over=spec.take_over)
+
+        # The flag of a restore asks for the archive's data. It must not give that data up for the disks'.
+        take_over = spec.take_over and not spec.restores
+        claim = ArchiveClaim(self._open_folder, cluster_id, logs, take_over=take_over, cluster_name=spec.name)
         self._claim = await (claim.move if spec.moves_archive else claim.keep)(self._url, now_ms())
         self.warnings += self._claim.warnings
 

@@ -392,7 +392,7 @@ class ClusterHost:
                 await archive.found(plan.founding.cluster_id, plan.nodes, site)
                 processes.nodes.predecessor = archive.predecessor
             else:
-                await archive.claim(plan.founding.cluster_id, plan.log)
+                await archive.claim(plan.founding.cluster_id, plan.logs)
             for broker_id, node in self._node_of_broker.items():
                 processes.nodes.record_broker_data(broker_id, node.node_id)
         await processes.start_all(
@@ -654,7 +654,7 @@ class ClusterHost:
         if bucket is None or cut is None or not cut.tails:
             raise DataDirError(lost.message) from None
         is_allowed = self._allows_empty_disks()
-        if not (is_allowed and spec.take_over):
+        if not (is_allowed and (spec.take_over or spec.restores)):
             how = "take_over=True (--take-over)" if is_allowed else restore_command(spec.name)
             raise DataDirError(
                 f"{lost.message}; {how} restores the cluster from its archive as of {cut.time}"

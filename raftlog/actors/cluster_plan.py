@@ -40,8 +40,8 @@ class ClusterPlan(NamedTuple):
     """The node on which to start each broker, by broker id."""
     needs_bootstrap: bool
     """True if the cluster must be bootstrapped, because it is new or an earlier bootstrap was interrupted."""
-    log: MetadataLog | None
-    """The most recent metadata log on the brokers' disks, or None if there is none."""
+    logs: tuple[MetadataLog, ...]
+    """The metadata logs on the brokers' disks."""
 
 
 def plan_cluster(
@@ -155,7 +155,7 @@ def plan_cluster(
         unsafe := [each.unsafe for each in probes if each.unsafe and each.node_id in chosen]
     ):
         raise ConfigError(unsafe[0], hint="specify an absolute path on a disk that outlives the job")
-    return ClusterPlan(plan, assigned, needs_bootstrap, newest_log)
+    return ClusterPlan(plan, assigned, needs_bootstrap, tuple(logs.values()))
 
 
 def data_not_arrived(spec: ClusterSpec) -> DataNotFound:

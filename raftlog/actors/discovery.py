@@ -7,7 +7,9 @@ the client's modules.
 
 from __future__ import annotations
 
+import contextlib
 import time
+from collections.abc import Callable
 from typing import Any, Final
 
 import ray
@@ -22,6 +24,7 @@ from raftlog.errors import NotRunning, RaftlogError
 from raftlog.util.commands import for_cluster
 
 _CALL_TIMEOUT_S: Final = 5.0
+_PAUSE_CHECK_INTERVAL_S: Final = 2.0
 _POLL_S: Final = 0.1
 
 
@@ -110,17 +113,32 @@ def _check_attached_to_ray() -> None:
         raise NotRunning("this process is no longer connected to its Ray cluster")
 
 
-def call_actor(actor: Actor, method: str, *args: object, timeout: float) -> Any:
+def call_actor(
+    actor: Actor,
+    method: str,
+    *args: object,
+    timeout: float,
+    is_timeout_paused: Callable[[], bool] | None = None,
+) -> Any:
     """Call a method of the metadata actor, and re-raise raftlog's errors without Ray's wrapper.
 
     The call is retried while Ray restarts the actor. This is safe because all of the actor's methods are
     idempotent.
+
+    Args:
+        is_timeout_paused: Called every few seconds. If it returns True, those seconds do not count against
+            ``timeout``.
     """
     deadline = time.monotonic() + timeout
     while True:
         _check_attached_to_ray()
         call = getattr(actor, method).remote(*args)
         try:
+            while is_timeout_paused is not None and (began := time.monotonic()) < deadline:
+                with contextlib.suppress(GetTimeoutError):
+                    return ray.get(call, timeout=min(deadline - began, _PAUSE_CHECK_INTERVAL_S))
+                if is_timeout_paused():
+                    deadline += time.monotonic() - began
             return ray.get(call, timeout=max(deadline - time.monotonic(), 0.1))
         except GetTimeoutError:
             call.future()  # Ray prints the traceback of a failed call whose result is never requested.

@@ -11,6 +11,7 @@ import logging
 import time
 import uuid
 from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING, Final, TypeVar
 
 import msgspec
@@ -34,7 +35,7 @@ from raftlog.actors.ray_connection import attach_or_start_ray, started_own_ray
 from raftlog.actors.ray_connection import attach_ray as attach_ray
 from raftlog.actors.ray_connection import ray_address as ray_address
 from raftlog.actors.start_directory import choose_directory
-from raftlog.actors.start_status import FailedAttempt, StartStatus
+from raftlog.actors.start_status import WATCHING_ARCHIVE, FailedAttempt, StartStatus
 from raftlog.actors.waiting import waiting_for
 from raftlog.archive.open_bucket import NO_ARCHIVE, open_bucket
 from raftlog.client.cluster.cluster_client import Bootstrap
@@ -51,7 +52,7 @@ from raftlog.errors import (
     RequestTimeout,
 )
 from raftlog.kafka import check_installed
-from raftlog.util.commands import shell_command
+from raftlog.util.commands import errors_for_cluster, shell_command
 from raftlog.util.units import number_in
 
 if TYPE_CHECKING:
@@ -99,7 +100,8 @@ def start(options: StartOptions) -> Bootstrap:
     """
     spec, default_dir = cluster_spec(options)
     name, archive = spec.name, spec.config.get("archive")
-    bootstrap, running, origin = retry_if_actor_dies(lambda: _run(spec, default_dir))
+    with errors_for_cluster(name):
+        bootstrap, running, origin = retry_if_actor_dies(lambda: _run(spec, default_dir))
     if running.asked_by != spec.asked_by:
         origin = Origin("adopted", running.data_dir, warnings=origin.warnings * (origin.how == "restored"))
         is_moved = not spec.moves_archive or (
@@ -267,8 +269,10 @@ def _wait_for_cluster(actor: Actor, spec: ClusterSpec) -> tuple[Bootstrap, Clust
             if spec.take_over and archive is not None and _describe_current_wait(actor):
                 # make an earlier start stop waiting for the archive
                 call_actor(actor, "bootstrap", archive, timeout=START_TIMEOUT_S)
+            # Watching a crashed cluster's archive can take nearly as long as the whole timeout.
+            is_watching = partial(_is_watching_archive, actor)
             return (
-                call_actor(actor, "bootstrap", timeout=START_TIMEOUT_S),
+                call_actor(actor, "bootstrap", timeout=START_TIMEOUT_S, is_timeout_paused=is_watching),
                 spec_of(actor),
                 call_actor(actor, "origin", timeout=START_TIMEOUT_S),
             )
@@ -376,6 +380,10 @@ def _describe_current_wait(actor: Actor) -> str:
         return _status_of(actor, _CALL_TIMEOUT_S).waits_for
     except (RayError, NotRunning):
         return ""
+
+
+def _is_watching_archive(actor: Actor) -> bool:
+    return _describe_current_wait(actor).startswith(WATCHING_ARCHIVE)
 
 
 def _choose_archive(options: StartOptions, configured: str | None, environment: Environment) -> str | None:

@@ -8,7 +8,7 @@ knows how it is encoded there.
 from __future__ import annotations
 
 import enum
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 
@@ -16,6 +16,9 @@ from raftlog.errors import RaftlogError
 
 if TYPE_CHECKING:
     from raftlog.actors.broker_processes import ClusterSpec
+
+WATCHING_ARCHIVE: Final = "a sign of life from the cluster that last used the archive"
+"""The beginning of ``StartStatus.waits_for`` while a start checks that the archive is no longer in use."""
 
 
 class FailedAttempt(enum.Enum):

@@ -4,12 +4,14 @@ stops.
 ============ ======================= ================================================================
 the disks    the newest cut          what a start does
 ============ ======================= ================================================================
-have data    none, or this cluster's continues from the disks, which are more recent
+have data    none, or this cluster's continues from the disks, unless they are old copies (see below)
 have data    another cluster's       raises ArchiveTaken, because the topics were continued elsewhere
 are empty    none                    bootstraps a new cluster
 are empty    a clean stop            restores from that cut
 are empty    any other               waits for further cuts, and restores if none appear
 ============ ======================= ================================================================
+
+The check for old copies is in :mod:`raftlog.broker.archiving.restore.older_disks`.
 
 A cluster claims the archive by creating the next cut. If two clusters try, only one succeeds. If the previous
 cluster is still alive, it fails to create its own next cut, and so learns that it has been taken over.
@@ -41,6 +43,7 @@ from raftlog.archive.cuts import (
 from raftlog.archive.open_bucket import NO_ARCHIVE
 from raftlog.archive.store_check import FOLDER
 from raftlog.errors import ArchiveInUse, ArchiveTaken, ArchiveUnavailable, DamagedData, DataNotNew
+from raftlog.util.commands import UNKNOWN_CLUSTER, shell_command
 
 OVERDUE_AFTER_S: Final = 20
 """A cluster is considered dead when its next cut (cluster snapshot) is this many seconds overdue."""
@@ -85,15 +88,11 @@ async def find_cut(
             f"the archive {bucket.url} belongs to cluster {cut.cluster_id} ({cut.time}), not to the "
             "cluster on these disks",
             cluster_id=cut.cluster_id,
-            hint="use another folder; if that cluster is gone, pass --take-over to continue with these disks",
+            hint="use another folder; if that cluster is gone, continue with these disks by running "
+            f"{shell_command('raftlog start --take-over', cluster=UNKNOWN_CLUSTER)}",
         )
-    if cut.moved_to and not take_over:
-        where = "no archive" if cut.moved_to == NO_ARCHIVE else f"the archive {cut.moved_to}"
-        raise ArchiveInUse(
-            f"cannot restore from {bucket.url}: cluster {cut.cluster_id} stopped using this archive "
-            f"({cut.time}), and continued with {where}",
-            hint="pass take_over=True (--take-over) to restore the data that it had archived until then",
-        )
+    if not take_over:
+        check_not_abandoned(bucket, cut)
     if cut.kind != CLEAN_STOP and cut.cluster_id != cluster_id and not take_over:
         waits()
         cut = await _wait_for_cluster_to_stop(bucket, cut)
@@ -108,6 +107,20 @@ async def find_cut(
             hint="start that cluster from its disks, or use another folder",
         )
     return cut
+
+
+def check_not_abandoned(bucket: Bucket, newest: Cut) -> None:
+    """Raise ArchiveInUse if the newest cut says that its cluster has moved on to another archive."""
+    if not newest.moved_to:
+        return
+
+    where = "no archive" if newest.moved_to == NO_ARCHIVE else f"the archive {newest.moved_to}"
+    alternative = "" if newest.moved_to == NO_ARCHIVE else "restore from that archive instead, or "
+    raise ArchiveInUse(
+        f"cannot restore from {bucket.url}: cluster {newest.cluster_id} stopped using this archive "
+        f"({newest.time}), and continued with {where}",
+        hint=f"{alternative}pass take_over=True (--take-over) to restore what it had archived until then",
+    )
 
 
 def taken(bucket: Bucket, cluster_id: str, more: str = "") -> ArchiveTaken:

@@ -30,10 +30,10 @@ _SHELL_HINTS: Final[dict[type[RaftlogError], str]] = {
     errors.ClusterInUse: "close the clients, or use --force",
     errors.AlreadyRunning: f"stop it with {_unnamed_command('raftlog shutdown')}, or choose another name "
     "with --cluster",
-    errors.DataNotFound: "pass the data's current location with --data-dir, restore from an archive with "
-    "--archive, or start an empty cluster with --new",
-    errors.ArchiveInUse: "pass --take-over to start from these disks anyway",
-    errors.ArchiveTaken: "pass --take-over to start from these disks anyway",
+    errors.DataNotFound: f"run {_unnamed_command('raftlog start')}, and pass the data's current "
+    "location with --data-dir, restore from an archive with --archive, or start an empty cluster with --new",
+    errors.ArchiveInUse: "use another folder; if that cluster is gone, start or restore with --take-over",
+    errors.ArchiveTaken: f"{_unnamed_command('raftlog start --take-over')} starts from these disks anyway",
     errors.DataNotNew: "choose another directory with --data-dir, or move the existing data away",
     errors.DeployInProgress: "wait until that has ended; --replace abandons a deploy that is in progress",
     errors.InvalidTransaction: f"abort it with {_unnamed_command('raftlog transactions abort')}",

@@ -25,6 +25,7 @@ from raftlog.cli.session import (
 from raftlog.cli.times import POINT_HELP
 from raftlog.errors import (
     AlreadyRunning,
+    ArchiveTaken,
     ConfigError,
     ConnectionLost,
     DataDirError,
@@ -168,9 +169,17 @@ def restore(
         typer.Option(
             min=1,
             metavar="NUMBER",
-            help="Like --to NUMBER, but take the archive over even if another cluster still writes to it.",
+            help="The same as --to NUMBER --take-over.",
         ),
     ] = None,
+    take_over: Annotated[
+        bool,
+        flag_option(
+            "--take-over",
+            help="Take the archive at once, even if another cluster still writes to it, or if it was "
+            "abandoned in a move.",
+        ),
+    ] = False,
     yes: Annotated[bool, flag_option("--yes", help="Perform the restore without asking.")] = False,
 ) -> None:
     """Restore the whole cluster from its archive. The data on its disks is set aside, and not deleted.
@@ -180,7 +189,8 @@ def restore(
     restore point, and its remaining brokers are stopped first.
 
     The command first describes the restore. The cluster keeps its start options, if a node still has them or
-    RAFTLOG_OPTIONS is set.
+    RAFTLOG_OPTIONS is set. Unless the archive's cluster was shut down, the restore first watches the archive
+    for up to two minutes, and fails if that cluster is still running.
 
     `before-restore` stands for the state before the latest restore. Each restore keeps such a point, listed
     as `before-restore-NUMBER`, for as long as other names.
@@ -190,10 +200,13 @@ def restore(
     from msgspec.structs import replace
 
     from raftlog.archive.open_bucket import open_cluster_folder
+    from raftlog.archive.ownership import check_not_abandoned
 
     if to is not None and cut is not None:
         raise ConfigError("--to and --cut both select the point to restore: pass only one of them")
     point = cut if to is None else to
+    take_over = take_over or cut is not None
+
     try:
         running_id = _find_minority_cluster_id(ctx, cluster)
     except AlreadyRunning:
@@ -208,22 +221,22 @@ def restore(
         say(f"Nothing was changed. To proceed, run {shutdown}, and then this command again.")
         return
     if point is not None and running_id is None and (earlier := session(ctx).restoring(cluster)):
-        _await_earlier_restore(ctx, earlier, point)
+        _await_earlier_restore(ctx, earlier, point, take_over=take_over)
         return
+
     find_options = None if running_id is None else session(ctx).options
     options = (find_options or session(ctx).last_options)(cluster)
     url = archive or points.archive_of(options if running_id is None else _with_archive(ctx, options))
-    bucket, take_over = open_cluster_folder(url, cluster), True
+    bucket = open_cluster_folder(url, cluster)
     with waiting_for(f"{bucket.url} to be read"):
         newest = asyncio.run(_read_newest(bucket, running_id or ""))
+        if not take_over:
+            # The start checks this too, but only after the remaining brokers have been stopped.
+            check_not_abandoned(bucket, newest)
         lines = asyncio.run(_describe_newest(bucket, newest)) if point is None else []
     if point is not None:
         plan = _show_plan(bucket, point)
         lines = _describe_undo(plan)
-        # The cluster that wrote the archive may still be running elsewhere, so a restore normally first
-        # watches the archive for new snapshots. ``take_over`` skips that check. Set it if the cluster was
-        # shut down, if it is running here without a quorum, or if the user passed --cut.
-        take_over = plan.was_shut_down or bool(running_id) or cut is not None
         cut = plan.point.cut
     say("\n".join(lines))
     if not (yes or (sys.stdin.isatty() and typer.confirm(f"Restore cluster {cluster}?", err=True))):
@@ -239,7 +252,9 @@ def restore(
         say(f"to undo the restore, shut the cluster down and run {undo}")
 
 
-def _await_earlier_restore(ctx: typer.Context, earlier: StartOptions, point: str | int) -> None:
+def _await_earlier_restore(
+    ctx: typer.Context, earlier: StartOptions, point: str | int, *, take_over: bool
+) -> None:
     """Wait for an earlier restore to finish.
 
     The command that started that restore was interrupted, but the restore continues in the metadata actor.
@@ -258,7 +273,7 @@ def _await_earlier_restore(ctx: typer.Context, earlier: StartOptions, point: str
             f"{begun}, and not to {wanted}", hint="wait for the cluster, or shut it down to restore it again"
         )
     say(f"{begun}: waiting for that")
-    session(ctx).start(replace(earlier, cut=None, recover_only=True)).close()
+    session(ctx).start(replace(earlier, cut=None, recover_only=True, take_over=take_over)).close()
     say(f"cluster {earlier.name} is running")
 
 
@@ -277,6 +292,7 @@ def _show_plan(bucket: Bucket, point: str | int) -> RestorePlan:
 
     with waiting_for(f"{bucket.url} to be read"):
         plan = asyncio.run(plan_restore(bucket, point, points.now_ms()))
+    say(f"archive: {bucket.url}")
     say(f"all records, offsets and settings go back to {plan.point}")
     for change in plan.changes or ["the same topics, users and ACLs exist there"]:
         say(f"  {change}")
@@ -333,7 +349,6 @@ async def _read_newest(bucket: Bucket, running_id: str) -> Cut:
         ArchiveTaken: The archive belongs to a different cluster than the one that is running.
     """
     from raftlog.archive.cuts import newest_readable_cut
-    from raftlog.archive.ownership import taken
 
     newest = await newest_readable_cut(bucket, running_id)
     if newest is None or not newest.tails:
@@ -341,7 +356,13 @@ async def _read_newest(bucket: Bucket, running_id: str) -> Cut:
             f"the archive {bucket.url} has no cluster snapshot that can be restored", path=bucket.url, hint=""
         )
     if running_id and newest.cluster_id != running_id:
-        raise taken(bucket, newest.cluster_id, f", and not {running_id}, which runs here")
+        raise ArchiveTaken(
+            f"the archive {bucket.url} belongs to cluster {newest.cluster_id}, and not {running_id}, which "
+            "runs here",
+            cluster_id=newest.cluster_id,
+            hint="check the archive's URL; to restore it anyway, first run "
+            f"{suggest('raftlog shutdown --force')}",
+        )
     return newest
 
 
@@ -351,7 +372,7 @@ async def _describe_newest(bucket: Bucket, newest: Cut) -> list[str]:
     cut = await check_cut(bucket, newest, repair=False)
     what = "what" if cut.missing else "all that"
     said = f"the archive has {what} was acknowledged until {cut.time}; later writes are lost"
-    return [said, *cut.missing]
+    return [f"archive: {bucket.url}", said, *cut.missing]
 
 
 async def _run_store_checks(bucket: Bucket) -> list[Step]:

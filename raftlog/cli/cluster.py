@@ -79,7 +79,7 @@ def start(
         flag_option(
             "--take-over",
             help="Restore from the archive without first checking that the previous cluster has stopped, or "
-            "start from the disks even though the archive is unreachable.",
+            "start from the disks even though the archive is unreachable, or newer than they are.",
         ),
     ] = False,
     cut: Annotated[

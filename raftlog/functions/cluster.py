@@ -76,7 +76,7 @@ def start(
         take_over: restore from the archive at once. Without this argument, a restore after a crash first
             waits for up to two minutes, to check that the previous cluster has stopped. Use it only if that
             cluster is gone. If the disks have data, start even though the archive is unreachable, is empty,
-            or belongs to another cluster.
+            is newer than the disks, or belongs to another cluster.
         cut: start from the restore point with this number instead of the newest one.
             ``raftlog archive points`` lists them.
         move_archive: switch to the archive at this URL, such as a copy of the current one. Pass "none" to

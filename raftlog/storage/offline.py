@@ -36,12 +36,15 @@ class OfflineStore:
         unusable: The spec of each lost or damaged replica, with a description of the problem, by id.
         amnesiac: The ids of the replicas that may lack entries at the end of their logs (see
             :mod:`raftlog.storage.recovery.lost_writes`).
+        synced_ends: The index of the last entry of each replica that cannot have lost an acknowledged entry,
+            by id. It includes the replicas that ``metadata_only`` skips.
     """
 
     identity: Identity
     replicas: dict[int, RecoveredReplica] = field(default_factory=dict)
     unusable: dict[int, tuple[ReplicaSpec, str]] = field(default_factory=dict)
     amnesiac: frozenset[int] = frozenset()
+    synced_ends: dict[int, int] = field(default_factory=dict)
 
 
 async def read_offline(disk: Disk, *, metadata_only: bool = False) -> OfflineStore:
@@ -65,15 +68,22 @@ async def read_offline(disk: Disk, *, metadata_only: bool = False) -> OfflineSto
 
     manifest = await load_or_create_manifest(disk, identity.disk_id)
     confirmed = await recall_confirmed(disk, manifest)
+    wanted = manifest
     if metadata_only:
         own = tuple(each for each in manifest.replicas if each.replica_id == identity.metadata_replica)
-        manifest = msgspec.structs.replace(manifest, replicas=own)
-    directory = await recover_directory(disk, StorageConfig(), manifest, identity.disk_id, confirmed)
+        wanted = msgspec.structs.replace(manifest, replicas=own)
+    directory = await recover_directory(disk, StorageConfig(), wanted, identity.disk_id, confirmed)
     unusable = {spec.replica_id: (spec, "no data is left") for spec in directory.lost}
     unusable |= {spec.replica_id: (spec, error.message) for spec, _, error in directory.damaged}
     whole = {replica.spec.replica_id: replica for replica in directory.intact}
     amnesiac = known_losses(manifest, directory, disk.boot_id).amnesiac
-    return OfflineStore(identity, whole, unusable, amnesiac)
+    unreliable = amnesiac | manifest.deferred_sync_replicas
+    synced_ends = {
+        replica_id: index
+        for replica_id, index in directory.last_indexes.items()
+        if replica_id not in unreliable
+    }
+    return OfflineStore(identity, whole, unusable, amnesiac, synced_ends)
 
 
 async def entries_above(disk: Disk, replica: RecoveredReplica, index: int) -> AsyncIterator[Entry]:

@@ -307,7 +307,7 @@ class Site:
         cluster.disks |= {each: self.away[each] for each in back}
         try:
             plan = self.plan(cluster.disks)
-            claim = self._claim(plan.log, moves=moves, take_over=take_over)
+            claim = self._claim(plan.logs, moves=moves, take_over=take_over)
         except RaftlogError as error:
             raise Violation(
                 f"start refused: the cluster did not start although all disks are present: {error}"
@@ -348,9 +348,9 @@ class Site:
             spec, nodes, probes, logs, has_archive=self.profile.has_archive, may_bootstrap=may_bootstrap
         )
 
-    def _claim(self, log: MetadataLog | None, *, moves: bool, take_over: bool) -> Claim:
+    def _claim(self, logs: Collection[MetadataLog], *, moves: bool, take_over: bool) -> Claim:
         cluster = self.cluster
-        claim = ArchiveClaim(self._bucket_at, cluster.plan.cluster_id, log, take_over=take_over)
+        claim = ArchiveClaim(self._bucket_at, cluster.plan.cluster_id, logs, take_over=take_over)
         work = (claim.move if moves else claim.keep)(cluster.config.archive or "", cluster.loop.wall_ms())
         return cluster.run(work, seconds=PATIENCE_S)
 

@@ -160,7 +160,7 @@ def test_the_automatic_start_resumes_after_a_users_start_has_failed(monkeypatch)
         actors[:] = actors or [spec]
         return actors[0]
 
-    def call(actor, method, timeout):
+    def call(actor, method, **_):
         if method == "spec":
             return actor
         if actor.is_automatic:

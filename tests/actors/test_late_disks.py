@@ -138,7 +138,7 @@ def test_only_the_restore_command_restores_an_awaited_cluster(site, has_minority
     for options in ({}, {"take_over": True}, {"cut": 1}):
         assert "`raftlog archive restore --cluster sim`" in str(site.start(**options))
         assert site.folders() == before
-    assert isinstance(site.start(take_over=True, restores=True), Restored)
+    assert isinstance(site.start(restores=True), Restored)
     assert (f"first/broker-0-of-{OLD.cluster_id}" in site.folders()) is has_minority
 
 

@@ -10,21 +10,25 @@ import sys
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 from unittest.mock import MagicMock
 
 import pytest
 import ray
 from ray._private import services
+from ray.exceptions import GetTimeoutError
 
 import raftlog
 from raftlog.actors import discovery, launch, ray_connection, waiting
+from raftlog.actors.broker_processes import ClusterSpec
 from raftlog.actors.metadata import MetadataActor
+from raftlog.actors.start_status import WATCHING_ARCHIVE, StartStatus
 from raftlog.cli import session
 from raftlog.cli.advice import format_error_for_shell
-from raftlog.errors import DataDirLocked, NoRay, NotRunning
+from raftlog.errors import DataDirLocked, NoRay, NotRunning, RequestTimeout
 
 
 @pytest.fixture
@@ -303,3 +307,28 @@ def test_a_slow_metadata_actor_is_not_mistaken_for_a_missing_one(monkeypatch: py
     assert "is slow" in format_error_for_shell(caught.value)
     assert "raftlog start" not in format_error_for_shell(caught.value)
     assert not caught.value.details.get("is_absent")
+
+
+@pytest.mark.parametrize(("watch_s", "is_started"), [(0, False), (110, True)])
+def test_watching_the_archive_does_not_count_against_the_timeout_of_a_start(
+    monkeypatch: pytest.MonkeyPatch, watch_s: int, is_started: bool
+) -> None:
+    """The start takes 200 s, of which the first ``watch_s`` are spent watching the archive."""
+    clock = SimpleNamespace(now_s=0.0)
+    spec = ClusterSpec("c", None, "/data")
+
+    def get(call: str, timeout: float) -> object:
+        if call is actor.spec.remote():
+            waits_for = f"{WATCHING_ARCHIVE} s3://bucket" if clock.now_s <= watch_s else ""
+            return StartStatus(spec, waits_for).encode()
+        if clock.now_s + timeout < 200:
+            clock.now_s += timeout
+            raise GetTimeoutError
+        return "started"
+
+    actor = MagicMock()
+    monkeypatch.setattr(ray, "is_initialized", lambda: True)
+    monkeypatch.setattr(ray, "get", get)
+    monkeypatch.setattr(discovery, "time", SimpleNamespace(monotonic=lambda: clock.now_s))
+    with nullcontext() if is_started else pytest.raises(RequestTimeout, match="120 s"):
+        assert launch._wait_for_cluster(actor, spec)[0] == "started"

@@ -21,7 +21,6 @@ from raftlog.actors.metadata_logs import read_logs_here
 from raftlog.archive.cuts import newest_cut
 from raftlog.archive.open_bucket import open_bucket
 from raftlog.broker.archiving.restore.takeover import Takeover
-from raftlog.broker.bootstrap.metadata_logs import newest
 from raftlog.cli.main import app
 from raftlog.cli.session import Session
 from raftlog.client.cluster.cluster_client import ClusterClient
@@ -63,7 +62,7 @@ def test_the_newer_records_are_copied_and_the_real_archive_is_left_alone(tmp_pat
     config = {"archive": (rescue / "archive").as_uri()}
     spec = ClusterSpec("local", None, str(data), config=config, take_over=True, moves_archive=True)
     start = ClusterArchive(SimpleNamespace(spec=spec))
-    asyncio.run(start.claim(cluster_id, newest(read_logs_here(str(data), [0]).values())))
+    asyncio.run(start.claim(cluster_id, read_logs_here(str(data), [0]).values()))
 
     async def finish_move(cluster):
         client = ClusterClient(real_runtime(), cluster.bootstrap, "test", role="controller")

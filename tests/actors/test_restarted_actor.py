@@ -86,7 +86,7 @@ def test_a_repeated_start_only_recovers_a_cluster_that_has_run(
 ):
     spec, killed = ClusterSpec("c", None, "/data", config={"archive": "s3://a"}, asked_by="this"), []
 
-    def call(actor, method, timeout):
+    def call(actor, method, **_):
         if killed:
             return actor
         if method == "bootstrap":

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
+import shutil
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -18,6 +19,7 @@ from waiting import until
 from raftlog import Log, aio
 from raftlog.archive.cuts import Cut, newest_cut
 from raftlog.archive.open_bucket import open_bucket
+from raftlog.archive.ownership import record_archive_move
 from raftlog.broker.archiving.restore.takeover import Takeover
 from raftlog.cli.main import app
 from raftlog.cli.session import Session
@@ -121,7 +123,7 @@ def test_restore_starts_a_cluster_only_with_yes(saved: str) -> None:
         return Mock()
 
     assert restore("--archive", saved, "--yes", start=start).exit_code == 0
-    assert started == [StartOptions(name="sim", archive=saved, take_over=True, restores=True)]
+    assert started == [StartOptions(name="sim", archive=saved, restores=True)]
 
 
 @pytest.mark.parametrize("error", [NotRunning("waiting", is_waiting=True), DataNotFound("no node has data")])
@@ -129,7 +131,7 @@ def test_restore_takes_the_options_of_a_cluster_that_waits_for_its_disks(saved: 
     options, start = StartOptions(name="sim", config={"archive": saved, "kafka_port": 9092}), Mock()
     result = restore("--yes", connect=Mock(side_effect=error), options=lambda _: options, start=start)
     assert result.exit_code == 0, result.stderr
-    start.assert_called_once_with(replace(options, archive=saved, take_over=True, restores=True))
+    start.assert_called_once_with(replace(options, archive=saved, restores=True))
 
 
 def test_a_cluster_that_has_its_disks_is_not_restored(saved: str) -> None:
@@ -153,7 +155,35 @@ def test_restore_keeps_the_running_clusters_settings_and_rejects_another_cluster
     assert "and not another, which runs here" in other.stderr
     assert not calls
     assert restore("--yes", connect=described(cluster_id, None), **functions).exit_code == 0
-    assert calls == [("sim", True), replace(options, archive=saved, take_over=True, restores=True)]
+    assert calls == [("sim", True), replace(options, archive=saved, restores=True)]
+
+
+@pytest.mark.parametrize(
+    ("flags", "takes_over"),
+    [("", False), ("--to 1", False), ("--take-over", True), ("--to 1 --take-over", True), ("--cut 1", True)],
+)
+def test_only_a_flag_takes_the_archive_without_watching_it(saved: str, flags: str, takes_over: bool) -> None:
+    start = Mock()
+    result = restore("--archive", saved, "--yes", *flags.split(), start=start)
+    assert result.exit_code == 0, result.stderr
+    assert f"archive: {saved}/sim" in result.stderr
+    assert start.call_args.args[0].take_over is takes_over
+
+
+@pytest.mark.parametrize("flags", ["", "--to 1"])
+def test_an_abandoned_archive_is_restored_only_with_take_over(saved: str, tmp_path: Path, flags: str) -> None:
+    old = shutil.copytree(saved.removeprefix("file://"), tmp_path / "old").as_uri()
+    cluster_id = next(cuts_in(old)).cluster_id
+    asyncio.run(record_archive_move(open_bucket(f"{old}/sim"), cluster_id, "s3://new", 0))
+
+    arguments = ["--archive", old, "--yes", *flags.split()]
+    rejected = restore(
+        *arguments, connect=described(cluster_id, None), options=lambda name: StartOptions(name)
+    )
+    assert rejected.exit_code == 1
+    assert "continued with the archive s3://new" in rejected.stderr
+    assert "--take-over" in rejected.stderr
+    assert restore(*arguments, "--take-over", start=Mock()).exit_code == 0
 
 
 def test_cuts_are_listed_and_one_is_chosen(saved: str) -> None:

@@ -60,7 +60,7 @@ def start_all(world: World, when: str, *, moves_archive: bool = False) -> None:
     spec = ClusterSpec(NAME, None, "the machines' disks")
     try:
         plan = plan_cluster(spec, nodes, probes, logs, has_archive=True)
-        archive = ArchiveClaim(open_folder, plan.founding.cluster_id, plan.log, take_over=False)
+        archive = ArchiveClaim(open_folder, plan.founding.cluster_id, plan.logs, take_over=False)
         claiming = archive.move if moves_archive else archive.keep
         claim = asyncio.run(claiming(world.archive.as_uri(), now_ms()))
         world.broken += [f"a start {when} warns: {each}" for each in claim.warnings]

@@ -61,6 +61,12 @@ class MetadataLog(msgspec.Struct, frozen=True):
     """The URL of the cluster's archive."""
     archive_flush_topics: tuple[str, ...] = ()
     """The names of the topics that have ``flush="archive"``."""
+    is_amnesiac: bool = False
+    """True if this replica may have lost entries that it had acknowledged."""
+    synced_ends: dict[int, int] = {}
+    """The index of the last entry of each replica on the same disk that cannot have lost an acknowledged
+    entry, by replica id.
+    """
 
     @property
     def voters(self) -> list[int]:
@@ -88,7 +94,9 @@ async def read_metadata_log(disk: Disk) -> MetadataLog:
         replica = store.replicas.get(identity.metadata_replica)
         if replica is None and identity.incarnation:
             return MetadataLog(identity.metadata_replica)
-        return await _describe(disk, identity, replica)
+        log = await _describe(disk, identity, replica)
+        is_amnesiac = identity.metadata_replica in store.amnesiac
+        return msgspec.structs.replace(log, is_amnesiac=is_amnesiac, synced_ends=store.synced_ends)
     except IncompatibleVersion:
         raise
     except (RaftlogError, OSError) as error:

@@ -50,6 +50,12 @@ class ReplayedReplica:
     entries: list[JournaledEntry] = field(default_factory=list)
     """The entries above the checkpoint. They are consecutive unless the replica is damaged."""
 
+    @property
+    def last_index(self) -> int:
+        """The index of the last entry in the replica's log."""
+        flushed_index = 0 if self.checkpoint is None else self.checkpoint.index
+        return self.entries[-1].header.index if self.entries else flushed_index
+
 
 def replay(scan: JournalScan) -> dict[int, ReplayedReplica]:
     """Replay the valid journal records, and return the state of each replica by id.

@@ -92,6 +92,8 @@ class RecoveredDirectory:
     """True if the journal (WAL) is known to contain every write that was acknowledged. The caller must also
     check that the machine has not rebooted, because this value does not account for that.
     """
+    last_indexes: dict[int, int]
+    """The index of the last entry of each replica in the journal (WAL), by replica id."""
 
 
 async def recover_directory(
@@ -133,7 +135,8 @@ async def recover_directory(
         is_whole = confirmed is not None and confirmed.written <= scan.end
     else:
         is_whole = not manifest.has_sound_marker or await disk.exists(SOUND_PATH)
-    found = RecoveredDirectory(scan, source, [], [], [], is_whole)
+    last_indexes = {replica_id: replica.last_index for replica_id, replica in replayed.items()}
+    found = RecoveredDirectory(scan, source, [], [], [], is_whole, last_indexes)
     for number, spec in enumerate(manifest.replicas):
         if progress is not None:
             progress(number, len(manifest.replicas))

@@ -5,12 +5,11 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from msgspec.structs import replace
 
 from raftlog.archive.cuts import cut_name, newest_cut
-from raftlog.archive.ownership import find_cut, record_archive_move, take
-from raftlog.broker.archiving.restore.archive_claim import ArchiveClaim, Claim
-from raftlog.broker.bootstrap.metadata_logs import newest, read_metadata_log
+from raftlog.archive.ownership import find_cut, take
+from raftlog.archive.point_settings import Policy, write_policy
+from raftlog.broker.archiving.restore.archive_claim import Claim
 from raftlog.client.admin.health import archive_problems
 from raftlog.errors import (
     ArchiveInUse,
@@ -23,6 +22,7 @@ from raftlog.errors import (
 from raftlog.state.metadata_commands import MoveArchive
 from simulator.environment.sim_cluster import broker_name
 from tests.broker.archiving.archive_kit import Site, close_clusters
+from tests.broker.archiving.claim_kit import claim, copy, start
 
 pytestmark = pytest.mark.usefixtures(close_clusters.__name__)
 
@@ -40,35 +40,6 @@ def stopped(brokers: int = 1, **config: Any) -> Site:
     site.save()
     site.kill()
     return site
-
-
-def claim(site: Site, *, take_over: bool = False, **changes: Any) -> ArchiveClaim:
-    cluster, logs = site.cluster, []
-    for broker_id, disk in cluster.disks.items():
-        logs.append(cluster.run(read_metadata_log(disk)))
-        cluster.disks[broker_id] = disk.kill()
-    log = replace(newest(logs), **changes)
-    return ArchiveClaim(site.folder, cluster.plan.cluster_id, log, take_over=take_over)
-
-
-def start(site: Site, found: Claim, url: str) -> None:
-    """Start the brokers with the archive at ``url``, as the metadata actor does.
-
-    If ``found`` says that the archive has moved, record the move in the metadata and in the old archive.
-    """
-    cluster = site.cluster
-    cluster.config = cluster.config.model_copy(update={"archive": url or None})
-    cluster.start_all()
-    if found.move is not None:
-        cluster.run(cluster.brokers[0].metadata.call(found.move), node=broker_name(0))
-    if found.left is not None:
-        site.run(record_archive_move(found.left, cluster.plan.cluster_id, url or "none", 0))
-    site.url, site.bucket = url, site.folder(url)
-
-
-def copy(site: Site, to: str) -> None:
-    objects = site.store.objects
-    objects.update({name.replace("a/", f"{to}/", 1): each for name, each in objects.items()})
 
 
 def test_existing_disks_start_without_the_object_store_on_request() -> None:
@@ -146,6 +117,33 @@ def test_a_lost_bucket_is_replaced_by_a_new_one_filled_from_the_disks(config: di
     following = site.next()
     assert following.restore() == ()
     assert following.read("orders") == ALL
+
+
+@pytest.mark.quick_cases("removed-tails")
+@pytest.mark.parametrize("folder", ["cuts", "tails", "points", "spare", "volumes"])
+@pytest.mark.parametrize("fault", ["removed", "truncated"])
+def test_a_move_needs_every_file_that_the_old_folder_still_has(folder: str, fault: str) -> None:
+    site = stopped()
+    site.run(write_policy(site.bucket, Policy(keep_ms=1 << 40)))
+    copy(site, "b")
+    objects = site.store.objects
+    name = min(name for name in objects if name.startswith(f"b/sim/{folder}/"))
+    data, time_ms = objects.pop(name)
+    if fault == "truncated":
+        objects[name] = data[:-1], time_ms
+
+    before = dict(objects)
+    with pytest.raises(ConfigError, match=r"that sim://b/sim/ lacks.*copy the folder first"):
+        site.run(claim(site).move("sim://b", 0))
+    assert objects == before
+    assert "lacks" in site.run(claim(site, take_over=True).move("sim://b", 0)).warnings[0]
+
+    # The archive was already damaged in the same way when it was copied.
+    original = name.replace("b/", "a/", 1)
+    del objects[original]
+    if name in objects:
+        objects[original] = objects[name]
+    assert site.run(claim(site).move("sim://b", 0)).warnings == ()
 
 
 @pytest.mark.slow

@@ -6,27 +6,49 @@ The outcome depends on the arguments of the start:
   If the store is unreachable or the folder is empty, the start requires ``take_over``, because another
   cluster may have been restored from that archive.
 - A different archive is named. The start is rejected.
-- The archive is to be moved. The cluster claims the new folder, provided that it contains all volume files of
-  the old folder or the old folder is gone. Once the brokers are running, ``MoveArchive`` notifies them.
+- The archive is to be moved. The cluster claims the new folder, provided that it contains all records and
+  restore points of the old folder, or the old folder is gone. Once the brokers are running, ``MoveArchive``
+  notifies them.
+
+If the archive proves that the disks are old copies, the start requires ``take_over``.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import NamedTuple
+from collections.abc import Callable, Collection
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
 from raftlog.archive.bucket import Bucket
-from raftlog.archive.cuts import list_cuts
+from raftlog.archive.cuts import CUTS, TAILS, Cut, list_cuts
+from raftlog.archive.log_salvage import SPARE
+from raftlog.archive.open_bucket import NO_ARCHIVE
 from raftlog.archive.ownership import check_archive_unused, find_cut, take
-from raftlog.archive.point_settings import read_policy_or_default, write_policy
+from raftlog.archive.point_settings import POINTS, read_policy_or_default, write_policy
 from raftlog.archive.volumes import VOLUMES, parse_volume_name
-from raftlog.broker.bootstrap.metadata_logs import MetadataLog
-from raftlog.errors import ArchiveInUse, ArchiveRefused, ArchiveUnavailable, ConfigError, NeedsUpgrade
+from raftlog.broker.archiving.restore.older_disks import find_newer_cut
+from raftlog.broker.bootstrap.metadata_logs import MetadataLog, newest
+from raftlog.errors import (
+    ArchiveInUse,
+    ArchiveRefused,
+    ArchiveUnavailable,
+    ConfigError,
+    DataDirError,
+    NeedsUpgrade,
+)
 from raftlog.state.metadata_commands import MoveArchive
 from raftlog.util.commands import UNKNOWN_CLUSTER, shell_command
-from raftlog.util.visible import shell_word
+
+_POINT_FOLDERS: Final = (CUTS, TAILS, POINTS, SPARE.partition("/")[0])
+"""The folders with everything that restore points need, apart from volumes."""
+
+
+class _Files(NamedTuple):
+    """The name and size of each file in an archive folder that a copy of it must have."""
+
+    volumes: set[tuple[str, int]]
+    of_points: set[tuple[str, int]]
 
 
 class Claim(NamedTuple):
@@ -45,22 +67,26 @@ class ArchiveClaim:
 
     Args:
         open_folder: Returns the cluster's folder in the archive at a given URL.
-        log: The most recent metadata log on the disks, or None if no disk has a readable one.
+        logs: The metadata log of each disk.
         take_over: The user confirms that no other cluster uses the archive, and that its contents may be
             given up.
+        cluster_name: The name to use in suggested commands.
     """
 
     def __init__(
         self,
         open_folder: Callable[[str], Bucket],
         cluster_id: str,
-        log: MetadataLog | None,
+        logs: Collection[MetadataLog],
         *,
         take_over: bool,
+        cluster_name: str = UNKNOWN_CLUSTER,
     ) -> None:
         self._open_folder = open_folder
         self._cluster_id = cluster_id
-        self._log = log or MetadataLog(0)
+        self._cluster_name = cluster_name
+        self._logs = logs
+        self._log = newest(logs) or MetadataLog(0)
         self._take_over = take_over
 
     async def keep(self, requested_url: str, now_ms: int) -> Claim:
@@ -72,6 +98,7 @@ class ArchiveClaim:
         Raises:
             ConfigError: The cluster already has a different archive.
             ArchiveTaken: Another cluster has been restored from the archive.
+            DataDirError: The disks are older than the archive.
             ArchiveUnavailable, ArchiveRefused: A request to the object store failed.
         """
         current_url = self._log.archive
@@ -82,8 +109,8 @@ class ArchiveClaim:
             raise ConfigError(
                 f"cannot start with the archive {requested_url}, because the cluster's archive is "
                 f"{current_url}",
-                hint=f"to switch to that archive, pass move_archive={requested_url!r} (--move-archive "
-                f"{shell_word(requested_url)})",
+                hint=f"put {current_url} into your options; only to switch to the other archive, run "
+                f"{self._start_command(move_archive=requested_url)}",
             )
         try:
             # The folder may be empty only because its file system is not mounted. Do not write there: the new
@@ -93,6 +120,7 @@ class ArchiveClaim:
                     f"{bucket.url} is empty, but the cluster had its archive there: is the file system "
                     "mounted on this node?"
                 )
+            warnings = await self._check_disks_are_current(bucket)
             await self._claim(bucket, now_ms, take_over=self._take_over)
         except (ArchiveUnavailable, ArchiveRefused) as error:
             if isinstance(error, ArchiveInUse) or not current_url:
@@ -104,19 +132,20 @@ class ArchiveClaim:
                 )
                 return Claim(warnings=(f"the cluster runs without its archive, so {why}",))
             hint = (
-                "pass take_over=True (--take-over) to start from the disks anyway; if the archive is "
-                "permanently gone, pass move_archive=URL (--move-archive URL) with another URL, or with "
-                "'none'"
+                f"{self._start_command(take_over=True)} starts from the disks anyway; if the archive is "
+                f"permanently gone, run {self._start_command(move_archive='URL')} with another URL, or "
+                "with 'none'"
             )
             raise type(error)(error.message, hint=hint) from error
-        return Claim()
+        return Claim(warnings=warnings)
 
     async def move(self, url: str, now_ms: int) -> Claim:
         """Switch to the archive at ``url``, or stop using an archive if ``url`` is empty.
 
         Raises:
             NeedsUpgrade: The cluster's feature level is too low for moving an archive.
-            ConfigError: The new folder lacks volume files, or some topics require an archive.
+            ConfigError: The new folder lacks files, or some topics require an archive.
+            DataDirError: The disks are older than the archive.
             DataNotNew: Another cluster has used the new folder.
             ArchiveUnavailable, ArchiveRefused: A request to the new archive's store failed.
         """
@@ -127,23 +156,25 @@ class ArchiveClaim:
                 await self._claim(self._open_folder(current_url), now_ms, take_over=False)
             return await self.keep(url, now_ms)
         if level < command.needs_level:
+            upgrade = shell_command("raftlog upgrade", cluster=self._cluster_name)
             raise NeedsUpgrade(
                 f"cannot move the archive: this needs feature level {command.needs_level}, but the "
                 f"cluster runs at level {level}",
                 level=level,
                 needed=command.needs_level,
                 hint="start the cluster without moving the archive (with take_over=True or --take-over if "
-                f"the archive is gone), and run {shell_command('raftlog upgrade', cluster=UNKNOWN_CLUSTER)} "
-                "first",
+                f"the archive is gone), and run {upgrade} first",
             )
         if refusal := command.refusal(self._log.archive_flush_topics):
             raise refusal
         new = self._open_folder(url) if url else None
-        new_volumes = set[tuple[str, int]]()
+        new_files = _Files(set(), set())
+        warnings: tuple[str, ...] = ()
         if new is not None:
             await check_archive_unused(new, self._cluster_id)
-            new_volumes = await _list_volumes(new)
-        old, warning = await self._compare(self._open_folder(current_url), new_volumes, new)
+            new_files = await _list_files(new)
+            warnings = await self._check_disks_are_current(new)
+        old, warning = await self._compare(self._open_folder(current_url), new_files, new)
         if new is not None:
             await self._claim(new, now_ms, take_over=False)
         if new is not None and old is not None and (keep_ms := (await read_policy_or_default(old)).keep_ms):
@@ -152,15 +183,34 @@ class ArchiveClaim:
             # reset it.
             await write_policy(new, replace(await read_policy_or_default(new), keep_ms=keep_ms))
         is_elsewhere = old is not None and (new is None or new.url != old.url)
-        return Claim(command, old if is_elsewhere else None, (warning,) if warning else ())
+        return Claim(command, old if is_elsewhere else None, (*warnings, warning) if warning else warnings)
 
-    async def _compare(
-        self, old: Bucket, new_volumes: set[tuple[str, int]], new: Bucket | None
-    ) -> tuple[Bucket | None, str]:
-        """Check that the new archive folder has all volume files of the old one.
+    async def _check_disks_are_current(self, bucket: Bucket) -> tuple[str, ...]:
+        """Check that the disks are not older than the archive. With ``take_over``, only return a warning.
 
-        Args:
-            new_volumes: (name, size) of each volume file in the new folder.
+        Raises:
+            DataDirError: The disks are older.
+        """
+        cut = await find_newer_cut(bucket, self._cluster_id, self._logs)
+        if cut is None:
+            return ()
+
+        what = (
+            f"the brokers' disks are older than the archive {bucket.url}, so they are probably old copies: "
+            f"{_describe_newer(cut)}"
+        )
+        if self._take_over:
+            return (f"{what}; the cluster continues without the newer data",)
+        raise DataDirError(
+            f"{what}; starting on them would lose the newer data",
+            hint=f"{_how_to_keep_newer_data(cut, self._cluster_name)}; to give up the newer data instead, "
+            f"run {self._start_command(take_over=True)}",
+        )
+
+    async def _compare(self, old: Bucket, new_files: _Files, new: Bucket | None) -> tuple[Bucket | None, str]:
+        """Check that the new archive folder has all records and restore points of the old one.
+
+        Only the files that the old folder still has are compared, so that a damaged archive can be moved.
 
         Returns:
             The old folder (None if it is empty or unreachable), and a warning for the user (empty if there is
@@ -170,29 +220,66 @@ class ArchiveClaim:
         try:
             if not await list_cuts(old):
                 return None, f"{old.url} is empty: {lost}"
-            lacking = len(await _list_volumes(old) - new_volumes)
+            old_files = await _list_files(old)
         except (ArchiveUnavailable, ArchiveRefused) as error:
             return None, f"{error.message}: {lost}"
+
+        lacking, losses = [], []
+        if volumes := old_files.volumes - new_files.volumes:
+            lacking.append(f"{len(volumes):,} volume{'s' * (len(volumes) > 1)} of records")
+            losses.append("the records that are not on any broker's disk")
+        # A cluster that stops archiving has no use for restore points, and no copy that could be incomplete.
+        if new is not None and (others := old_files.of_points - new_files.of_points):
+            example, _ = min(others)
+            lacking.append(f"{len(others):,} file{'s' * (len(others) > 1)} of restore points ({example})")
+            losses.append("the restore points that need those files")
         if not lacking:
             return old, ""
-        what = f"{old.url} has {lacking:,} volume{'s' * (lacking > 1)} of records"
+
+        what = f"{old.url} has {' and '.join(lacking)}"
         what += "" if new is None else f" that {new.url} lacks"
         if self._take_over:
-            return old, f"{what}: records in them that are not on any broker's disk can no longer be read"
+            return old, f"{what}: {' and '.join(losses)} can no longer be read"
         copy = "" if new is None else "copy the folder first; "
-        hint = f"{copy}take_over=True (--take-over) gives up the records that are not on any broker's disk"
-        raise ConfigError(what, hint=hint)
+        raise ConfigError(what, hint=f"{copy}take_over=True (--take-over) gives up {' and '.join(losses)}")
 
     async def _claim(self, bucket: Bucket, now_ms: int, *, take_over: bool) -> None:
         await find_cut(bucket, self._cluster_id, has_data=True, take_over=take_over)
         await take(bucket, self._cluster_id, None, now_ms, take_over=take_over)
 
+    def _start_command(self, **options: object) -> str:
+        """Format the whole command for a hint, because ``raftlog archive restore`` shows these hints too."""
+        return shell_command("raftlog start", cluster=self._cluster_name, **options)
 
-async def _list_volumes(bucket: Bucket) -> set[tuple[str, int]]:
-    """Return (name, size) of every volume file in the archive folder."""
-    return {
-        (each.name, each.size)
-        async for part in bucket.list(VOLUMES)
-        for each in part
-        if parse_volume_name(each.name) is not None
+
+async def _list_files(bucket: Bucket) -> _Files:
+    """List the files that a copy of the archive folder must have."""
+    volumes = {
+        (item.name, item.size)
+        async for page in bucket.list(VOLUMES)
+        for item in page
+        if parse_volume_name(item.name) is not None
     }
+
+    of_points = set()
+    for folder in _POINT_FOLDERS:
+        of_points |= {(item.name, item.size) async for page in bucket.list(folder) for item in page}
+    return _Files(volumes, of_points)
+
+
+def _describe_newer(cut: Cut) -> str:
+    if cut.moved_to:
+        return f"the cluster has stopped using that archive since they were copied ({cut.time})"
+    return f"its restore point {cut.number} of {cut.time} has data that they lack"
+
+
+def _how_to_keep_newer_data(cut: Cut, cluster_name: str) -> str:
+    """Return the advice for continuing with the newer data instead of the disks'."""
+    if cut.moved_to == NO_ARCHIVE:
+        return "bring back the newer disks"
+
+    point = "now" if cut.moved_to else cut.number
+    restore = shell_command(
+        "raftlog archive restore", archive=cut.moved_to or None, to=point, cluster=cluster_name
+    )
+    return f"bring back the newer disks, or restore the cluster with {restore}"
