@@ -7,10 +7,14 @@ none of those libraries, and instead looks at class names and status codes along
 Rejected credentials count too, because an expired key or an exhausted quota fails every call that reaches the
 service, whatever its record.
 
-A *refusal* is a network failure after which the service has certainly done nothing: a connection that was
-never established, a 429 or a 503. A timeout, a broken connection or a 500 may have been caused by the record.
+A *refusal* is a network failure in which the service has not accepted the request: a connection that was
+never established, or a rejection with 429 or 503. A timeout, a broken connection or a 500 may have been
+caused by the record. A refusal describes only the last request of the user's function, so retrying the call
+repeats whatever the function did before that request.
 
-A false positive only makes a worker more patient, so the patterns are generous.
+Both kinds of mistake have a cost. An outage that is not recognized may turn good records into dead letters. A
+bad record that is mistaken for a network failure holds its worker up for minutes, and six of them make a run
+with ``until`` raise. Errors that are plainly local are therefore excluded, even if their class name matches.
 
 The patterns cover requests, httpx, aiohttp, urllib3, botocore, gRPC, the SDKs that are built on them, and the
 usual database drivers.
@@ -21,6 +25,7 @@ from __future__ import annotations
 import errno
 import re
 from contextlib import suppress
+from enum import Enum
 from functools import lru_cache
 from typing import Any, Final
 
@@ -38,15 +43,15 @@ _CLASS_NAMES: Final = re.compile(
     """,
     re.VERBOSE,
 )
-_REFUSAL_NAMES: Final = re.compile(
+_NO_CONNECTION_NAMES: Final = re.compile(
     r"""
     ConnectionRefused | gaierror | ConnectError | ConnectTimeout | ConnectionTimeout | NewConnectionError
     | ClientConnector | EndpointConnectionError | CannotConnectNow | TooManyConnections
-    | ServiceUnavailable | TooManyRequests | Throttl | RateLimit
     """,
     re.VERBOSE,
 )
-_REFUSAL_TEXTS: Final = re.compile(
+_REJECTION_NAMES: Final = re.compile("ServiceUnavailable|TooManyRequests|Throttl|RateLimit")
+_NO_CONNECTION_TEXTS: Final = re.compile(
     r"connection refused|connection failed|connection to server .* failed|(could not|can't|cannot) connect",
     re.IGNORECASE,
 )
@@ -62,38 +67,105 @@ _GRPC_STATUSES: Final = {
     "UNAVAILABLE": 503,
     "DEADLINE_EXCEEDED": 504,
 }
-_AWS_STATUSES: Final = {"Throttl": 429, "ExpiredToken": 401, "AccessDenied": 403}
+_AWS_STATUSES: Final = {
+    "Throttl": 429,
+    "ProvisionedThroughputExceeded": 429,
+    "RequestLimitExceeded": 429,
+    "ExpiredToken": 401,
+    "AccessDenied": 403,
+}
+"""The keys are parts of error codes. ``LimitExceededException`` is missing because it can be permanent."""
 _STATUS_ATTRIBUTES: Final = ("status_code", "status", "http_status_code", "code")
+_EXHAUSTED_STATUS: Final = re.compile(r"too many (\d{3}) error responses")
+"""When urllib3's ``Retry`` gives up, it drops the response, and only this message has the status."""
+_DATABASE_NAMES: Final = re.compile("OperationalError")
+_SQLITE_ERROR: Final = 1
+"""SQLite's result code for a statement that cannot be evaluated, as with malformed JSON or an integer
+overflow. A database that is locked, full or unreadable has other codes.
+"""
+_SQLSTATE_LIMIT_EXCEEDED: Final = "54"
+"""The SQLSTATE class of statements and values that are too large, such as an oversized index key."""
+
+
+class Refusal(Enum):
+    """The ways in which a service can refuse a call. The values describe them in the log."""
+
+    NO_CONNECTION = "a failed connection"
+    REJECTION = "a 429 or 503"
 
 
 def is_network_failure(error: BaseException) -> bool:
     """Return whether an exception, or any of its causes, looks like the failure of a network or a service."""
-    return any(map(_looks_like_network, chain_of(error)))
+    return any(map(_looks_like_network, _remote_errors(error)))
+
+
+def refusal_of(error: BaseException) -> Refusal | None:
+    """Return the kind of refusal that an exception or one of its causes is, or None if there is none."""
+    errors = _remote_errors(error)
+    # Some SDKs wrap a failed connection in a class such as ServiceUnavailable, so look for that first.
+    if any(map(_has_failed_to_connect, errors)):
+        return Refusal.NO_CONNECTION
+    return Refusal.REJECTION if any(map(_is_rejection, errors)) else None
 
 
 def refusal_delay_s(error: BaseException) -> float | None:
     """Return None unless the exception is a refusal. Otherwise return the seconds that its ``Retry-After``
     asks for, or 0 if it has none.
     """
-    if not any(map(_looks_like_refusal, chain := list(chain_of(error)))):
+    if refusal_of(error) is None:
         return None
-    asked = next(filter(None, map(_retry_after, chain)), None)
+    asked = next(filter(None, map(_retry_after, chain_of(error))), None)
     return 0.0 if asked is None else RetryLater(asked).delay
 
 
+def _remote_errors(error: BaseException) -> list[BaseException]:
+    """Return an exception and its causes, without those that are plainly local."""
+    return [link for link in chain_of(error) if not _is_local(link)]
+
+
+def _is_local(error: BaseException) -> bool:
+    """Return whether an exception has nothing to do with an outage, whatever its class is called."""
+    if type(error).__module__ == "subprocess":
+        return True
+    if not _has_name(error, _DATABASE_NAMES):
+        return False
+    with suppress(Exception):  # the properties of a user's exception may raise anything
+        # SQLAlchemy, peewee and Django wrap the driver's error in an OperationalError of their own.
+        wrapped = getattr(error, "orig", None) or error.__cause__
+        return _is_bad_statement(error) or _is_bad_statement(wrapped)
+    return False
+
+
+def _is_bad_statement(error: object) -> bool:
+    """Return whether a database driver's error blames the statement or its values."""
+    sqlite_code = getattr(error, "sqlite_errorcode", None)
+    sqlstate = getattr(error, "sqlstate", None) or getattr(error, "pgcode", None) or ""
+    return sqlite_code == _SQLITE_ERROR or sqlstate.startswith(_SQLSTATE_LIMIT_EXCEEDED)
+
+
 def _looks_like_network(error: BaseException) -> bool:
-    if _has_name(error, _CLASS_NAMES) or _has_name(error, _REFUSAL_NAMES):
+    if _has_name(error, _CLASS_NAMES) or _has_failed_to_connect(error) or _is_rejection(error):
         return True
     status = _status_of(error)
-    return _is_unreachable(error) or status in (401, 402, 403, 407, 408, 429) or 500 <= status <= 599
+    return status in (401, 402, 403, 407, 408) or 500 <= status <= 599
 
 
-def _looks_like_refusal(error: BaseException) -> bool:
-    if _has_name(error, _REFUSAL_NAMES) or _is_unreachable(error) or _status_of(error) in (429, 503):
+def _has_failed_to_connect(error: BaseException) -> bool:
+    if _has_name(error, _NO_CONNECTION_NAMES) or _is_unreachable(error):
+        return True
+    if _is_grpc(error) and _status_of(error) == 503:  # gRPC reports a dead host as UNAVAILABLE
         return True
     with suppress(Exception):  # a user's __str__ may raise anything
-        return _has_name(error, _CLASS_NAMES) and bool(_REFUSAL_TEXTS.search(str(error)[:500]))
+        return _has_name(error, _CLASS_NAMES) and bool(_NO_CONNECTION_TEXTS.search(str(error)[:500]))
     return False
+
+
+def _is_rejection(error: BaseException) -> bool:
+    return _has_name(error, _REJECTION_NAMES) or _status_of(error) in (429, 503)
+
+
+def _is_grpc(error: object) -> bool:
+    return any(base.__name__ == "RpcError" for base in type(error).__mro__)
 
 
 def _is_unreachable(error: BaseException) -> bool:
@@ -119,17 +191,27 @@ def _status_of(error: BaseException) -> int:
 
 
 def _status_in(holder: Any) -> int:
-    # botocore's responses are dicts. AWS reports some temporary errors, such as throttling, with status 400,
-    # so check the error code first.
     if isinstance(holder, dict):
-        code = holder.get("Error", {}).get("Code", "")
-        status = holder.get("ResponseMetadata", {}).get("HTTPStatusCode", 0)
-        return int(next((each for name, each in _AWS_STATUSES.items() if name in code), status))
+        return _aws_status(holder)
     for name in _STATUS_ATTRIBUTES:
         if isinstance(status := getattr(holder, name, None), int):
             return status
-    is_grpc = any(each.__name__ == "RpcError" for each in type(holder).__mro__)
-    return _GRPC_STATUSES.get(holder.code().name, 0) if is_grpc else 0
+    if type(holder).__name__ == "MaxRetryError":
+        exhausted = _EXHAUSTED_STATUS.fullmatch(str(holder.reason))
+        return 0 if exhausted is None else int(exhausted[1])
+    return _GRPC_STATUSES.get(holder.code().name, 0) if _is_grpc(holder) else 0
+
+
+def _aws_status(response: dict[str, Any]) -> int:
+    """Return the status that corresponds to a response of botocore."""
+    # AWS reports some temporary errors, such as throttling, with status 400, so check the error codes first.
+    # A DynamoDB transaction that was cancelled has one code for each of its items.
+    problems = [response.get("Error", {}), *response.get("CancellationReasons", ())]
+    codes = " ".join(problem.get("Code", "") for problem in problems)
+    for part, status in _AWS_STATUSES.items():
+        if part in codes:
+            return status
+    return int(response.get("ResponseMetadata", {}).get("HTTPStatusCode", 0))
 
 
 def _retry_after(error: BaseException) -> Any:

@@ -40,10 +40,10 @@ def _seconds_until(delay: Any) -> float:
         delay = span_ms / 1000
     try:
         seconds = delay.total_seconds() if isinstance(delay, timedelta) else float(delay)
-    except (TypeError, ValueError):
+    except (TypeError, ValueError, OverflowError):
         try:
             when = parsedate_to_datetime(str(delay))
-        except ValueError:
+        except (ValueError, OverflowError):  # a year with many digits overflows
             return 1.0
         seconds = (when.replace(tzinfo=when.tzinfo or UTC) - datetime.now(UTC)).total_seconds()
     return 1.0 if math.isnan(seconds) else min(max(seconds, 0.0), 86_400.0)
