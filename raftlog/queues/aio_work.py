@@ -10,12 +10,12 @@ import asyncio
 import contextvars
 import inspect
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import suppress
+from contextlib import closing, suppress
 from functools import partial
 from typing import Any, Protocol
 
 from raftlog.client.cluster.waiting import Deadline, Waiters, wait_until
-from raftlog.client.work.runner import start_thread
+from raftlog.client.work.runner import ThreadPool
 from raftlog.errors import Closed, RaftlogError
 from raftlog.queues.core import QueueCore
 from raftlog.queues.gating import joined_gate, wait_at_gate
@@ -25,15 +25,12 @@ from raftlog.queues.running import (
     INTERRUPT_GRACE_S,
     REPLACED_STOP_S,
     RUN_ALONE_WAIT_S,
-    Function,
     RunningTasks,
-    check_function,
-    construct,
     final_flush,
-    is_constructed_once,
 )
 from raftlog.queues.stop_signals import Stoppable, stopped_by_signals
 from raftlog.queues.task import Task
+from raftlog.queues.task_function import Function, check_function, construct, is_constructed_once
 from raftlog.queues.until_end import log_what_is_left, wait_for_end
 
 
@@ -63,6 +60,9 @@ class AioWork:
         self._loop = asyncio.get_running_loop()
         self._running = RunningTasks(queue._core, self._loop.call_soon, queue._changed, None)
         self._workers: list[asyncio.Task[None]] = []
+        self._threads = ThreadPool("raftlog-task")
+        self._context = contextvars.copy_context()
+        """The context variables of regular functions, including any that a constructor has set."""
         self._stop_timeout: float | None = None
         self._error: Exception | None = None
         """The error that stopped the queue, if any. :meth:`run` raises it."""
@@ -75,6 +75,7 @@ class AioWork:
             stopped_by_signals(queue),
             joined_gate(queue._core, queue.stop) as gated,
             self._running.judging(),
+            closing(self._threads),
         ):
             if is_constructed_once(self._fn):
                 self._fn = await self._construct(self._fn)
@@ -99,8 +100,10 @@ class AioWork:
 
     async def _construct(self, kind: Any) -> Function:
         self._is_async = inspect.iscoroutinefunction(kind.__call__)
-        # Loading a model on the event loop would block the client's heartbeats.
-        return await construct(kind) if self._is_async else check_function(await asyncio.to_thread(kind))
+        if self._is_async:
+            return await construct(kind)
+        # The pool prefers its oldest idle thread, so calls will run on the thread that constructs the class.
+        return check_function(await self._threads.submit(partial(self._context.run, kind)))
 
     async def _wait_for_stop(self, until: str | None) -> bool:
         """Wait until the worker must stop, and return whether that is because it has reached ``until``."""
@@ -203,16 +206,6 @@ class AioWork:
             await running.watch(task, work)
 
     async def _call_on_thread(self, task: Task) -> Awaitable[Any] | None:
-        called: list[Awaitable[Any] | None] = []
-        ended = asyncio.Event()
-
-        def call() -> None:
-            try:
-                called.append(self._running.call(self._fn, task))
-            finally:
-                with suppress(RuntimeError):  # the event loop is already closed
-                    self._loop.call_soon_threadsafe(ended.set)
-
-        start_thread("raftlog-task", contextvars.copy_context().run, call)
-        await ended.wait()
-        return called[0]
+        return await self._threads.submit(
+            partial(self._context.copy().run, self._running.call, self._fn, task)
+        )

@@ -19,7 +19,7 @@ import logging
 import threading
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
-from typing import Any, Final, TypeAlias, cast
+from typing import Any, Final, TypeAlias
 from weakref import WeakKeyDictionary
 
 from raftlog.client.cluster.waiting import Call, Waiters
@@ -27,11 +27,12 @@ from raftlog.client.consumer.offsets import check_count, check_timeout
 from raftlog.client.work.dead_letters import format_error
 from raftlog.client.work.registry import register
 from raftlog.client.work.retry_later import RetryLater
-from raftlog.client.work.runner import Raised, await_guarded, call_guarded, release_frames
+from raftlog.client.work.runner import Raised, await_guarded, call_guarded, exit_as_failure, release_frames
 from raftlog.errors import Closed, ConfigError, RaftlogError, RequestTimeout
 from raftlog.queues.core import QueueCore
 from raftlog.queues.receiver import TaskReceiver
 from raftlog.queues.task import ACTIVE, Task
+from raftlog.queues.task_function import Function, check_function, is_constructed_once
 from raftlog.queues.task_judge import TaskJudge
 from raftlog.util.units import Span, seconds_of
 
@@ -62,7 +63,6 @@ other running tasks to finish.
 LOST_CHECK_INTERVAL_S: Final = 0.5
 """How often to check whether a running task was cancelled or taken away from this worker."""
 
-Function: TypeAlias = Callable[[Task], Any]
 FailureHandler: TypeAlias = Callable[[Task, Any], None]
 
 
@@ -87,40 +87,6 @@ def check_work(
     if (check_timeout(seconds, "stop_timeout") or 0) < 0:
         raise ConfigError(f"stop_timeout must not be negative, got {stop_timeout}")
     return threads, seconds
-
-
-def is_constructed_once(fn: object) -> bool:
-    """Return whether ``fn`` is a class that needs no argument, and whose instances can be called.
-
-    Any other class is called with each task, like a function.
-    """
-    if isinstance(fn, type) and any("__call__" in vars(each) for each in fn.__mro__):
-        with suppress(TypeError, ValueError):
-            inspect.signature(fn).bind()
-            return True
-    return False
-
-
-async def construct(kind: Callable[..., Any]) -> Function:
-    """Construct a class on the running event loop, which the constructor of an async client may need."""
-    return check_function(kind())
-
-
-def check_function(fn: Any) -> Function:
-    """Return ``fn``, or raise ConfigError if calling it with a task cannot work."""
-    if not callable(fn):
-        raise ConfigError(f"fn must be callable, got {fn!r}")
-    name = getattr(fn, "__qualname__", fn)
-    if inspect.isgeneratorfunction(fn) or inspect.isasyncgenfunction(fn):
-        raise ConfigError(
-            f"{name} must not be a generator function, because calling it would not run its body"
-        )
-    try:
-        with suppress(ValueError):  # some callables have no inspectable signature
-            inspect.signature(fn, follow_wrapped=False).bind(None)
-    except TypeError as error:
-        raise ConfigError(f"{name} must take one argument, the task: {error}") from None
-    return cast(Function, fn)
 
 
 class RunningTasks:
@@ -399,7 +365,12 @@ class RunningTasks:
         await _cancel(awaiting)
 
     async def _await(self, task: Task, work: Awaitable[Any]) -> None:
-        self._settle(task, await await_guarded(lambda _: work, task))
+        own_task = asyncio.current_task()
+        try:
+            result = await await_guarded(lambda _: work, task)
+        except GeneratorExit as error:
+            result = exit_as_failure(error, own_task)
+        self._settle(task, result)
 
     def _settle(self, task: Task, result: Any) -> None:
         if type(result) is Raised:

@@ -7,18 +7,21 @@ run on one separate event loop while their threads wait, so they cannot block th
 from __future__ import annotations
 
 import concurrent.futures
+import contextvars
 import inspect
 import itertools
 import logging
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import closing, suppress
 from functools import partial
+from queue import SimpleQueue
 from time import monotonic
 from typing import Any, Final, Protocol, TypeVar
 
 from raftlog.client.cluster.io_thread import IoThread
 from raftlog.client.cluster.waiting import Deadline, Waiters, block_until
-from raftlog.client.work.runner import LoopThread, start_thread
+from raftlog.client.work.dead_letters import format_error
+from raftlog.client.work.runner import LoopThread, Raised, call_guarded, release_frames, start_thread
 from raftlog.errors import Closed, RaftlogError
 from raftlog.queues.core import QueueCore
 from raftlog.queues.gating import joined_gate, wait_at_gate
@@ -29,15 +32,12 @@ from raftlog.queues.running import (
     REPLACED_STOP_S,
     RUN_ALONE_WAIT_S,
     FailureHandler,
-    Function,
     RunningTasks,
-    check_function,
-    construct,
     final_flush,
-    is_constructed_once,
 )
 from raftlog.queues.stop_signals import Stoppable, stopped_by_signals
 from raftlog.queues.task import Task
+from raftlog.queues.task_function import Function, check_function, construct, is_constructed_once
 from raftlog.queues.until_end import log_what_is_left, wait_for_end
 
 log = logging.getLogger("raftlog.client")
@@ -72,6 +72,39 @@ class Coroutines(Protocol):
     def join(self, timeout: float) -> None: ...
 
 
+class _FirstThread:
+    """The first thread of a worker, which may construct the user's class before it takes tasks."""
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+        self._next_job: SimpleQueue[Callable[[], None] | None] | None = None
+
+    def construct(self, kind: Callable[[], Any]) -> Any:
+        """Start the thread, and return the instance that it has constructed, or a ``Raised``."""
+        outcome: SimpleQueue[Any] = SimpleQueue()
+        next_job = self._next_job = SimpleQueue()
+
+        def construct_and_continue() -> None:
+            outcome.put(call_guarded(lambda _: kind(), None))
+            if (job := next_job.get()) is not None:
+                job()
+
+        start_thread(self._name, contextvars.copy_context().run, construct_and_continue)
+        return outcome.get()
+
+    def run(self, job: Callable[[], None]) -> None:
+        """Give the thread its last job, and return without waiting for it."""
+        if self._next_job is None:
+            start_thread(self._name, job)
+        else:
+            self._next_job.put(job)
+
+    def close(self) -> None:
+        """Let the thread end if it is still waiting for that job."""
+        if self._next_job is not None:
+            self._next_job.put(None)
+
+
 class WorkThreads:
     """Calls a function for each task of a queue on a pool of threads, until the queue is stopped or closed.
 
@@ -101,7 +134,8 @@ class WorkThreads:
         self._retries_on_error = retries_on_error
         self._running = RunningTasks(queue._core, queue._io.call_soon, queue._changed, failed)
         self._coroutines = coroutines or LoopThread("raftlog-async")
-        self._thread_numbers = itertools.count()
+        self._first_thread = _FirstThread("raftlog-task-0")
+        self._thread_numbers = itertools.count(1)
         self._stop_timeout: float | None = None
         self._error: Exception | None = None
         """The error that stopped the queue, if any. :meth:`run` raises it."""
@@ -115,6 +149,7 @@ class WorkThreads:
             closing(self._coroutines),
             joined_gate(queue._core, queue.stop) as gated,
             running.judging(),
+            closing(self._first_thread),
         ):
             if is_constructed_once(self._fn):
                 self._fn = self._construct(self._fn)
@@ -137,9 +172,33 @@ class WorkThreads:
         return cut_off
 
     def _construct(self, kind: Any) -> Function:
+        """Construct the class where its calls will run, because it may create objects that belong to a thread
+        or to an event loop, such as a connection to SQLite.
+        """
         if inspect.iscoroutinefunction(kind.__call__):
             return self._coroutines.submit(partial(construct, kind)).result()
-        return check_function(kind())
+
+        instance = self._first_thread.construct(kind)
+        if type(instance) is Raised:
+            instance = self._construct_here(kind, instance.error)
+        return check_function(instance)
+
+    def _construct_here(self, kind: Any, first_error: BaseException) -> Any:
+        """Construct the class on the calling thread, after its constructor has failed on the worker's.
+
+        A constructor may need the main thread, for example to install a signal handler. Libraries report that
+        with all kinds of exceptions, so only a second try shows whether the thread was the cause.
+        """
+        if not isinstance(first_error, Exception):
+            raise first_error
+        release_frames(first_error)  # frees a model that was partly loaded
+        instance = kind()
+        log.warning(
+            "the constructor of %s has failed on the thread that will call it, and has succeeded on the "
+            "thread that called work(). The first error: %s",
+            *(kind.__qualname__, format_error(first_error)),
+        )
+        return instance
 
     def _wait_for_stop(self, until: str | None) -> bool:
         """Wait until the worker must stop, and return whether that is because it has reached ``until``."""
@@ -164,19 +223,20 @@ class WorkThreads:
 
     def start(self) -> None:
         """Start the threads, and return without waiting for them."""
-        for number in range(self._count):
-            self._start_thread(is_first=not number)
+        self._first_thread.run(partial(self._run_worker, is_first=True))
+        for _ in range(self._count - 1):
+            self._start_thread()
         self._queue._io.call_soon(self._running.supervise, self._replace_thread)
 
-    def _start_thread(self, *, is_first: bool) -> None:
+    def _start_thread(self) -> None:
         name = f"raftlog-task-{next(self._thread_numbers)}"
-        start_thread(name, self._run_worker, is_first)
+        start_thread(name, partial(self._run_worker, is_first=False))
 
     def _replace_thread(self) -> None:
         # Without :meth:`run`, nothing would raise the error, and the process would live on without a worker.
         error = None if self._retries_on_error else self._running.too_many_abandoned(self._count)
         if error is None:
-            self._start_thread(is_first=False)
+            self._start_thread()
         else:
             self._error = self._error or error
             self._running.end()

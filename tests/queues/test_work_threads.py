@@ -3,18 +3,22 @@
 from __future__ import annotations
 
 import asyncio
+import contextvars
 import signal
+import sqlite3
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from typing import Annotated
 from unittest.mock import patch
 
 import pytest
 from waiting import PATIENCE_S, until
 
-from raftlog import Log, aio
-from raftlog.errors import UnknownTopic
-from raftlog.queues.running import RunningTasks
+from raftlog import Log, Task, aio
+from raftlog.errors import ConfigError, UnknownTopic
+from raftlog.queues.running import RunningTasks, check_work
 from raftlog.queues.sync_work import WorkThreads
 from raftlog.testing.local_cluster import LocalCluster
 
@@ -238,3 +242,109 @@ def test_a_class_that_takes_the_task_is_still_called_for_each(log: Log, topic: s
         task_id = queue.put(b"a")
         queue.work(Job, until="end")
         assert queue.result(task_id, 0) == b"constructed"
+
+
+def work_to_the_end(log: Log, topic: str, face: str, fn) -> list[bytes]:
+    """Put three tasks, run a worker with ``fn``, and return the results."""
+
+    async def work_on_a_loop() -> None:
+        async with aio.Log(log.bootstrap) as own, own.queue(topic, retries=0) as queue:
+            await queue.work(fn, until="end")
+
+    with log.queue(topic, retries=0) as queue:
+        ids = queue.put_many([b"a"] * 3)
+        queue.work(fn, until="end") if face == "blocking" else asyncio.run(work_on_a_loop())
+        return [queue.result(task_id, 0) for task_id in ids]
+
+
+@pytest.mark.quick_cases("blocking")
+@pytest.mark.parametrize("face", ["blocking", "aio"])
+def test_a_class_is_constructed_on_the_thread_that_calls_it(log: Log, topic: str, face: str) -> None:
+    precision = contextvars.ContextVar("precision")
+
+    class Lookup:
+        def __init__(self):
+            self.database = sqlite3.connect(":memory:")
+            precision.set(7)
+
+        def __call__(self, task):
+            return self.database.execute("SELECT ?", [precision.get()]).fetchone()[0]
+
+    assert work_to_the_end(log, topic, face, Lookup) == [b"7"] * 3
+
+
+def install_a_handler() -> None:
+    signal.signal(signal.SIGUSR1, signal.getsignal(signal.SIGUSR1))
+
+
+def insist_on_the_main_thread() -> None:
+    if threading.current_thread() is not threading.main_thread():
+        raise OSError
+
+
+@pytest.mark.quick_cases("install_a_handler")
+@pytest.mark.parametrize("set_up", [install_a_handler, insist_on_the_main_thread])
+def test_a_constructor_may_need_the_main_thread(log: Log, topic: str, set_up, caplog) -> None:
+    class Model:
+        def __init__(self):
+            set_up()
+
+        def __call__(self, task):
+            return b"done"
+
+    assert work_to_the_end(log, topic, "blocking", Model) == [b"done"] * 3
+    assert "has succeeded on the thread that called work()" in caplog.text
+
+
+@pytest.mark.parametrize("face", ["blocking", "aio"])
+def test_a_broken_constructor_raises_and_leaves_no_thread(log: Log, topic: str, face: str) -> None:
+    class Model:
+        def __init__(self):
+            raise FileNotFoundError("weights")
+
+        def __call__(self, task): ...
+
+    before = set(threading.enumerate())
+    with pytest.raises(FileNotFoundError, match="weights"):
+        work_to_the_end(log, topic, face, Model)
+    until(
+        "the worker's thread ends",
+        lambda: not any(thread.name.startswith(NAMES) for thread in set(threading.enumerate()) - before),
+    )
+
+
+class Mailer:
+    def __init__(self, host, port=25):
+        self.host = host
+
+    def __call__(self, task):
+        return self.host
+
+
+class StaticMailer(Mailer):
+    @staticmethod
+    def __call__(task): ...
+
+
+def test_a_class_whose_call_would_never_run_is_rejected(log: Log, topic: str) -> None:
+    with log.queue(topic) as queue:
+        queue.put(b"a")
+        for fn in (Mailer, StaticMailer, partial(Mailer, port=587), partial(Mailer, "mail")):
+            with pytest.raises(ConfigError, match=r"its constructor would get each task as '(host|port)'"):
+                queue.work(fn, until="end")
+        assert queue.size() == 1
+    assert work_to_the_end(log, topic, "blocking", Mailer(host=b"mail")) == [b"mail"] * 3
+
+
+@pytest.mark.parametrize(
+    "annotation", [Task, Task[bytes], Task | None, Annotated[Task, "job"], "Task", "raftlog.Task[bytes]"]
+)
+def test_a_constructor_that_names_or_annotates_the_task_is_accepted(annotation) -> None:
+    class Named(Mailer):
+        def __init__(self, task): ...
+
+    class Typed(Mailer):
+        def __init__(self, job): ...
+
+    Typed.__init__.__annotations__["job"] = annotation
+    assert check_work(Named, None, None) == check_work(Typed, None, None) == (8, None)

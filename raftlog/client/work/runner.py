@@ -76,7 +76,10 @@ def call_guarded(function: Callable[[Any], Any], argument: Any, convert: Convert
 
 
 async def await_guarded(function: Callable[[Any], Any], argument: Any, convert: Convert = unconverted) -> Any:
-    """Call the function like :func:`call_guarded`, and await its result if that is awaitable."""
+    """Call the function like :func:`call_guarded`, and await its result if that is awaitable.
+
+    The caller must pass a GeneratorExit to :func:`exit_as_failure`.
+    """
     try:
         made = function(argument)
         if inspect.isawaitable(made):
@@ -86,6 +89,18 @@ async def await_guarded(function: Callable[[Any], Any], argument: Any, convert: 
         if isinstance(error, GeneratorExit) or is_interruption(error):
             raise
         return Raised(error)
+
+
+def exit_as_failure(error: GeneratorExit, own_task: asyncio.Task[Any] | None) -> Raised:
+    """Return a GeneratorExit from user code as a failure. Raise it if Python is closing the coroutine of
+    ``own_task`` from outside, as when it collects the tasks of a closed event loop.
+
+    Only the outermost coroutine of an asyncio task can catch every GeneratorExit. If user code awaits a
+    future that has one, Python closes all inner coroutines, and raises the exception in the outermost.
+    """
+    if own_task is None or asyncio.current_task(own_task.get_loop()) is not own_task:
+        raise error
+    return Raised(error)
 
 
 def chain_of(error: BaseException) -> Iterator[BaseException]:

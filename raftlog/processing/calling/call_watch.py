@@ -9,7 +9,7 @@ from typing import Any, Final
 
 import msgspec
 
-from raftlog.client.work.runner import Convert, Raised, await_guarded, call_guarded
+from raftlog.client.work.runner import Convert, Raised, await_guarded, call_guarded, exit_as_failure
 
 
 class CallTotals(msgspec.Struct):
@@ -81,12 +81,16 @@ class CallWatch:
         self, function: Callable[[Any], Any], arguments: Iterable[Any], convert: Convert
     ) -> None:
         """Do the same as :meth:`call_each` for a function that may be asynchronous."""
+        own_task = asyncio.current_task()
         for argument in arguments:
             if self._is_stopped:
                 return
             number = self._count = self._count + 1
             self._running[number] = argument
-            result = await await_guarded(function, argument, convert)
+            try:
+                result = await await_guarded(function, argument, convert)
+            except GeneratorExit as error:
+                result = exit_as_failure(error, own_task)
             if self._running.pop(number, None) is None:
                 return
             self.results.append(result)
