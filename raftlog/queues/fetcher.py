@@ -253,7 +253,7 @@ class TaskFetcher:
         self._last_request_number += 1
         link.number, link.room, link.waits = self._last_request_number, room, wait_ms > 0
         link.claimed_partitions.update(unclaimed)
-        config = self._context.config
+        config, judge = self._context.config, self._context.judge
         request = TakeTasksRequest(
             self._topic.topic_id,
             self._context.config.group,
@@ -269,6 +269,7 @@ class TaskFetcher:
             config.key_rate_limit or 0.0,
             reports=True,
             settings=self._context.settings,
+            failing_ms=0 if judge is None else judge.failing_ms(),
         )
         expected_s = wait_ms / 1000
         link.timer = self._loop.call_later(

@@ -180,6 +180,8 @@ class Settler:
         else:
             log.info("%r is postponed: %s", task, redact_secrets(str(error)))
         if delay_s is None:
+            if (judge := self._context.judge) is not None:
+                judge.note_dead_letter(error)
             self.fail(task, error)
         else:
             self._context.counts.note_failure(format_error(error))

@@ -5,7 +5,9 @@ the network or because it has never completed a task. A stalled worker takes new
 failure are *excused*, which means that the task is released with a delay, and the attempt is not counted:
 
 - a refused call, for three minutes (:class:`~raftlog.client.work.patience.RefusalGrace`), which start again
-  whenever a task succeeds that has been refused for over a minute;
+  whenever a task succeeds that has been refused for over a minute. Failed connections and rejections (429 and
+  503) have separate clocks and suspensions. Otherwise throttled tasks would keep the task of a dead host
+  waiting for ever, and one dead host would end the protection of throttled tasks;
 - during the first ten minutes of a stall, a refused call, and any failure of code that has never worked.
 
 Unlike ``log.process``, a queue holds no failed task, so the judge knows only what this worker has seen.
@@ -18,12 +20,20 @@ import math
 import threading
 from collections import OrderedDict
 from collections.abc import Callable
+from dataclasses import dataclass, field
 from random import Random
 from typing import Final
 
 from raftlog.client.work.dead_letters import format_error
-from raftlog.client.work.network_errors import is_network_failure, refusal_delay_s
-from raftlog.client.work.patience import LONE_RECORDS_MAX, NETWORK_WAIT_S, RECONNECT_ADVICE, RefusalGrace
+from raftlog.client.work.network_errors import Refusal, is_network_failure, refusal_delay_s, refusal_of
+from raftlog.client.work.outage_advice import OutageAdvice
+from raftlog.client.work.patience import (
+    LONE_RECORDS_MAX,
+    NETWORK_WAIT_S,
+    OWN_HOSTS_ADVICE,
+    RECONNECT_ADVICE,
+    RefusalGrace,
+)
 from raftlog.errors import ProcessingFailed
 from raftlog.queues.task import Task
 
@@ -48,6 +58,22 @@ limit. The tasks that are still waiting for their turn must then not be taken fo
 """
 _REMEMBERED_S: Final = 3600.0
 """A failed task is forgotten after this long, because another worker has probably finished it."""
+_QUIET_S: Final = 300.0
+"""A worker no longer reports that its calls are failing once it has had no failure for this long."""
+_ADVICE_AFTER_S: Final = 10.0
+"""A worker logs what it is waiting for once a task has been refused, or a stall has lasted, for this long."""
+_ADVICE_INTERVAL_S: Final = 600.0
+
+
+@dataclass(slots=True)
+class _FailingTask:
+    """A task that has failed in this worker, and has not succeeded here since."""
+
+    first_failed_at: float
+    kind: Refusal
+    """The clock of its latest failure. Every failure that is not a rejection uses that of connections."""
+    since: dict[Refusal, float] = field(default_factory=dict)
+    """The time of its first failure on each clock."""
 
 
 class TaskJudge:
@@ -73,19 +99,25 @@ class TaskJudge:
         self._random = random
         self._is_counting = is_counting
         self._lock = threading.Lock()
-        self._grace = RefusalGrace(f"queue {topic}")
+        self._graces = {kind: RefusalGrace(f"queue {topic}", kind.value) for kind in Refusal}
+        self._advice = OutageAdvice(f"queue {topic}")
         self._has_succeeded = False
-        self._failing_since: OrderedDict[tuple[int, int], float] = OrderedDict()
+        self._failing: OrderedDict[tuple[int, int], _FailingTask] = OrderedDict()
+        """The failing tasks by partition and offset, in the order of their first failures."""
+        self._failing_since: float | None = None
+        """The time of the first failed call since the last success, whether or not it was excused."""
+        self._last_failed_at = -math.inf
         self._streak = 0
         """The number of tasks that have failed for the first time since the last success."""
         self._newest_done: dict[tuple[int, int], int] = {}
         """The highest offset of a completed task, for each partition and priority."""
-        self._long_wait_ended_at = -math.inf
+        self._long_wait_ended_at = dict.fromkeys(Refusal, -math.inf)
         self._unwritable_results = 0
         self._owed_pauses = 0
         """The number of new tasks that have failed in this stall, and for which no thread has paused yet."""
         self._next_start_at = -math.inf
         self._has_advised = False
+        self._explained_wait_at = -math.inf
         self._last_failure: tuple[str, bool] = "", False
         """The latest error, and whether it was a failure of the network."""
 
@@ -93,6 +125,14 @@ class TaskJudge:
     def has_never_worked(self) -> bool:
         """Whether the worker has failed for more than five tasks, and completed none."""
         return self.stalled_at is not None and not self._has_succeeded
+
+    def failing_ms(self) -> int:
+        """Return for how long all calls of this worker have failed, or 0. ``raftlog health`` reports it."""
+        since, last_failed_at = self._failing_since, self._last_failed_at
+        if since is None or self._clock_s() > last_failed_at + _QUIET_S:
+            return 0
+        # The time after the latest failure does not count, because the worker may have had nothing to do.
+        return int(1000 * (last_failed_at - since))
 
     def note_success(self, task: Task) -> None:
         """Note that the worker has completed a task."""
@@ -102,51 +142,72 @@ class TaskJudge:
             if self.stalled_at is not None and now - self.stalled_at >= DELAY_MAX_S:
                 log.warning("queue %s: a task has succeeded, so the worker continues as usual", self._topic)
             self._has_succeeded, self.stalled_at, self._streak, self._owed_pauses = True, None, 0, 0
-            if now - self._failing_since.pop(key, now) >= _LONG_WAIT_S:
-                self._long_wait_ended_at = now
+            self._failing_since = None
             self._newest_done[line] = max(task.offset, self._newest_done.get(line, -1))
-            if key == self._grace.outlasted_by:
-                self._grace.resume()
+
+            failing = self._failing.pop(key, None)
+            if failing is not None and now - failing.since[failing.kind] >= _LONG_WAIT_S:
+                self._long_wait_ended_at[failing.kind] = now
+            for grace in self._graces.values():
+                if key == grace.outlasted_by:
+                    grace.resume()
+
             self._forget_old_failures(now)
-            self.is_watching = bool(self._failing_since)
+            self.is_watching = bool(self._failing)
 
     def _forget_old_failures(self, now: float) -> None:
-        while now - next(iter(self._failing_since.values()), now) > _REMEMBERED_S:
-            self._failing_since.popitem(last=False)
+        while self._failing and now - next(iter(self._failing.values())).first_failed_at > _REMEMBERED_S:
+            self._failing.popitem(last=False)
 
     def excuse(self, task: Task, error: BaseException, retry_delay_s: float) -> float | None:
         """Note that a task has failed. Return the delay with which to release it if the failure is excused,
         and None if the attempt counts.
         """
+        self._note_failed_call()
         is_network = is_network_failure(error)
         if self._is_counting() or (self._has_succeeded and not is_network):
             return None
+
         key, asked_s = (task.partition, task.offset), refusal_delay_s(error)
+        kind = refusal_of(error) or Refusal.NO_CONNECTION
         with self._lock:
             now = self._clock_s()
-            since = self._note_failure(task, error, now)
+            since = self._note_failure(task, error, kind, now)
             self._last_failure = format_error(error), is_network
-            grace_since = max(since, self._long_wait_ended_at)
+            grace_since = max(since, self._long_wait_ended_at[kind])
             stalled_at = -math.inf if self.stalled_at is None else self.stalled_at
-            if is_network and self.stalled_at is not None and now >= stalled_at + NETWORK_WAIT_S:
+            if is_network and self.stalled_at is not None:
+                self._explain_wait(now - stalled_at, now)
                 self._advise_to_reconnect(now - stalled_at)
+
             if now < stalled_at + STALL_S and (asked_s is not None or not self._has_succeeded):
                 waited_s, ends_at = now - min(since, stalled_at), stalled_at + STALL_S
-            elif asked_s is not None and self._grace.covers(key, repr(task), grace_since, now):
+            elif asked_s is not None and self._graces[kind].covers(key, repr(task), grace_since, now):
                 waited_s, ends_at = now - since, grace_since + NETWORK_WAIT_S
+                self._explain_wait(waited_s, now)
             else:
                 return None
+
         # The delay grows with the time for which the task has already been failing. Without the
         # jitter, the tasks of a backlog would all return at once, and few would get past a rate limit.
         backoff_s = min(waited_s, DELAY_MAX_S) * self._random.uniform(0.3, 1.0)
         delay_s = max(asked_s or 0.0, retry_delay_s, _PACE_MIN_S, backoff_s)
         return min(delay_s, ends_at - now)
 
-    def _note_failure(self, task: Task, error: BaseException, now: float) -> float:
-        """Record a failure, and return the time at which this worker first saw the task fail."""
+    def _note_failed_call(self) -> None:
+        with self._lock:
+            now = self._clock_s()
+            has_been_quiet = now > self._last_failed_at + _QUIET_S
+            if self._failing_since is None or has_been_quiet:
+                self._failing_since = now
+            self._last_failed_at = now
+            self.is_watching = True
+
+    def _note_failure(self, task: Task, error: BaseException, kind: Refusal, now: float) -> float:
+        """Record a failure, and return the time at which this worker first saw the task fail in this way."""
         key, self.is_watching = (task.partition, task.offset), True
         self._forget_old_failures(now)
-        is_new = key not in self._failing_since
+        is_new = key not in self._failing
         if is_new and self.stalled_at is None:
             self._streak += 1
             if self._streak > LONE_RECORDS_MAX:
@@ -158,7 +219,10 @@ class TaskJudge:
         is_ahead = task.offset > self._newest_done.get((task.partition, task.priority), -1)
         if self.stalled_at is not None and is_ahead and is_new:
             self._owed_pauses += is_network_failure(error) or now < self.stalled_at + STALL_S
-        return self._failing_since.setdefault(key, now)
+
+        failing = self._failing.setdefault(key, _FailingTask(now, kind))
+        failing.kind = kind
+        return failing.since.setdefault(kind, now)
 
     def _warn_if_never_worked(self, error: BaseException) -> None:
         if not self._has_succeeded:
@@ -169,13 +233,27 @@ class TaskJudge:
                 *(self._topic, LONE_RECORDS_MAX, STALL_S / 60, format_error(error)),
             )
 
+    def _explain_wait(self, waited_s: float, now: float) -> None:
+        if waited_s >= _ADVICE_AFTER_S and now >= self._explained_wait_at + _ADVICE_INTERVAL_S:
+            self._explained_wait_at = now
+            log.warning(
+                "queue %s: the worker is waiting for a service that has been failing for %.0f s. %s "
+                "The last error: %s",
+                *(self._topic, waited_s, OWN_HOSTS_ADVICE, self._last_failure[0]),
+            )
+
     def _advise_to_reconnect(self, seconds: float) -> None:
-        if not self._has_advised:
+        if seconds >= NETWORK_WAIT_S and not self._has_advised:
             self._has_advised = True
             log.warning(
                 "queue %s: tasks have failed because of the network for %.0f s, and none has succeeded. %s",
                 *(self._topic, seconds, RECONNECT_ADVICE),
             )
+
+    def note_dead_letter(self, error: BaseException) -> None:
+        """Note that a task becomes a dead letter, because its last attempt has raised this exception."""
+        with self._lock:
+            self._advice.note_dead_letter(error, is_counting=self._is_counting())
 
     def note_unwritable_result(self, task: Task, error: BaseException) -> None:
         """Note that a task becomes a dead letter because its result cannot be written."""
@@ -200,6 +278,9 @@ class TaskJudge:
         """Raise ProcessingFailed if a call with ``until`` has been stalled for too long.
 
         A slow task may still succeed, so only the time before the start of the oldest running task counts.
+
+        At the end of a crawl, a worker gets the tasks for dead hosts that other workers have released. They
+        look exactly like postponed tasks that meet an outage, so the worker raises and keeps them too.
         """
         stalled_at, (error, is_network) = self.stalled_at, self._last_failure
         patience_s = NETWORK_WAIT_S if is_network else BROKEN_S
@@ -207,8 +288,9 @@ class TaskJudge:
             raise ProcessingFailed(
                 f"the worker of queue {self._topic!r} has stopped, because more than {LONE_RECORDS_MAX} "
                 f"tasks have failed and none has succeeded for {patience_s:.0f} s: {error}",
-                hint="fix the function or its service, and start the worker again. If the tasks themselves "
-                "are bad, pass retries=3, so that they become dead letters",
+                hint="fix the function or its service, and start the worker again. If the remaining tasks "
+                "are bad or name dead hosts, as at the end of a crawl, pass retries=3, so that they become "
+                "dead letters",
             )
 
     def pause_s(self) -> float:

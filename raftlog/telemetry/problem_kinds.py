@@ -82,6 +82,8 @@ PROBLEM_KINDS: Final = {
     "lag": ProblemKind("A group is far behind.", ("RaftlogGroupBehind",)),
     "backlog": ProblemKind("Records have been waiting between two stages of a pipeline."),
     "table_history": ProblemKind("A table has so many versions that a pipeline's writes are slow."),
-    "queue": ProblemKind("A queue has no workers, holds back new tasks, or is not protected from retention."),
+    "queue": ProblemKind(
+        "A queue has no workers or a failing one, holds back new tasks, or is not protected from retention."
+    ),
     "dead": ProblemKind("A queue or a processor has dead letters.", ("RaftlogDeadLetters",)),
 }

@@ -184,3 +184,46 @@ def test_a_dead_connection_slows_the_worker_down_and_the_log_says_what_to_do(cap
         world.work(insert, 200)
         assert len(world.dead()) < 250
     assert caplog.text.count("reconnect in the call") == 1
+
+
+@pytest.mark.slow
+def test_throttled_tasks_that_recover_do_not_keep_a_dead_host_waiting_and_stay_protected():
+    refused_at = []
+
+    def send(_, number):
+        if number == 0:
+            refused_at.append(world.loop.time())
+            refuse()
+        if number <= 4 and world.loop.time() < began + 100 * number:
+            raise HTTPError(429)
+
+    with World(10) as world:
+        began = world.loop.time()
+        world.work(send, 500)
+        assert (world.dead(), world.use(lambda log: log.queue(TOPIC).size())) == ([0], 0)
+    assert NETWORK_WAIT_S < refused_at[-1] - began < NETWORK_WAIT_S + 15
+
+
+@pytest.mark.slow
+def test_a_service_that_is_back_after_a_long_outage_may_still_throttle():
+    def send(_, number):
+        age_s = world.loop.time() - began
+        if age_s < 300:
+            refuse()
+        if number % 2 and age_s < 400:
+            raise HTTPError(429)
+
+    with World(20) as world:
+        began = world.loop.time()
+        world.work(send, 500)
+        assert (world.dead(), world.use(lambda log: log.queue(TOPIC).size())) == ([], 0)
+
+
+def test_one_task_that_fails_in_both_ways_counts_once_towards_a_stall(caplog):
+    def send(_, number):
+        raise ConnectionRefusedError if world.calls[number] % 2 else HTTPError(429)
+
+    with World(3) as world:
+        world.work(send, 4)
+        assert min(world.calls.values()) >= 2
+    assert "more than 5 tasks have failed" not in caplog.text

@@ -173,6 +173,9 @@ class TaskQueue:
         if session is None:
             session = self._sessions[request.worker] = Session(request.worker, rights)
         session.rights, session.reports = rights, request.reports
+        session.failing_ms = request.failing_ms
+        if request.failing_ms:
+            session.failing_reported_ms = self._host.now_ms()
         session.end_after(0, None)
         if session.connection is not reply.connection:
             self._reconcile_leases(request)
@@ -642,6 +645,16 @@ class TaskQueue:
     def workers(self) -> dict[str, str]:
         """Maps each worker id to the client id of its process."""
         return {worker: each.client_id for worker, each in self._sessions.items()} | self.members
+
+    def failing_workers(self) -> list[tuple[str, int]]:
+        """Return the client id of each worker whose calls are all failing, and for how many milliseconds."""
+        # A worker that has recovered may be busy with the tasks of other brokers, and send nothing here.
+        oldest_ms = self._host.now_ms() - SILENT_SESSION_MS
+        return [
+            (session.client_id, session.failing_ms)
+            for session in self._sessions.values()
+            if session.failing_ms > 0 and session.failing_reported_ms >= oldest_ms
+        ]
 
     def idle_ms(self, since_ms: int) -> int:
         """Return how long the queue has been without workers, or 0 if it has some.

@@ -65,6 +65,8 @@ class Session:
         "connection",
         "done",
         "errors",
+        "failing_ms",
+        "failing_reported_ms",
         "is_watched",
         "last_delivery_ms",
         "lost",
@@ -112,6 +114,10 @@ class Session:
         """When the worker last received tasks."""
         self.start_timeout_ms = UNSTARTED_RELEASE_MS
         """How long after a delivery the worker may take to start its tasks, before they are redelivered."""
+        self.failing_ms = 0
+        """For how long all calls of the worker had failed, according to its latest request."""
+        self.failing_reported_ms = 0
+        """When that request arrived."""
         self.is_watched = False
         self.marks: dict[tuple[int, int], bool] = {}
         """The worker's unprocessed notifications (marks), keyed by (partition, offset): True if the task is

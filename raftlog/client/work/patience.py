@@ -16,31 +16,43 @@ LONE_RECORDS_MAX: Final = 5
 the code is broken or its service is down, and does not dead-letter the records.
 """
 NETWORK_WAIT_S: Final = 180.0
-"""How long a worker waits for an unreachable service before it suspects the record, or ends a run."""
+"""How long a refused call uses up no attempt, and how long a run with ``until`` waits during an outage.
+
+If no other record succeeds, ``log.process`` waits this long a second time before it gives up on the record.
+"""
 SUSPENSION_S: Final = 3600.0
 """For how long refusals are ordinary failures, once a record has been refused for ``NETWORK_WAIT_S``."""
 RECONNECT_ADVICE: Final = (
     "If the service is up, your function or class may hold a connection that has died. raftlog never "
     "constructs a class again, so reconnect in the call, or restart the worker."
 )
+OWN_HOSTS_ADVICE: Final = (
+    "The defaults assume that all records use one service. If they name their own hosts, as webhooks and "
+    "crawlers do, or if the error is a record's own fault, pass retries=3, which counts every failure, "
+    "even during an outage."
+)
 
 
 class RefusalGrace:
     """Decides whether a refused call is excused, which means that it uses up no attempt.
 
-    A service that refuses a call has done nothing, so the failure says nothing about the record. The
-    exception is a record that names its own service, such as the URL of a dead host. Each of those would hold
-    up its worker for the whole grace period. The first one therefore suspends the rule.
+    The rule assumes that all records use one service, so that a refusal says nothing about the record. Its
+    price is that the function is called many times, and repeats whatever it does before the refused request.
+
+    The assumption is wrong for a record that names its own service, such as the URL of a dead host. Each of
+    those would hold up its worker for the whole grace period. The first one therefore suspends the rule.
 
     Args:
         owner: names the group or the queue in the log.
+        refusal: names the refusals that this object decides about in the log.
     """
 
-    def __init__(self, owner: str) -> None:
+    def __init__(self, owner: str, refusal: str = "a refusal") -> None:
         self.suspended_at = -math.inf
         self.outlasted_by: object = None
         """The record that has suspended the rule, or None."""
         self._owner = owner
+        self._refusal = refusal
 
     def is_suspended(self, now: float) -> bool:
         """Return whether refusals are ordinary failures at present."""
@@ -55,8 +67,8 @@ class RefusalGrace:
         self.suspended_at, self.outlasted_by = now, record
         log.warning(
             "%s: the calls for %s have been refused for %.0f s, so it may need a host that no longer exists. "
-            "For the next hour, or until it succeeds, a refusal is treated like any other failure",
-            *(self._owner, place, now - refused_since),
+            "For the next hour, or until it succeeds, %s is treated like any other failure. %s",
+            *(self._owner, place, now - refused_since, self._refusal, OWN_HOSTS_ADVICE),
         )
         return False
 

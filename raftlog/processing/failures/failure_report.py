@@ -11,7 +11,8 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from raftlog.client.work.dead_letters import dead_letter, dead_letter_topic_for, format_error
-from raftlog.client.work.patience import NETWORK_WAIT_S, RECONNECT_ADVICE
+from raftlog.client.work.outage_advice import OutageAdvice
+from raftlog.client.work.patience import NETWORK_WAIT_S, OWN_HOSTS_ADVICE, RECONNECT_ADVICE
 from raftlog.client.work.work import ProcessStats, Work
 from raftlog.errors import InvalidField, InvalidRecord, ProcessingFailed
 from raftlog.processing.item import Item, place_of, stored_record
@@ -69,6 +70,8 @@ class FailureReport:
     def __init__(self, work: Work) -> None:
         self._group = work.group
         self._config = work.config
+        self._is_counting = not work.waits_out_outages
+        self._advice = OutageAdvice(f"group {work.group}")
         self._dead_letter_count = 0
         self._last_error: tuple[str, Frames] | None = None
         self.skipped = RecentCount()
@@ -104,6 +107,7 @@ class FailureReport:
             raise self.stop_error(record, f"at {place_of(record)}: {format_error(error)}") from error
         if error.__traceback__ is not None or not item.reason[0]:
             item.reason = reason_of(error)
+        self._advice.note_dead_letter(error, is_counting=self._is_counting)
         topic = self._config.dead_letters or dead_letter_topic_for(record.topic)
         item.value = None
         item.outputs = [dead_letter(record, topic, self._group, error, attempts)]
@@ -211,11 +215,12 @@ class FailureReport:
             doubt = f" The records themselves may be bad: in that case, {PASS_BAD_RECORDS}."
             log.warning(
                 "group %s: the worker is waiting, because %s has been failing for %.0f s. It keeps "
-                "retrying, and continues when the cause is fixed.%s%s The last error: %s%s",
+                "retrying, and continues when the cause is fixed.%s%s%s The last error: %s%s",
                 self._group,
                 work if place is None else f"the call for {place}",
                 now - since,
                 doubt if has_tried_all else "",
+                f" {OWN_HOSTS_ADVICE}" if is_network else "",
                 f" {RECONNECT_ADVICE}" if is_network and now - since >= NETWORK_WAIT_S else "",
                 message,
                 _format_frames(frames) if now - since < REMINDER_S else "",

@@ -104,7 +104,7 @@ def reports_on_programs(cluster: d.ClusterDescription) -> Iterator[Health]:
         [between_stages],
     ):
         yield judge(cluster, [TOPIC], groups, lag_max=0)
-    yield judge(cluster, [TOPIC], queues=[QUEUE, replace(QUEUE, is_full=True)])
+    yield judge(cluster, [TOPIC], queues=[QUEUE, replace(QUEUE, is_full=True, failing_s={NAME: LONG_S})])
     for state in ("held", "failed", "stalled", "restarting", "starting"):
         status = DeploymentStatus("app", state, 1, None, None, "", 1, 0, 0, None, None, (), (), ())
         yield judge(cluster, [], deployments=deployment_problems([status], cluster.name))

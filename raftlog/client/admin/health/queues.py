@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from raftlog.client.admin.descriptions import QUEUE_PROTOCOL
+from raftlog.client.admin.health.groups import TROUBLE_MAX_S
 from raftlog.client.admin.health.phrases import counted, format_names
 from raftlog.client.admin.health.report import Problem
 from raftlog.client.admin.health.survey import Survey
@@ -15,6 +16,7 @@ from raftlog.record.task_records import DEAD_LETTER_GROUP_SUFFIX, DEAD_LETTER_SU
 from raftlog.record.worker_status import FINISHED, LOST
 from raftlog.util.commands import shell_command
 from raftlog.util.names import name_with_suffix
+from raftlog.util.units import format_rounded_duration
 from raftlog.util.visible import visible
 
 IDLE_S_MAX: Final = 600
@@ -62,6 +64,28 @@ def blocked_queues(survey: Survey) -> Iterator[Problem]:
                 + (", and retention does not delete unfinished tasks" if each.keeps else ""),
                 f"start workers, or run {delete} if the tasks are not needed",
             )
+
+
+def failing_workers(survey: Survey) -> Iterator[Problem]:
+    """Report queues with a worker whose calls have all failed for a minute.
+
+    Such a worker may not count its failures, and then there are no dead letters that would reveal it.
+    """
+    for queue in survey.queues:
+        failing = {name: seconds for name, seconds in queue.failing_s.items() if seconds >= TROUBLE_MAX_S}
+        if not (failing and queue.size):
+            continue
+        names = format_names([visible(name) for name in sorted(failing)])
+        duration = format_rounded_duration(min(failing.values()))
+        inspect_command = survey.command("raftlog queues describe", queue.topic, group=queue.group)
+        yield Problem(
+            "queue",
+            "attention",
+            f"queue {visible(queue.topic)} of group {visible(queue.group)} has "
+            f"{counted(len(failing), 'worker')} whose calls have all failed for {duration}: {names}",
+            "fix the error in the worker's log; if the tasks are bad or name dead hosts, start the workers "
+            f"with retries=3, which makes dead letters of them; see {inspect_command}",
+        )
 
 
 def dead_letters(survey: Survey) -> Iterator[Problem]:

@@ -66,6 +66,7 @@ RULES: Final[tuple[Rule, ...]] = (
     groups.backlogs,
     groups.lagging_groups,
     queues.blocked_queues,
+    queues.failing_workers,
     topics.unprotected_queues,
     topics.mixed_partitioners,
     queues.dead_letters,
