@@ -3,12 +3,17 @@
 from __future__ import annotations
 
 import math
+import sqlite3
 from collections import Counter
 from collections.abc import Callable
+from contextlib import closing
 from dataclasses import dataclass, field
 from enum import Enum
 from random import Random
 
+import pytest
+
+from raftlog import RetryLater
 from tests.processing.failures.transcript import HTTPError
 
 OUTAGE_BEGINS_AT = 20
@@ -33,10 +38,14 @@ class Service:
     def __init__(self, clock):
         self.now, self.random = clock, Random(1)
         self.successes, self.calls = Counter(), 0
-        self.down_at = None
+        self.began_at, self.down_at = clock(), None
         self._tokens, self._filled_at, self._used = math.inf, clock(), Counter()
         self.not_before = {}
         """For each record, the time before which ``Retry-After`` has asked not to send it again."""
+
+    @property
+    def age_s(self):
+        return self.now() - self.began_at
 
     def is_down(self, number, seconds):
         if self.down_at is None and number >= OUTAGE_BEGINS_AT:
@@ -69,6 +78,8 @@ class Situation:
             raise, "skip" for no output, "hang", or a false value for a success.
         process, queue: the results for ``log.process`` and ``queue.work``.
         affected: says which records may become dead letters.
+        at_risk: says which further records may, where the result is that good records can be lost.
+        queue_workers: how many programs call ``queue.work``.
     """
 
     text: str
@@ -76,6 +87,8 @@ class Situation:
     process: Result = Result.CLEAN
     queue: Result = Result.CLEAN
     affected: Callable = lambda number: False
+    at_risk: Callable = lambda number: False
+    queue_workers: int = 1
     count: int = 120
     until: str | None = "end"
     settings: dict = field(default_factory=dict)
@@ -94,6 +107,44 @@ def hang_at_50(_service, number, _size):
     return number == 50 and "hang"
 
 
+def malformed_json():
+    with closing(sqlite3.connect(":memory:")) as database, pytest.raises(sqlite3.OperationalError) as caught:
+        database.execute("SELECT json('{')")
+    return caught.value
+
+
+def dynamodb_throttling():
+    response = {
+        "Error": {"Code": "ProvisionedThroughputExceededException"},
+        "ResponseMetadata": {"HTTPStatusCode": 400},
+    }
+    return pytest.importorskip("botocore.exceptions").ClientError(response, "PutItem")
+
+
+def exhausted_retry():
+    urllib3 = pytest.importorskip("urllib3")
+    with pytest.raises(urllib3.exceptions.MaxRetryError) as caught:
+        urllib3.Retry(0).increment("GET", "/", urllib3.HTTPResponse(status=429))
+    return caught.value
+
+
+def absurd_date():
+    return HTTPError(429, "Mon, 01 Jan 99999999999 00:00:00 GMT")
+
+
+def dead_host_and_throttling(service, number, _size):
+    """Refuse one record for good, and let one throttled record pass every half minute."""
+    if number == 3:
+        return ConnectionRefusedError()
+    return number % 10 == 5 and service.age_s < 60 + 3 * number and HTTPError(429)
+
+
+def postponed_into_an_outage(service, number, _size):
+    if service.age_s > 20:
+        return ConnectionRefusedError()
+    return number % 4 == 3 and 10 < number < 110 and RetryLater(30)
+
+
 REFUSALS = "A service sends 429 or 503, or one shard restarts."
 BAD_RECORDS = "Some records are bad, or one branch has a typo."
 
@@ -108,6 +159,11 @@ SITUATIONS = {
     ),
     "random 503": Situation(REFUSALS, lambda s, _, size: s.random.random() < 0.3 / size and HTTPError(503)),
     "one shard down": Situation(REFUSALS, down(10, lambda n: n % 4 == 0)),
+    "DynamoDB throttles one tenant": Situation(
+        REFUSALS, down(60, lambda n: n % 10 == 3, dynamodb_throttling)
+    ),
+    "429 behind urllib3's Retry": Situation(REFUSALS, down(60, lambda n: n % 10 == 3, exhausted_retry)),
+    "429 with an absurd date": Situation(REFUSALS, down(10, lambda n: n % 10 == 3, absurd_date)),
     "five minutes down": Situation("A database is down for five minutes.", down(300), until=None),
     "five minutes down with until": Situation(
         "The same, with `until`.", down(300), Result.RAISES, Result.RAISES
@@ -128,6 +184,13 @@ SITUATIONS = {
         lambda n: n // 8 % 2,
         until=None,
     ),
+    "postponed into an outage": Situation(
+        "A service is down for postponed records, with `until`.",
+        postponed_into_an_outage,
+        Result.RAISES,
+        Result.RAISES,
+        queue_workers=4,
+    ),
     "five minutes of timeouts with until": Situation(
         "Calls time out for five minutes, with `until`.",
         down(300, error=TimeoutError),
@@ -142,6 +205,24 @@ SITUATIONS = {
         process=Result.AFTER_GRACE,
         queue=Result.AFTER_GRACE,
     ),
+    "dead hosts with several workers": bad(
+        "The same, with `until` and several workers.",
+        lambda n: n % 10 == 3 and n < 290,
+        ConnectionRefusedError,
+        process=Result.AFTER_GRACE,
+        queue=Result.RAISES,
+        queue_workers=4,
+        count=320,
+    ),
+    "a dead host and 429": Situation(
+        "One record names a dead host, while others get 429.",
+        dead_host_and_throttling,
+        Result.LOSES_SOME,
+        Result.AFTER_GRACE,
+        affected=lambda n: n == 3,
+        at_risk=lambda n: n % 10 == 5,
+        until=None,
+    ),
     "rate limit with another exception": Situation(
         "A rate limit raises an unrecognised exception.",
         lambda s, *_: s.lacks_tokens(9) and RuntimeError("too many requests"),
@@ -154,6 +235,8 @@ SITUATIONS = {
     ),
     "few bad records": bad(BAD_RECORDS, lambda n: n == 50),
     "many bad records": bad(BAD_RECORDS, lambda n: n % 10 in (3, 4, 8) and n < 110),
+    "malformed JSON at the end": bad(BAD_RECORDS, lambda n: n >= 114, malformed_json),
+    "GeneratorExit": bad(BAD_RECORDS, lambda n: n == 50, GeneratorExit),
     "typo in one branch": bad(BAD_RECORDS, lambda n: n // 8 % 3 == 1),
     "typo behind a filter": Situation(
         BAD_RECORDS,

@@ -122,14 +122,22 @@ class Trial(StateWorld):
     async def execute(self, until):
         async with self.log("worker") as log:
             if self.way == "queue":
-                async with log.queue("in", group="g", **self.settings) as queue:
-                    await queue.work(self.one, until=until)
+                await self.run_queue(log, until)
             elif self.way == "pool":
                 await self.run_pool(log._connected(), until)
             else:
                 function = self.several if "batch_size" in self.settings else self.one
                 function = self.with_state if self.way == "state" else function
                 await log.process("in", "out", "g", function, until=until, **self.settings).wait()
+
+    async def run_queue(self, log, until):
+        async def work():
+            async with log.queue("in", group="g", **self.settings) as queue:
+                await queue.work(self.one, until=until)
+
+        workers = [work() for _ in range(self.situation.queue_workers)]
+        for error in filter(None, await asyncio.gather(*workers, return_exceptions=True)):
+            raise error
 
     async def run_pool(self, cluster, until):
         size = PARTITIONS, PARTITIONS
@@ -185,6 +193,8 @@ def test_a_situation_has_the_result_that_the_manual_shows(name, way):
     with Trial(situation, way) as trial:
         numbers, successes = range(situation.count), trial.service.successes
         affected = {n for n in numbers if situation.affected(n)}
+        if result is Result.LOSES_SOME:
+            affected.update(filter(situation.at_risk, numbers))
         ending = trial.play(WATCH_S if result in (Result.WAITS, Result.HANGS) else RUN_S_MAX)
         dead = trial.dead()
         assert max(successes.values(), default=0) <= SUCCESSES_MAX
