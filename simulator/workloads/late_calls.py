@@ -123,8 +123,7 @@ class LateCalls:
                     await producer.send_batch(INPUT, [b""] * count)
                 async with self._open_queue(log) as queue:
                     await queue.create()
-                    for number in range(count):
-                        await queue.put(b"", id=f"task-{number}")
+                    await queue.put_many([b""] * count)  # Custom ids could expire before the audit.
 
         self._cluster.run(create(), node="admin")
         self._runner = self._cluster.loop.run_as(_NODE, self._run_programs())
