@@ -11,6 +11,7 @@ import typer
 
 from raftlog.cli.completion import complete_topic
 from raftlog.cli.flags import flag_option
+from raftlog.cli.interrupts import warn_if_interrupted
 from raftlog.cli.names import QuietOption, print_names
 from raftlog.cli.questions import ask
 from raftlog.cli.restoring import with_restore_point
@@ -149,6 +150,13 @@ def _print_queue(queue: QueueDescription) -> None:
     out.print(rows, markup=False)
 
 
+def _half_done_warning(topic: str, outcome: str) -> str:
+    return (
+        f"queue {topic} may be {outcome} in only some of its partitions; run the command again before you "
+        "start its workers"
+    )
+
+
 @app.command()
 def reset(
     ctx: typer.Context,
@@ -169,7 +177,8 @@ def reset(
             what = "run all of its tasks again" if to == "earliest" else f"drop {described.size:,} tasks"
             ask(f"Reset queue {topic}, and {what}?")
         change = partial(log.reset_queue, topic, cast(Literal["earliest", "latest"], to), group)
-        with_restore_point(change, asks=not yes)
+        with warn_if_interrupted(partial(_half_done_warning, topic, "reset")):
+            with_restore_point(change, asks=not yes)
     console().print(f"queue {topic} was reset to the {to} record", markup=False)
 
 
@@ -189,7 +198,8 @@ def delete(
         described = log.describe_queue(topic, group)
         if not yes:
             ask(f"Delete the state of queue {topic}, which has {described.size:,} unfinished tasks?")
-        with_restore_point(partial(log.delete_queue, topic, group), asks=not yes)
+        with warn_if_interrupted(partial(_half_done_warning, topic, "deleted")):
+            with_restore_point(partial(log.delete_queue, topic, group), asks=not yes)
     console().print(f"queue {topic} of group {group} is deleted", markup=False)
 
 

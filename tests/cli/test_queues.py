@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Callable
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -51,6 +52,24 @@ def test_queues_are_listed_described_reset_and_deleted(run: Run, cluster: LocalC
     gone = run("queues", "describe", "videos")
     assert gone.exit_code == 1
     assert "has no queue" in gone.output
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("command", [("reset", "--to", "latest"), ("delete",)], ids=["reset", "delete"])
+def test_an_interrupted_change_of_a_queue_asks_to_be_repeated(
+    run: Run,
+    cluster: LocalCluster,
+    command: tuple[str, ...],
+    monkeypatch: pytest.MonkeyPatch,
+    capfd: pytest.CaptureFixture[str],
+) -> None:
+    ok(run("topics", "create", "mails"))
+    with Log(cluster.bootstrap) as log, log.queue("mails") as queue:
+        queue.put(b"x")
+    monkeypatch.setattr(Log, f"{command[0]}_queue", Mock(side_effect=KeyboardInterrupt))
+    assert run("queues", *command, "mails", "--yes").exit_code != 0
+    assert "in only some of its partitions; run the command again" in capfd.readouterr().err
+    ok(run("topics", "delete", "mails", "--yes"))
 
 
 @pytest.mark.slow

@@ -1,8 +1,11 @@
 """Each command that rewinds, resets or restores is interrupted after each of its steps.
 
 Until the command is repeated, programs see the state from before it or after it, or they do not run.
-Repeating it gives the same result as an undisturbed run. tests/cli/test_recover_killed.py does the same for
-``raftlog recover``.
+Repeating it gives the same result as an undisturbed run. A queue is the exception to the first rule: its
+partitions are independent, so each of them is in one of the two states.
+
+tests/cli/test_recover_killed.py does the same for ``raftlog recover``, and
+tests/broker/archiving/test_archive_claim.py for ``raftlog start --move-archive``.
 """
 
 import asyncio
@@ -13,12 +16,23 @@ from itertools import count
 from typing import NamedTuple
 
 import pytest
+from msgspec.structs import replace
 
 import raftlog
 from raftlog import aio
 from raftlog.broker.archiving.restore.archive_restore import finish_restore, restore_broker
 from raftlog.broker.bootstrap.founding import found
-from raftlog.errors import ConfigError, DataDirError, RaftlogError, StateMismatch
+from raftlog.client.admin.queues import QueueMethods
+from raftlog.client.cluster.cluster_client import ClusterClient
+from raftlog.errors import (
+    ConfigError,
+    DataDirError,
+    GroupNotEmpty,
+    RaftlogError,
+    RequestTimeout,
+    StateMismatch,
+)
+from raftlog.net.rpc_queues import AlterQueueRequest
 from raftlog.restoring.empty_rewind import EmptyRewind
 from simulator.environment.sim_cluster import broker_name
 from tests.broker.archiving.archive_kit import Site
@@ -77,6 +91,7 @@ COMMANDS = {
         for name, run, after in [
             ("--to earliest", rewind("earliest"), [1, 3, 7]),
             ("--to current", rewind("current"), [4]),
+            ("--to latest", rewind("latest"), []),
             ("--to-point", lambda log: log.rewind_group("sum", "good"), [3, 7]),
         ]
     },
@@ -149,6 +164,131 @@ def test_workers_name_the_command_that_finishes_a_rewind():
             await total(log, add, REGROUPED)
         with pytest.raises(ConfigError, match="no current position"):
             await rewind("current")(log)
+
+    simulate(scenario)
+
+
+@pytest.mark.slow
+def test_the_restore_of_a_copy_may_be_interrupted_after_each_step():
+    was_killed = []
+
+    async def scenario(step, log, site):
+        await prepare(log, COMMANDS["groups reset"])
+        restore = partial(log.restore_topic, "in", "good", new_name="copy")
+        was_killed.append(await is_killed_before(step, restore()))
+        if was_killed[-1]:
+            outputs = await try_program(log, Command(restore, [], [1], "copy", numbers))
+            if outputs is None:
+                await restore()
+        assert await numbers(log, "copy") == [1], step
+        assert await read_as_group(log, "in") == [4], step
+
+    for step in count():
+        simulate(partial(scenario, step))
+        if not was_killed[-1]:
+            break
+    assert step > 1
+
+
+PARTITIONS = 3
+QUEUE_COMMANDS = {
+    "queues reset --to earliest": (lambda log: log.reset_queue("jobs", "earliest"), [1, 2]),
+    "queues reset --to latest": (lambda log: log.reset_queue("jobs", "latest"), []),
+    "queues delete": (lambda log: log.delete_queue("jobs"), [1, 2]),
+}
+"""Each command, with the tasks that a partition delivers after it. Before it, task 1 is done and 2 waits."""
+
+
+async def run_tasks(log):
+    """Finish all waiting tasks, and return the values of those of each partition."""
+    values = [[] for _ in range(PARTITIONS)]
+    async with log.queue("jobs") as queue:
+        while tasks := await queue.take(timeout=5):
+            for task in tasks:
+                values[task.partition].append(int(task.value))
+                task.done()
+    return values
+
+
+async def prepare_queue(log):
+    await log.create_topic("jobs", PARTITIONS)
+    for partition in range(PARTITIONS):
+        await write(log, "jobs", [1], partition=partition)
+    assert await run_tasks(log) == [[1]] * PARTITIONS
+    for partition in range(PARTITIONS):
+        await write(log, "jobs", [2], partition=partition)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_repeated", [False, True], ids=["left", "repeated"])
+@pytest.mark.parametrize("steps", range(PARTITIONS))
+@pytest.mark.parametrize("name", QUEUE_COMMANDS)
+def test_a_command_for_a_queue_may_be_interrupted_after_each_partition(name, steps, is_repeated):
+    run, after = QUEUE_COMMANDS[name]
+
+    async def scenario(log, site):
+        await prepare_queue(log)
+        assert await is_killed_before(steps, run(log))
+        if is_repeated:
+            await run(log)
+
+        changed = PARTITIONS if is_repeated else steps
+        assert await run_tasks(log) == [after] * changed + [[2]] * (PARTITIONS - changed)
+
+    simulate(scenario)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", QUEUE_COMMANDS)
+def test_a_command_for_a_queue_that_fails_halfway_asks_to_be_repeated(name, monkeypatch):
+    run, _ = QUEUE_COMMANDS[name]
+    call = ClusterClient.call_leader
+
+    async def fail_in_last_partition(self, view, request, *args, **more):
+        if isinstance(request, AlterQueueRequest) and request.partition == PARTITIONS - 1:
+            raise RequestTimeout("no leader was found", indeterminate=False)
+        return await call(self, view, request, *args, **more)
+
+    async def scenario(log, site):
+        await prepare_queue(log)
+        monkeypatch.setattr(ClusterClient, "call_leader", fail_in_last_partition)
+        with pytest.raises(RequestTimeout, match=r"no leader.*in only 2 of 3 partitions so far.*repeat"):
+            await run(log)
+
+    simulate(scenario)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", QUEUE_COMMANDS)
+def test_a_command_for_a_queue_includes_a_partition_that_had_no_leader_at_first(name, monkeypatch):
+    run, after = QUEUE_COMMANDS[name]
+    ask = QueueMethods._ask_for_queues
+
+    async def omit_first_partition(*args):
+        response = await ask(*args)
+        return replace(response, queues=[row for row in response.queues if row.partition > 0])
+
+    async def scenario(log, site):
+        await prepare_queue(log)
+        monkeypatch.setattr(QueueMethods, "_ask_for_queues", omit_first_partition)
+        await run(log)
+        assert await run_tasks(log) == [after] * PARTITIONS
+
+    simulate(scenario)
+
+
+@pytest.mark.slow
+def test_a_reset_that_a_worker_prevents_has_dropped_no_task():
+    async def scenario(log, site):
+        await log.create_topic("jobs", PARTITIONS)
+        await write(log, "jobs", [1], partition=PARTITIONS - 1)
+        async with log.queue("jobs") as queue:
+            (task,) = await queue.take()
+            await write(log, "jobs", [2], partition=0)
+            with pytest.raises(GroupNotEmpty, match=r"\(stop them first\)"):
+                await log.reset_queue("jobs", "latest")
+            task.done()
+        assert await run_tasks(log) == [[2], [], []]
 
     simulate(scenario)
 

@@ -452,6 +452,9 @@ class BlockingMethods(ABC):
         The queue forgets which tasks have finished or failed, and their results. It keeps its settings.
         ``require_point`` has the same meaning as in :meth:`delete_group`.
 
+        The partitions are reset one after the other. If the call fails or is interrupted, repeat it before
+        you start the workers.
+
         A worker that has lost contact with the brokers no longer prevents a reset or a deletion. If it
         returns, it can still finish its task, unless another worker has received that task.
 
@@ -466,7 +469,8 @@ class BlockingMethods(ABC):
 
         ``require_point`` has the same meaning as in :meth:`delete_group`.
 
-        The queue must have no connected worker, even an idle one.
+        The queue must have no connected worker, even an idle one. If the call fails or is interrupted, repeat
+        it, because some partitions may still have the queue.
 
         Raises:
             GroupNotEmpty: Workers currently hold tasks of this queue.
