@@ -266,14 +266,15 @@ def takeover(before: Cut, cluster_id: str, now_ms: int) -> Cut:
 
 async def record_archive_move(bucket: Bucket, cluster_id: str, moved_to: str, now_ms: int) -> None:
     """Record the cluster's new archive location in the old archive, so that no cluster is restored from the
-    old one by mistake. Does nothing if the old archive does not belong to this cluster.
+    old one by mistake. Does nothing if the old archive does not belong to this cluster, or already names
+    that location.
 
     Raises:
         ArchiveUnavailable, ArchiveRefused: A request to the object store failed.
     """
     for _ in range(_CREATE_ATTEMPTS_MAX):
         newest = await newest_readable_cut(bucket, cluster_id)
-        if newest is None or newest.cluster_id != cluster_id:
+        if newest is None or newest.cluster_id != cluster_id or newest.moved_to == moved_to:
             return
         last = msgspec.structs.replace(
             takeover(newest, cluster_id, now_ms), moved_to=moved_to, follows_stop=False, ends=None

@@ -16,7 +16,7 @@ forever for votes. The only I/O in this module is reading the logs.
 from __future__ import annotations
 
 import logging
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 
 import msgspec
 
@@ -67,6 +67,10 @@ class MetadataLog(msgspec.Struct, frozen=True):
     """The index of the last entry of each replica on the same disk that cannot have lost an acknowledged
     entry, by replica id.
     """
+    previous_archive: str = ""
+    """The URL that the cluster had before ``archive``. It is empty if there was none, or if a snapshot has
+    replaced the log entry of the move.
+    """
 
     @property
     def voters(self) -> list[int]:
@@ -110,7 +114,16 @@ async def _describe(disk: Disk, identity: Identity, replica: RecoveredReplica | 
     if replica is None:  # The broker has never run.
         conf = metadata_spec(identity.metadata_voters, own).conf
         return MetadataLog(own, conf=conf, campaigns=is_voter(conf, own), hosts=hosts)
-    image = await read_image(disk, replica)
+
+    archives = [""]
+
+    def note_archive(state: MetadataState) -> None:
+        if state.archive != archives[-1]:
+            archives.append(state.archive)
+
+    image = await read_image(disk, replica, before_entry=note_archive)
+    note_archive(image)
+
     hosts |= {member: broker_id for broker_id, member in image.removed.items()}
     hosts |= {broker.metadata_replica: broker.broker_id for broker in image.brokers.values()}
     found = replica.recovered
@@ -128,11 +141,17 @@ async def _describe(disk: Disk, identity: Identity, replica: RecoveredReplica | 
         image.feature_level,
         image.archive,
         image.archive_flush_topics(),
+        previous_archive=archives[-2] if len(archives) > 1 else "",
     )
 
 
-async def read_image(disk: Disk, replica: RecoveredReplica) -> MetadataState:
+async def read_image(
+    disk: Disk, replica: RecoveredReplica, before_entry: Callable[[MetadataState], None] = lambda _: None
+) -> MetadataState:
     """Return the metadata state after applying all entries of a log, committed or not.
+
+    Args:
+        before_entry: Called with the state before each entry is applied.
 
     Raises:
         DamagedData: The log is corrupt.
@@ -142,6 +161,7 @@ async def read_image(disk: Disk, replica: RecoveredReplica) -> MetadataState:
     try:
         image = MetadataState() if snapshot is None else MetadataState.restore(snapshot.data)
         async for entry in entries_above(disk, replica, image.applied_index):
+            before_entry(image)
             image.apply(entry)
     except UnknownToRelease as error:
         raise IncompatibleVersion(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -102,6 +103,38 @@ def test_the_cluster_continues_with_a_copy_of_its_archive() -> None:
     following = site.next()
     assert following.restore() == ()
     assert following.read("orders") == (list(range(41)), [])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("stop", [Site.kill, Site.shut_down])
+@pytest.mark.parametrize("steps", ["claimed", "started", "committed", "marked"])
+@pytest.mark.parametrize("url", ["sim://b", ""], ids=["to a copy", "to none"])
+def test_repeating_an_interrupted_move_marks_the_old_folder(
+    url: str, steps: str, stop: Callable[[Site], None]
+) -> None:
+    site = stopped(3)
+    old = site.bucket
+    copy(site, "b")
+
+    def move() -> Claim:
+        # Brokers that run before the move is committed add files to the old folder, which the copy lacks.
+        return site.run(claim(site, take_over=not url or steps == "started").move(url, 0))
+
+    first = move()
+    if steps != "claimed":
+        done = {"started": Claim(), "committed": first._replace(left=None), "marked": first}[steps]
+        start(site, done, "sim://a" if steps == "started" else url)
+        site.write("orders", [40])
+        (stop if site.url else Site.kill)(site)
+    before = site.run(newest_cut(old))
+    assert bool(before.moved_to) == (steps == "marked")
+
+    start(site, move(), url)
+    with pytest.raises(ArchiveInUse, match="stopped using this archive"):
+        site.run(find_cut(old, "next", has_data=False, take_over=False))
+    assert site.read("orders") == (list(range(40 if steps == "claimed" else 41)), [])
+    if steps == "marked":
+        assert site.run(newest_cut(old)) == before
 
 
 @pytest.mark.slow

@@ -8,7 +8,9 @@ The outcome depends on the arguments of the start:
 - A different archive is named. The start is rejected.
 - The archive is to be moved. The cluster claims the new folder, provided that it contains all records and
   restore points of the old folder, or the old folder is gone. Once the brokers are running, ``MoveArchive``
-  notifies them.
+  notifies them, and then the old folder is marked as abandoned. Repeating the move makes up for a missing
+  mark. The mark cannot come first: the brokers write to the old folder until the move is committed, which
+  would supersede it, and a move that then failed would make the disks look like old copies.
 
 If the archive proves that the disks are old copies, the start requires ``take_over``.
 """
@@ -154,7 +156,8 @@ class ArchiveClaim:
             # The archive's contents are gone, so initialise it again.
             if current_url and not await list_cuts(self._open_folder(current_url)):
                 await self._claim(self._open_folder(current_url), now_ms, take_over=False)
-            return await self.keep(url, now_ms)
+            claim = await self.keep(url, now_ms)
+            return self._with_repeated_move(claim) if current_url == url else claim
         if level < command.needs_level:
             upgrade = shell_command("raftlog upgrade", cluster=self._cluster_name)
             raise NeedsUpgrade(
@@ -184,6 +187,18 @@ class ArchiveClaim:
             await write_policy(new, replace(await read_policy_or_default(new), keep_ms=keep_ms))
         is_elsewhere = old is not None and (new is None or new.url != old.url)
         return Claim(command, old if is_elsewhere else None, (*warnings, warning) if warning else warnings)
+
+    def _with_repeated_move(self, claim: Claim) -> Claim:
+        """Add the last steps of the move that the disks already record, in case it was interrupted."""
+        url, previous_url = self._log.archive, self._log.previous_archive
+        if not previous_url:
+            return claim
+
+        old = self._open_folder(previous_url)
+        is_elsewhere = not url or self._open_folder(url).url != old.url
+        # The entry on the disks may never have been committed, and an election could still discard it. Commit
+        # the move again, so that the folder is not marked while the cluster uses it.
+        return claim._replace(move=MoveArchive(url), left=old if is_elsewhere else None)
 
     async def _check_disks_are_current(self, bucket: Bucket) -> tuple[str, ...]:
         """Check that the disks are not older than the archive. With ``take_over``, only return a warning.
