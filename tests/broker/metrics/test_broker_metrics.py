@@ -187,6 +187,8 @@ def test_a_drained_broker_counts_a_replica_while_it_is_a_metadata_voter() -> Non
         for broker_id in drained:
             work = world.broker(0).metadata.call(SetDraining(broker_id, True))
             world.cluster.run(work, node=broker_name(0))
+        # The broker may apply its own drain a moment after the leader has responded.
+        world.loop.run_until(lambda: world.broker(drained[0]).image.brokers[drained[0]].draining, 30)
         seen: list[float] = []
         wait(world, lambda: seen.append(watched.value(c.REPLICAS)) or seen[-1] == 0)  # type: ignore[func-returns-value]
         assert seen[0] == 1

@@ -164,7 +164,10 @@ def test_transactions_shrink_after_trouble_with_a_commit(
     async def disturb_the_third(self: TransactionManager, timeout: float | None) -> None:
         if len(sizes) == 2:
             monkeypatch.setattr(TransactionManager, "commit", commit)
-            await (self.fail(TransactionAborted("planned")) if trouble == "fails" else asyncio.sleep(2.0))
+            if trouble == "fails":
+                self.failed(TransactionAborted("planned"))
+            else:
+                await asyncio.sleep(2.0)
         await commit(self, timeout)
 
     monkeypatch.setattr(TransactionManager, "commit", disturb_the_third)

@@ -121,7 +121,7 @@ def test_a_failed_commit_also_discards_the_batch_after_it(monkeypatch: pytest.Mo
         commits["all"] += 1
         if commits["all"] % 3 == 0:
             await asyncio.sleep(0.1)
-            await self.fail(TransactionAborted("planned"))
+            self.failed(TransactionAborted("planned"))
         await commit(self, timeout)
 
     monkeypatch.setattr(TransactionManager, "commit", fail_every_third)
