@@ -15,7 +15,7 @@ from functools import partial
 from typing import Any, Protocol
 
 from raftlog.client.cluster.waiting import Deadline, Waiters, wait_until
-from raftlog.client.work.runner import ThreadPool
+from raftlog.client.work.runner import ThreadPool, construct_on_worker_thread
 from raftlog.errors import Closed, RaftlogError
 from raftlog.queues.core import QueueCore
 from raftlog.queues.gating import joined_gate, wait_at_gate
@@ -103,7 +103,8 @@ class AioWork:
         if self._is_async:
             return await construct(kind)
         # The pool prefers its oldest idle thread, so calls will run on the thread that constructs the class.
-        return check_function(await self._threads.submit(partial(self._context.run, kind)))
+        instance = await self._threads.submit(partial(self._context.run, construct_on_worker_thread, kind))
+        return check_function(instance)
 
     async def _wait_for_stop(self, until: str | None) -> bool:
         """Wait until the worker must stop, and return whether that is because it has reached ``until``."""

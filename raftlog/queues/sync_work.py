@@ -21,7 +21,14 @@ from typing import Any, Final, Protocol, TypeVar
 from raftlog.client.cluster.io_thread import IoThread
 from raftlog.client.cluster.waiting import Deadline, Waiters, block_until
 from raftlog.client.work.dead_letters import format_error
-from raftlog.client.work.runner import LoopThread, Raised, call_guarded, release_frames, start_thread
+from raftlog.client.work.runner import (
+    LoopThread,
+    Raised,
+    call_guarded,
+    construct_on_worker_thread,
+    release_frames,
+    start_thread,
+)
 from raftlog.errors import Closed, RaftlogError
 from raftlog.queues.core import QueueCore
 from raftlog.queues.gating import joined_gate, wait_at_gate
@@ -85,7 +92,7 @@ class _FirstThread:
         next_job = self._next_job = SimpleQueue()
 
         def construct_and_continue() -> None:
-            outcome.put(call_guarded(lambda _: kind(), None))
+            outcome.put(call_guarded(construct_on_worker_thread, kind))
             if (job := next_job.get()) is not None:
                 job()
 
@@ -192,7 +199,17 @@ class WorkThreads:
         if not isinstance(first_error, Exception):
             raise first_error
         release_frames(first_error)  # frees a model that was partly loaded
-        instance = kind()
+        try:
+            instance = kind()
+        except Exception as error:
+            # The first try may have left something behind, such as a bound port, and caused this error.
+            if format_error(error) != format_error(first_error):
+                error.add_note(
+                    f"This was the second call of the constructor. The first, on the worker's thread, raised "
+                    f"{format_error(first_error)}. To construct the class only once, and on this thread, "
+                    f"pass an instance to work(), as in work({kind.__name__}())."
+                )
+            raise
         log.warning(
             "the constructor of %s has failed on the thread that will call it, and has succeeded on the "
             "thread that called work(). The first error: %s",

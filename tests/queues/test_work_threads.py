@@ -296,6 +296,41 @@ def test_a_constructor_may_need_the_main_thread(log: Log, topic: str, set_up, ca
     assert "has succeeded on the thread that called work()" in caplog.text
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("face", ["blocking", "aio"])
+def test_the_process_waits_for_the_threads_of_a_constructor(log: Log, topic: str, face: str) -> None:
+    class Model:
+        def __init__(self):
+            self.writer = threading.Thread()
+
+        def __call__(self, task):
+            return {"writer": self.writer.daemon, "worker": threading.current_thread().daemon}
+
+    assert work_to_the_end(log, topic, face, Model) == [b'{"writer":false,"worker":true}'] * 3
+
+
+@pytest.mark.slow
+def test_the_error_of_a_repeated_constructor_names_the_first_error_and_a_remedy(log: Log, topic: str) -> None:
+    bound_ports = []
+
+    class Server:
+        def __init__(self):
+            if bound_ports:
+                raise OSError("Address already in use")
+            bound_ports.append(8000)
+            insist_on_the_main_thread()
+
+        def __call__(self, task):
+            return b"done"
+
+    with pytest.raises(OSError, match="Address already in use") as caught:
+        log.queue(topic, retries=0).work(Server, until="end")
+    assert "as in work(Server())" in caught.value.__notes__[0]
+
+    bound_ports.clear()
+    assert work_to_the_end(log, topic, "blocking", Server()) == [b"done"] * 3
+
+
 @pytest.mark.parametrize("face", ["blocking", "aio"])
 def test_a_broken_constructor_raises_and_leaves_no_thread(log: Log, topic: str, face: str) -> None:
     class Model:

@@ -128,13 +128,43 @@ def release_frames(error: BaseException) -> None:
         each.with_traceback(None)
 
 
+class _UserCodeThread(threading.Thread):
+    """A daemon thread that can keep the threads which it creates from inheriting that property."""
+
+    is_constructing = False
+
+    @property
+    def daemon(self) -> bool:
+        # A new thread reads this property of its creator, to choose its own default.
+        return super().daemon and not self.is_constructing
+
+    @daemon.setter
+    def daemon(self, is_daemon: bool) -> None:
+        raise RuntimeError("cannot change whether a thread of raftlog is a daemon")
+
+
+def construct_on_worker_thread(kind: Callable[[], T]) -> T:
+    """Call a user's constructor on a thread of :func:`start_thread`.
+
+    Threads that the constructor starts are not daemons by default, just as on the main thread. Otherwise the
+    process would exit without waiting for them, and a background writer would lose its last results.
+    """
+    thread = threading.current_thread()
+    assert isinstance(thread, _UserCodeThread), "the constructor must run on one of the worker's threads"
+    thread.is_constructing = True
+    try:
+        return kind()
+    finally:
+        thread.is_constructing = False
+
+
 def start_thread(name: str, target: Callable[..., object], *args: Any) -> threading.Thread:
     """Start a daemon thread for user code.
 
     Raises:
         Closed: the interpreter is exiting, and starts no more threads.
     """
-    thread = threading.Thread(None, target, name, args, daemon=True)
+    thread = _UserCodeThread(None, target, name, args, daemon=True)
     try:
         thread.start()
     except RuntimeError as error:
