@@ -496,8 +496,9 @@ class _Reshaper:
             f"the stages of group {self._work.pipeline} have changed, so the state that {group} has built "
             f"from {topic!r} cannot carry over",
             "to keep the state, undo the change; if a function has only got another stage name, pass its "
-            "former name= to regroup; before you remove a regroup, let the former version catch up, or the "
-            "records that wait behind that regroup stay unprocessed; to give up the state, ",
+            "former name= to regroup, without the key's fields that follow '-by-'; before you remove a "
+            "regroup, let the former version catch up, or the records that wait behind that regroup stay "
+            "unprocessed; to give up the state, ",
         )
 
     def _mismatch(self, problem: str, first_advice: str = "") -> StateMismatch:
