@@ -170,7 +170,7 @@ def test_several_workers_take_the_end_of_a_crawl_for_an_outage():
     assert (cured.errors, cured.dead) == ([], set(range(1, 100, 4)))
 
 
-@follows("keep recovering", "`retries=3`")
+@follows("keep failing for over a minute", "`retries=3`")
 def test_a_dead_host_waits_while_other_connections_recover(caplog):
     flapping = failing(lambda number, age_s: number == 0 or (number <= 4 and age_s < 100 * number))
     assert Run("queue", flapping, 10).seconds > 400 + NETWORK_WAIT_S
