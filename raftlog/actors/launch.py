@@ -103,7 +103,7 @@ def start(options: StartOptions) -> Bootstrap:
     """
     spec, default_dir = cluster_spec(options)
     name = spec.name
-    with errors_for_cluster(name):
+    with errors_for_cluster(name), uv_hook.named_in_timeouts():
         bootstrap, running, origin = retry_if_actor_dies(lambda: _run(spec, default_dir))
 
     if running.asked_by != spec.asked_by:

@@ -21,7 +21,7 @@ from ray.exceptions import RayError
 from raftlog.actors.options import head_task_options
 from raftlog.actors.ray_internals import ray_private
 from raftlog.actors.waiting import waiting_for
-from raftlog.errors import ConfigError
+from raftlog.errors import ConfigError, RequestTimeout
 
 logger = logging.getLogger("raftlog.actors")
 
@@ -76,8 +76,8 @@ def worker_command() -> str | None:
 def check_workers_can_start(timeout_s: float = _TRIAL_TIMEOUT_S) -> None:
     """Raise ConfigError if this job's workers are started with ``uv run``, and that fails on the head node.
 
-    Call this before launching an actor or a task, which would otherwise stay pending forever. Only the first
-    call in a job takes time.
+    Call this before launching an actor or a task, which would otherwise stay pending forever. Once the
+    command has worked, later calls in the same job take no time.
     """
     global _checked_job
     command = worker_command()
@@ -90,8 +90,14 @@ def check_workers_can_start(timeout_s: float = _TRIAL_TIMEOUT_S) -> None:
     if is_worker or context.get_job_id() == _checked_job:
         return
 
-    with waiting_for("uv to prepare this program's environment on Ray's head node", is_routine=True):
-        failure = _try_on_head_node(command, timeout_s)
+    try:
+        with waiting_for("uv to prepare this program's environment on Ray's head node", is_routine=True):
+            failure = _try_on_head_node(command, timeout_s)
+    except RayError:
+        # The trial has not finished, for example because uv is still downloading packages. The command may
+        # yet fail, so the next call must try it again.
+        return
+
     if failure is not None:
         raise ConfigError(
             f"Ray starts this program's workers with `uv run`, which fails: {failure}", hint=HINT
@@ -110,8 +116,27 @@ def warn_if_workers_cannot_start() -> None:
         logger.warning("this program's tasks and actors will never start. %s", error)
 
 
+@contextlib.contextmanager
+def named_in_timeouts() -> Iterator[None]:
+    """Name the hook in a RequestTimeout of the block, if this job uses it.
+
+    :func:`check_workers_can_start` tries only the head node. Another node may lack uv, and then never
+    responds.
+    """
+    try:
+        yield
+    except RequestTimeout as error:
+        if not error.hint and worker_command() is not None:
+            error.hint = f"check that uv works on every node, or, {HINT}"
+        raise
+
+
 def _try_on_head_node(command: str, timeout_s: float) -> str | None:
-    """Run the workers' command as Ray would. Return the end of its output if it fails, and otherwise None."""
+    """Run the workers' command as Ray would. Return the end of its output if it fails, and otherwise None.
+
+    Raises:
+        RayError: The command has not finished in time, or Ray could not run it.
+    """
 
     def try_command() -> tuple[int, str]:
         # Ray pickles a nested function by value, so it runs although the node's Python may lack raftlog.
@@ -124,10 +149,7 @@ def _try_on_head_node(command: str, timeout_s: float) -> str | None:
 
     # An empty executable selects the node's own Python. The task still runs in the uploaded directory.
     task = ray.remote(try_command).options(**head_task_options(), runtime_env={"py_executable": ""})
-    try:
-        exit_code, output = ray.get(task.remote(), timeout=timeout_s)
-    except RayError:
-        return None  # The trial has not finished, for example because uv is still downloading packages.
+    exit_code, output = ray.get(task.remote(), timeout=timeout_s)
     if exit_code == 0:
         return None
 
