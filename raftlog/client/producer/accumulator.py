@@ -276,7 +276,7 @@ class Accumulator:
         self._in_turn = True
 
         backlog = len(inbox.arrivals)
-        self._take(min(backlog, ARRIVALS_MAX), self._open_gate())
+        self._take(min(backlog, ARRIVALS_MAX))
 
         arrived = self._arrived
         changed = self._changed
@@ -327,7 +327,7 @@ class Accumulator:
         self.gate.close(refusal)
         # A thread that still finds the gate open after adding its record must have added it before the line
         # above, so the record is accepted here.
-        self._take(len(self.inbox.arrivals), open_gate)
+        self._take(len(self.inbox.arrivals), closing_gate=open_gate)
 
         batches = self._close_all()
         self.line.wake()
@@ -421,23 +421,28 @@ class Accumulator:
 
     def take_all(self) -> None:
         """Move everything that is in the inbox into batches."""
-        self._take(len(self.inbox.arrivals), self._open_gate())
+        self._take(len(self.inbox.arrivals))
 
     def _open_gate(self) -> Gate | None:
         return self.gate if self.gate.is_open else None
 
-    def _take(self, count: int, gate: Gate | None) -> None:
-        """Move ``count`` items from the inbox into batches, rejecting those that were added under a different
-        gate.
+    def _take(self, count: int, closing_gate: Gate | None = None) -> None:
+        """Move ``count`` items from the inbox into batches, and reject records whose transaction has ended.
 
         The body runs once for each record, so it calls no Python function while a record fits into an open
         batch.
+
+        Args:
+            closing_gate: The gate of a transaction or producer that the caller has just closed, but whose
+                records in the inbox still count. By default, only the records of the open gate do.
         """
         arrivals = self.inbox.arrivals
-        # A *gate* stands for one transaction, or for the lifetime of a producer without transactions.
-        # ``gate`` may have been closed just now, by a caller that still accepts what arrived before. The open
-        # gate is noted only to detect that it changes below.
-        current_gate = self._open_gate()
+        if not arrivals:
+            self._inbox_bytes = 0
+            return
+
+        open_gate = self._open_gate()
+        accepted_gate = closing_gate or open_gate
 
         # ``batch``, its ``builder`` and its ``append`` belong to ``previous``, which is the destination of
         # the previous record. ``append`` is the codec's own method, ``builder.direct``, which leaves it to
@@ -452,15 +457,14 @@ class Accumulator:
             except IndexError:  # a function called below may have drained the inbox re-entrantly
                 break
 
-            # Besides records, the inbox holds whole batches and functions to call. A record under another
-            # gate belongs to a transaction that has ended.
-            if type(arrival) is not _Arrival or arrival.gate is not gate:
+            # Besides records, the inbox holds whole batches and functions to call.
+            if type(arrival) is not _Arrival or arrival.gate is not accepted_gate:
                 self._count_taken(taken_bytes)
                 taken_bytes = 0
                 previous = None
-                self._take_other(arrival, gate)
-                if self._open_gate() is not current_gate:  # The function has ended or begun a transaction.
-                    gate = current_gate = self._open_gate()
+                self._take_other(arrival, accepted_gate)
+                if self._open_gate() is not open_gate:  # The function has ended or begun a transaction.
+                    accepted_gate = open_gate = self._open_gate()
                 continue
 
             where = arrival.where

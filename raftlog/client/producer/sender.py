@@ -225,7 +225,8 @@ class Sender:
             return  # begin_turn has already rejected any late records
 
         now = self._loop.time()
-        self._schedule_batches(arrived, now, was_scheduled_by_linger)
+        if arrived:
+            self._schedule_batches(arrived, now, was_scheduled_by_linger)
         self._last_pass_at = now
 
         for queue in changed:

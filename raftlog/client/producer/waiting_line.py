@@ -57,6 +57,9 @@ class Claim(NamedTuple):
     has_all_keys: bool = False
 
 
+_NO_CLAIM: Final = Claim(lanes=(), yields_to=())
+
+
 def claim_keys(topic: str, keys: Sequence[bytes | None], partition: int | None) -> Claim:
     """Return the claim of a send with these keys.
 
@@ -66,12 +69,16 @@ def claim_keys(topic: str, keys: Sequence[bytes | None], partition: int | None) 
     if len(distinct_keys) > LISTED_KEYS_MAX:
         return claim_all_keys(topic)
 
-    if not isinstance(partition, Integral):
-        partition = None  # An invalid partition is rejected once the topic is known.
-    names = (partition if key is None else key for key in distinct_keys)
-    lanes: list[Lane] = [(topic, name) for name in names if name is not None]
+    lanes: list[Lane] = []
+    for key in distinct_keys:
+        if key is not None:
+            lanes.append((topic, key))
+        # An invalid partition gets no lane. It is rejected once the topic is known.
+        elif partition is not None and isinstance(partition, Integral):
+            lanes.append((topic, partition))
+
     if not lanes:
-        return Claim((), ())
+        return _NO_CLAIM
     return Claim(lanes=[*lanes, (topic, Scope.SOME_KEY)], yields_to=[*lanes, (topic, Scope.ALL_KEYS)])
 
 
@@ -237,6 +244,8 @@ class WaitingLine:
         if place is self._first:
             self._forget_first()
 
+        if not self.places:
+            return
         if self._loop.is_closed():
             return  # The garbage collector is closing an abandoned task.
         # Try all other sends again if this one has been buffered, or may have been blocking sends outside its
@@ -296,7 +305,8 @@ class WaitingLine:
         send = place.send
         if send is None or place.outcome is not None or place not in self.places:
             return
-        if self._is_held(place) or self._is_behind_its_keys(place):
+        is_alone = len(self.places) == 1
+        if not is_alone and (self._is_held(place) or self._is_behind_its_keys(place)):
             return
 
         try:

@@ -187,7 +187,9 @@ class WaitingSends:
         """
         core = self._core
         record = pending.record
-        with self._place(pending.claim, timeout) as place:
+        # Every producer's first send comes here, so it avoids the cost of a context manager.
+        place = self._join_line(pending.claim, timeout)
+        try:
             if not pending.gate.is_between_transactions:
                 return await self._send_from(place, pending)
 
@@ -196,6 +198,8 @@ class WaitingSends:
             with RunningCall(core.accumulator.gate) as call:
                 pending.gate = call.gate
                 return await self._send_from(place, pending)
+        finally:
+            self._line.leave(place)
 
     async def _send_from(self, place: Place, pending: PendingRecord) -> Delivery:
         core = self._core
@@ -244,12 +248,15 @@ class WaitingSends:
 
     @contextmanager
     def _place(self, claim: Claim, timeout: float | None) -> Iterator[Place]:
-        deadline = Deadline(timeout, self._core.accumulator.inbox.loop.time)
-        place = self._line.join(claim, deadline)
+        place = self._join_line(claim, timeout)
         try:
             yield place
         finally:
             self._line.leave(place)
+
+    def _join_line(self, claim: Claim, timeout: float | None) -> Place:
+        deadline = Deadline(timeout, self._core.accumulator.inbox.loop.time)
+        return self._line.join(claim, deadline)
 
     async def _wait(self, place: Place, send: Send) -> None:
         if await self._line.wait(place, send) is Progress.NONE:
