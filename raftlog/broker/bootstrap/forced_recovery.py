@@ -378,11 +378,7 @@ class MetadataChanges:
             return
 
         self._apply(TakeControl())  # This fences the previous controller: its commands are now rejected.
-        # Count the replicas on each survivor, so that empty replicas can go to the least loaded brokers.
-        load = Counter(dict.fromkeys(loss.survivors, 0))
-        for topic in loss.image.topics.values():
-            for partition in topic.partitions:
-                load.update(holder for _, holder in partition.replicas if holder in load)
+        load = _count_replicas_on_survivors(loss)
 
         # A partition keeps its usable replicas (``copies``). If it has none, it keeps the damaged ones, and
         # if it has no data at all, it is recreated empty.
@@ -447,6 +443,15 @@ class MetadataChanges:
         partition = self.image.partition(group.topic_id, group.partition)
         if partition.leaving:
             self._apply(CompletePartition(group.topic_id, group.partition, partition.version))
+
+
+def _count_replicas_on_survivors(loss: LossAssessment) -> Counter[int]:
+    """Count the replicas on each survivor, so that empty replicas can go to the least loaded brokers."""
+    load = Counter(dict.fromkeys(loss.survivors, 0))
+    for topic in loss.image.topics.values():
+        for partition in topic.partitions:
+            load.update(holder for _, holder in partition.replicas if holder in load)
+    return load
 
 
 def _join_ids(numbers: Iterable[int]) -> str:

@@ -88,7 +88,21 @@ def choose_plan(
         return FoundingPlan.new(name, sorted(identities), random)
 
     first = next(iter(known.values()))
-    for broker_id, identity in known.items():
+    _check_directories_match(name, known)
+    for identity in known.values():
+        identity.check_recovered()
+
+    members = tuple(broker_id for broker_id, _ in first.metadata_voters)
+    # After a forced recovery, ``survivors`` lists the brokers that remain. The other initial brokers are
+    # permanently lost, so do not wait for them.
+    members = next((identity.survivors for identity in known.values() if identity.survivors), members)
+    return FoundingPlan(first.cluster_id, name, first.secret, members)
+
+
+def _check_directories_match(name: str, identities: Mapping[int, Identity]) -> None:
+    """Raise ForeignDataDir unless each directory belongs to its broker, and all to the cluster ``name``."""
+    first = next(iter(identities.values()))
+    for broker_id, identity in identities.items():
         if identity.cluster_id != first.cluster_id:
             raise ForeignDataDir(
                 f"brokers {first.broker_id} and {broker_id} have data of different clusters "
@@ -106,14 +120,6 @@ def choose_plan(
             f"the data belongs to cluster {first.cluster_name!r}, not {name!r}: start it under its own name, "
             "or choose another data directory"
         )
-    for identity in known.values():
-        identity.check_recovered()
-
-    members = tuple(broker_id for broker_id, _ in first.metadata_voters)
-    # After a forced recovery, ``survivors`` lists the brokers that remain. The other initial brokers are
-    # permanently lost, so do not wait for them.
-    members = next((identity.survivors for identity in known.values() if identity.survivors), members)
-    return FoundingPlan(first.cluster_id, name, first.secret, members)
 
 
 def interrupted_restore_plan(identities: Mapping[int, Identity | None]) -> FoundingPlan | None:
@@ -166,15 +172,15 @@ async def found(
         ForeignDataDir: The directory belongs to another cluster, or to another broker of this cluster, or it
             has data but no identity.
     """
-    known = await find_identity(disk)
-    if known is not None:
-        if (known.cluster_id, known.broker_id) != (plan.cluster_id, broker_id):
+    existing = await find_identity(disk)
+    if existing is not None:
+        if (existing.cluster_id, existing.broker_id) != (plan.cluster_id, broker_id):
             raise ForeignDataDir(
-                f"the directory belongs to broker {known.broker_id} of cluster {known.cluster_name!r} "
-                f"({known.cluster_id}), not to broker {broker_id} of {plan.cluster_name!r} "
+                f"the directory belongs to broker {existing.broker_id} of cluster {existing.cluster_name!r} "
+                f"({existing.cluster_id}), not to broker {broker_id} of {plan.cluster_name!r} "
                 f"({plan.cluster_id}): give each broker a directory of its own"
             )
-        return known
+        return existing
 
     await check_unused(disk)
     # The incarnation counts the broker's starts. A restore uses the same fields as ``raftlog recover`` to

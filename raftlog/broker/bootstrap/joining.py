@@ -82,10 +82,10 @@ async def join(
         RaftlogError: The cluster rejected the request, or no broker responded in time (the last error is
             raised).
     """
-    known = await find_identity(disk)
-    if known is not None:
-        known.check(cluster_id=plan.cluster_id)
-        return known
+    existing = await find_identity(disk)
+    if existing is not None:
+        existing.check(cluster_id=plan.cluster_id)
+        return existing
 
     # The disk id is saved in the file ``JOINING_PATH`` before the request is sent. A retry after a crash then
     # sends the same disk id, and gets the same broker id.

@@ -180,8 +180,8 @@ def assess(stores: Mapping[int, OfflineStore], image: MetadataState) -> LossAsse
     _check_listed(stores, image)
     metadata = _assess_metadata_group(stores)
 
-    groups = []
-    coordinators = []
+    affected_groups = []
+    intact_coordinators = []
     unaffected = 0
     for topic in image.topics.values():
         for index, partition in enumerate(topic.partitions):
@@ -199,33 +199,36 @@ def assess(stores: Mapping[int, OfflineStore], image: MetadataState) -> LossAsse
             # A group that has lost data or a member starts a new timeline, which means that it continues at a
             # much higher term with the survivors only.
             if group.data_loss is not DataLoss.KEPT or group.missing or not has_all_members:
-                groups.append(group)
+                affected_groups.append(group)
             elif topic.name == TRANSACTIONS_TOPIC:
-                coordinators.append(group)
+                intact_coordinators.append(group)
             else:
                 unaffected += 1
 
     # After any loss of data, the transaction coordinators start a new timeline too, and so abort their open
     # transactions.
-    if any(group.data_loss is not DataLoss.KEPT for group in (metadata, *groups)):
-        groups += coordinators
+    if any(group.data_loss is not DataLoss.KEPT for group in (metadata, *affected_groups)):
+        affected_groups += intact_coordinators
     else:
-        unaffected += len(coordinators)
+        unaffected += len(intact_coordinators)
 
-    unusable = [
-        f"replica {replica_id} of {spec.topic}/{spec.partition} on broker {broker_id}: {problem}"
-        for broker_id, store in stores.items()
-        for replica_id, (spec, problem, _) in store.unusable.items()
-    ]
     lost = tuple(sorted(image.brokers.keys() - stores.keys()))
     return LossAssessment(
         survivors=tuple(sorted(stores)),
         lost=lost,
         image=image,
         metadata=metadata,
-        groups=tuple(groups),
+        groups=tuple(affected_groups),
         unaffected=unaffected,
-        unusable=tuple(unusable),
+        unusable=_describe_unusable_replicas(stores),
+    )
+
+
+def _describe_unusable_replicas(stores: Mapping[int, OfflineStore]) -> tuple[str, ...]:
+    return tuple(
+        f"replica {replica_id} of {spec.topic}/{spec.partition} on broker {broker_id}: {problem}"
+        for broker_id, store in stores.items()
+        for replica_id, (spec, problem, _) in store.unusable.items()
     )
 
 
@@ -294,24 +297,7 @@ def _assess_group(
         copies.setdefault(broker_id, describe_replica(broker_id, replica, amnesiac))
 
     if not copies:
-        missing = tuple(sorted(initial_members.members))
-        damaged = tuple(
-            (broker_id, replica_id)
-            for replica_id, broker_id in members.items()
-            if replica_id in stores[broker_id].unusable and stores[broker_id].unusable[replica_id].has_data
-        )
-        data_loss = DataLoss.DAMAGED if damaged else DataLoss.LOST
-        return GroupAssessment(
-            topic=topic,
-            topic_id=topic_id,
-            partition=partition,
-            data_loss=data_loss,
-            copies=(),
-            missing=missing,
-            conf=ConfState(),
-            term=TERMS_PER_TIMELINE,
-            damaged=damaged,
-        )
+        return _assess_group_without_copies(topic, topic_id, partition, members, stores, initial_members)
 
     best_id = ranked[0]
     best = replicas[best_id].recovered
@@ -339,6 +325,35 @@ def _assess_group(
         missing=missing,
         conf=conf,
         term=term,
+    )
+
+
+def _assess_group_without_copies(
+    topic: str,
+    topic_id: bytes,
+    partition: int,
+    members: Mapping[int, int],
+    stores: Mapping[int, OfflineStore],
+    initial_members: ConfState,
+) -> GroupAssessment:
+    """Assess a Raft group that has no usable replica left: it has either damaged ones, or none at all."""
+    missing = tuple(sorted(initial_members.members))
+    damaged = tuple(
+        (broker_id, replica_id)
+        for replica_id, broker_id in members.items()
+        if replica_id in stores[broker_id].unusable and stores[broker_id].unusable[replica_id].has_data
+    )
+    data_loss = DataLoss.DAMAGED if damaged else DataLoss.LOST
+    return GroupAssessment(
+        topic=topic,
+        topic_id=topic_id,
+        partition=partition,
+        data_loss=data_loss,
+        copies=(),
+        missing=missing,
+        conf=ConfState(),
+        term=TERMS_PER_TIMELINE,
+        damaged=damaged,
     )
 
 

@@ -123,15 +123,7 @@ async def _describe(disk: Disk, identity: Identity, replica: RecoveredReplica | 
         conf = metadata_spec(identity.metadata_voters, replica_id).conf
         return MetadataLog(replica_id, conf=conf, campaigns=is_voter(conf, replica_id), hosts=hosts)
 
-    # Collect each archive URL that the cluster has had during the replay, to find the previous one.
-    archives = [""]
-
-    def note_archive(state: MetadataState) -> None:
-        if state.archive != archives[-1]:
-            archives.append(state.archive)
-
-    image = await read_image(disk, replica, before_entry=note_archive)
-    note_archive(image)
+    image, previous_archive = await _read_image_and_previous_archive(disk, replica)
 
     hosts |= {member: broker_id for broker_id, member in image.removed.items()}
     hosts |= {broker.metadata_replica: broker.broker_id for broker in image.brokers.values()}
@@ -139,8 +131,8 @@ async def _describe(disk: Disk, identity: Identity, replica: RecoveredReplica | 
     recovered = replica.recovered
     confs = ConfStack(recovered.confs)
     # After a forced recovery, a replica may not vote until it has received the recovery's first entry.
-    votes = not lacks_timeline_start(recovered)
-    possible = confs.possible(min(recovered.hard_state.commit, recovered.last_index))
+    may_vote = not lacks_timeline_start(recovered)
+    possible_confs = confs.possible(min(recovered.hard_state.commit, recovered.last_index))
     last_term = recovered.prev_term
     if recovered.terms:
         _, last_term = recovered.terms[-1]
@@ -154,15 +146,32 @@ async def _describe(disk: Disk, identity: Identity, replica: RecoveredReplica | 
         term=last_term,
         index=recovered.last_index,
         conf=confs.current,
-        campaigns=votes and any(is_voter(conf, replica_id) for conf in possible),
-        votes=votes,
+        campaigns=may_vote and any(is_voter(conf, replica_id) for conf in possible_confs),
+        votes=may_vote,
         hosts=hosts,
         left=removed_brokers,
         level=image.feature_level,
         archive=image.archive,
         archive_flush_topics=image.archive_flush_topics(),
-        previous_archive=archives[-2] if len(archives) > 1 else "",
+        previous_archive=previous_archive,
     )
+
+
+async def _read_image_and_previous_archive(
+    disk: Disk, replica: RecoveredReplica
+) -> tuple[MetadataState, str]:
+    """Replay the log, and return the metadata and the archive URL that the cluster had before the current
+    one. That URL is empty if the log shows none.
+    """
+    archives = [""]
+
+    def note_archive(state: MetadataState) -> None:
+        if state.archive != archives[-1]:
+            archives.append(state.archive)
+
+    image = await read_image(disk, replica, before_entry=note_archive)
+    note_archive(image)
+    return image, archives[-2] if len(archives) > 1 else ""
 
 
 async def read_image(

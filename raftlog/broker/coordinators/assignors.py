@@ -115,15 +115,21 @@ class _AssignmentBuilder:
         """
         self._partitions_by_member: list[dict[bytes, set[int]]] = []
         for number, name in enumerate(self._names):
-            subscribed = self._topics_by_member[number]
-            assigned: dict[bytes, set[int]] = {}
-            sizes = dict(self._topics)
-            for topic_id, partition in keys_of(held.get(name, {})):
-                if topic_id in subscribed and partition < sizes[topic_id]:
-                    assigned.setdefault(topic_id, set()).add(partition)
-                    self._previous_owner[topic_id, partition] = number
-            self._partitions_by_member.append(assigned)
+            self._keep_previous_partitions(number, held.get(name, {}))
         self._partition_counts = [sum(map(len, assigned.values())) for assigned in self._partitions_by_member]
+
+    def _keep_previous_partitions(self, number: int, previous: Assignment) -> None:
+        """Give the next member those of its previous partitions that still exist and that it subscribes
+        to.
+        """
+        subscribed = self._topics_by_member[number]
+        assigned: dict[bytes, set[int]] = {}
+        sizes = dict(self._topics)
+        for topic_id, partition in keys_of(previous):
+            if topic_id in subscribed and partition < sizes[topic_id]:
+                assigned.setdefault(topic_id, set()).add(partition)
+                self._previous_owner[topic_id, partition] = number
+        self._partitions_by_member.append(assigned)
 
     def result(self) -> dict[str, Assignment]:
         return {
@@ -168,31 +174,32 @@ class _AssignmentBuilder:
         """Assign each unowned partition to the least loaded subscriber, starting with the least subscribed
         topics.
         """
-        owned = {
-            (topic, part)
-            for assigned in self._partitions_by_member
-            for topic, parts in assigned.items()
-            for part in parts
-        }
+        owned = self._owned_partitions()
+        subscribers = {topic_id: self._subscribers_of(topic_id) for topic_id, _ in self._topics}
 
-        readers = {
-            topic_id: [
-                number for number, subscribed in enumerate(self._topics_by_member) if topic_id in subscribed
-            ]
-            for topic_id, _ in self._topics
-        }
-
-        partition_counts = dict(self._topics)
-        for topic_id in sorted(readers, key=lambda topic_id: (len(readers[topic_id]), topic_id)):
-            heap = [(self._partition_counts[number], number) for number in readers[topic_id]]
+        topic_sizes = dict(self._topics)
+        for topic_id in sorted(subscribers, key=lambda topic_id: (len(subscribers[topic_id]), topic_id)):
+            # The heap has (load, member number) pairs, so its first item is the least loaded subscriber.
+            heap = [(self._partition_counts[number], number) for number in subscribers[topic_id]]
             if not heap:
                 continue
             heapify(heap)
-            for partition in range(partition_counts[topic_id]):
+            for partition in range(topic_sizes[topic_id]):
                 if (topic_id, partition) not in owned:
                     load, number = heap[0]
                     self._assign((topic_id, partition), number)
                     heapreplace(heap, (load + 1, number))
+
+    def _owned_partitions(self) -> set[Key]:
+        return {
+            (topic_id, partition)
+            for assigned in self._partitions_by_member
+            for topic_id, partitions in assigned.items()
+            for partition in partitions
+        }
+
+    def _subscribers_of(self, topic_id: bytes) -> list[int]:
+        return [number for number, subscribed in enumerate(self._topics_by_member) if topic_id in subscribed]
 
     # -- sticky ----------------------------------------------------------------------------------------------
 
@@ -264,21 +271,21 @@ class _AssignmentBuilder:
         A negative cycle is a chain of partition moves between members that lowers the total cost, by
         improving the balance or by returning partitions to their previous owners.
         """
-        count = len(self._names)
+        member_count = len(self._names)
         # Balance comes first: one unit of its cost outweighs the cost of all possible moves.
         scale = 1 + 2 * (sum(self._partition_counts) + 1)
-        move_costs = [self._move_costs(source) for source in range(count)]
+        move_costs = [self._move_costs(source) for source in range(member_count)]
         while True:
             cycle = self._negative_cycle(move_costs, scale)
             if cycle is None:
                 return
-            # Node number ``count`` is not a member but an extra node that closes cycles, so its edges move
+            # The last node is not a member but an extra node that closes cycles, so its edges move
             # nothing.
             # Choose all partitions before moving any, because the edge costs refer to the current flow.
             moves = [
                 (self._cheapest_partition_to_move(source, recipient), source, recipient)
                 for source, recipient in cycle
-                if source < count and recipient < count
+                if source < member_count and recipient < member_count
             ]
             for key, source, recipient in moves:
                 self._unassign(key, source)
@@ -292,33 +299,32 @@ class _AssignmentBuilder:
         The cost is that of the cheapest partition: -1 if it returns to its previous owner, 1 if it leaves its
         previous owner, and 0 otherwise.
         """
-        best: dict[int, int] = {}
-        # Sort the topics of the source's partitions by previous owner: the source itself (``own``), or
-        # another member or nobody (``other``).
-        own: set[bytes] = set()
-        other: set[bytes] = set()
+        costs: dict[int, int] = {}
+        # Sort the topics of the source's partitions by whether the source owned the partition before.
+        topics_kept_by_source: set[bytes] = set()
+        topics_gained_by_source: set[bytes] = set()
         returnable: set[tuple[int, bytes]] = set()
         for topic, partitions in self._partitions_by_member[source].items():
             for partition in partitions:
                 owner = self._previous_owner.get((topic, partition))
                 if owner == source:
-                    own.add(topic)
+                    topics_kept_by_source.add(topic)
                 else:
-                    other.add(topic)
+                    topics_gained_by_source.add(topic)
                     if owner is not None:
                         returnable.add((owner, topic))
 
-        owners = {owner for owner, _ in returnable}
+        previous_owners = {owner for owner, _ in returnable}
         for recipient, subscribed in enumerate(self._topics_by_member):
             if recipient == source:
                 continue
-            if recipient in owners:
-                best[recipient] = -1  # returns a partition to its previous owner
-            elif not other.isdisjoint(subscribed):
-                best[recipient] = 0
-            elif not own.isdisjoint(subscribed):
-                best[recipient] = 1
-        return best
+            if recipient in previous_owners:
+                costs[recipient] = -1  # returns a partition to its previous owner
+            elif not topics_gained_by_source.isdisjoint(subscribed):
+                costs[recipient] = 0
+            elif not topics_kept_by_source.isdisjoint(subscribed):
+                costs[recipient] = 1
+        return costs
 
     def _negative_cycle(self, move_costs: list[dict[int, int]], scale: int) -> list[tuple[int, int]] | None:
         """Return the (from, to) edges of a cycle with negative cost, or None if there is none.

@@ -383,16 +383,23 @@ class ClassicGroupCoordinator:
             self._replace_static_member(step, former, request, waiter)
             return step.outcome()
 
+        self._join_new_member(step, request, waiter)
+        return step.outcome()
+
+    def _join_new_member(self, step: _DecisionBuilder, request: JoinRequest, waiter: Waiter) -> None:
+        """Add the sender to the group, or raise the error that tells it to join again with a member id."""
+        group = step.group
+        name = request.name
         member_id = name.member_id or f"{name.instance_id or request.client_id}-{self._new_suffix()}"
         # A new dynamic member first gets only its id, and then joins again with it (KIP-394). A client that
         # keeps retrying after timeouts then does not fill the group with members that never return.
         if not name.member_id and name.instance_id is None and request.expects_member_id_first:
-            group.pending_member_ids[member_id] = now_ms + request.session_timeout_ms
+            group.pending_member_ids[member_id] = step.now_ms + request.session_timeout_ms
             heappush(self._timers, (group.pending_member_ids[member_id], group.group_id, member_id))
             raise member_id_required(member_id)
+
         group.pending_member_ids.pop(member_id, None)
         self._add(step, member_id, request, waiter)
-        return step.outcome()
 
     def sync(self, staged: GroupsState, request: SyncRequest, waiter: Waiter, now_ms: int) -> Outcome:
         """Handle SyncGroup, with which a member requests its assignment and the leader supplies all
@@ -402,14 +409,14 @@ class ClassicGroupCoordinator:
             GroupRefusal: The request is rejected, and nothing was changed.
         """
         group, member = self._find(request.group_id, request.name, request.generation)
-        for wanted, actual in (
+        for requested, actual in (
             (request.protocol_type, group.protocol_type),
             (request.protocol, group.protocol),
         ):
-            if wanted is not None and wanted != actual:
+            if requested is not None and requested != actual:
                 raise refusal(
                     "inconsistent_group_protocol",
-                    f"the group uses protocol {actual!r}, but the request has {wanted!r}",
+                    f"the group uses protocol {actual!r}, but the request has {requested!r}",
                 )
         if group.phase is Phase.JOINING:
             raise rebalancing(group.group_id)
@@ -601,16 +608,7 @@ class ClassicGroupCoordinator:
             return
 
         step.has_changed = True
-        answer = group.joined(member)
-        # Only the group leader's response lists the members. The assignment stays, so the leader must not
-        # compute a new one.
-        if answer.members and request.supports_skip_assignment:
-            answer = replace(answer, skip_assignment=True)
-        # An older client would compute a new assignment if it were told that it is the group leader. Name its
-        # former member id as the leader instead.
-        elif answer.members:
-            answer = replace(answer, leader=former_leader, members=())
-        step.answer(waiter, answer)
+        step.answer(waiter, _joined_without_rebalance(group, member, request, former_leader))
 
     def _begin_join_phase(self, step: _DecisionBuilder) -> None:
         """Start a rebalance by entering the JOINING phase, which waits for every member's JoinGroup.
@@ -666,6 +664,11 @@ class ClassicGroupCoordinator:
             self._become_empty(group)
             return
 
+        self._begin_sync_phase(step, joined)
+
+    def _begin_sync_phase(self, step: _DecisionBuilder, joined: list[_Member]) -> None:
+        """Choose the group's leader and protocol, and respond to the members that have joined."""
+        group = step.group
         if group.leader not in group.members or group.members[group.leader].join is None:
             group.leader = joined[0].member_id
         group.protocol = group.choose_protocol()
@@ -920,6 +923,21 @@ def check_group_size(group_id: str, count: int, size: int) -> None:
             f"cannot join group {group_id!r}: it has {count} members and {size} bytes of subscriptions, "
             f"and the limits are {MEMBERS_MAX} members and {GROUP_BYTES_MAX} bytes",
         )
+
+
+def _joined_without_rebalance(
+    group: _Group, member: _Member, request: JoinRequest, former_leader: str
+) -> Joined:
+    """Build the response for a restarted static member, which must not compute a new assignment."""
+    response = group.joined(member)
+    is_group_leader = bool(response.members)  # Only the leader's response lists the members.
+    if not is_group_leader:
+        return response
+    if request.supports_skip_assignment:
+        return replace(response, skip_assignment=True)
+    # An older client would compute a new assignment if it were told that it is the group leader. Name its
+    # former member id as the leader instead.
+    return replace(response, leader=former_leader, members=())
 
 
 def _new_member(member_id: str, request: JoinRequest, waiter: Waiter | None) -> _Member:

@@ -378,21 +378,25 @@ class ClassicGroups:
             try:
                 self._replica.log_command(staged, outcome.command, send_responses)
             except RaftlogError as error:
-                # The group's in-memory state already includes the change that could not be logged. Discard
-                # that state, and fail every request that is waiting in the group.
-                logger.info(
-                    "%s: group %r is reset to its logged state: %s",
-                    self._replica.name,
-                    outcome.group_id,
-                    error,
-                )
-                send_responses(None, error)
-                for waiter in self._coordinator.reset_group(staged, outcome.group_id, self._replica.now_ms()):
-                    _complete_waiter(waiter, error)
+                self._discard_unlogged_change(staged, outcome, error)
         elif outcome.answers:
             # There is nothing to log, but a deposed leader must not respond from stale state.
             self._replica.reply_when_confirmed(None, None, send_responses)
         self._schedule()
+
+    def _discard_unlogged_change(self, staged: GroupsState, outcome: Outcome, error: RaftlogError) -> None:
+        """Reset a group whose in-memory state includes a change that could not be logged, and fail every
+        request that is waiting in the group.
+        """
+        logger.info(
+            "%s: group %r is reset to its logged state: %s",
+            self._replica.name,
+            outcome.group_id,
+            error,
+        )
+        _complete_waiters(outcome.answers, None, error)
+        for waiter in self._coordinator.reset_group(staged, outcome.group_id, self._replica.now_ms()):
+            _complete_waiter(waiter, error)
 
     # -- time ------------------------------------------------------------------------------------------------
 

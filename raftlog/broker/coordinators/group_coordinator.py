@@ -257,9 +257,9 @@ class GroupCoordinator:
 
         _check_heartbeat(request)
         member = update.members.get(request.member_id)
-        if member is not None and (protocols is None) == (request.member_id in update.classic_members):
-            # The request uses a different group protocol than the member joined with. Only a classic
-            # member's request has ``protocols``.
+        is_classic_request = protocols is not None
+        if member is not None and is_classic_request != (request.member_id in update.classic_members):
+            # The request uses a different group protocol than the member joined with.
             raise stale_member(request.group_id, request.member_id, None)
 
         if protocols is not None:
@@ -267,12 +267,7 @@ class GroupCoordinator:
         if instance_id is not None:
             update.set_static(instance_id, StaticMember(request.member_id))
         if static_holder is not None and member is None:
-            # A static member has come back under a new member id.
-            former_member = update.members.pop(static_holder.member_id)
-            member = msgspec.structs.replace(
-                former_member, member_id=request.member_id, client_id=request.client_id, host=host
-            )
-            update.members[request.member_id] = member
+            member = _resume_static_member(update, static_holder, request, host)
 
         if member is not None:
             member = self._advance_member(update, member, request, view, owned)
@@ -281,15 +276,22 @@ class GroupCoordinator:
         else:
             raise stale_member(request.group_id, request.member_id, None)
 
-        # The members of a group that was classic until now have no sessions here, or outdated ones.
         if update.was_classic:
-            for converted in update.members.values():
-                self._sessions.pop((group.group_id, converted.member_id), None)
-                self.renew_session(group.group_id, converted, now_ms)
+            self._restart_converted_sessions(update, now_ms)
         self.renew_session(group.group_id, member, now_ms, connection)
         if not is_delayed:
             self.note_arrival(group.group_id, member.member_id)
         return self._decide_response(update, member, request)
+
+    def _restart_converted_sessions(self, update: GroupUpdate, now_ms: int) -> None:
+        """Give new sessions to the members of a group that was classic until now.
+
+        Those members have no sessions at this coordinator, or outdated ones.
+        """
+        group_id = update.group.group_id
+        for converted in update.members.values():
+            self._sessions.pop((group_id, converted.member_id), None)
+            self.renew_session(group_id, converted, now_ms)
 
     def _advance_member(
         self,
@@ -358,46 +360,53 @@ class GroupCoordinator:
         # The revision is the version of the member's assignment.
         has_new_assignment = (member.epoch, member.revision) != (request.member_epoch, request.revision)
         interval_ms = max(1, member.session_timeout_ms // 3)
-        # A member is in place if the rebalance is complete for it.
-        in_place = has_reached_target(member, update.epoch)
+        is_assignment_final = has_reached_target(member, update.epoch)
 
-        # A member that reads up to a fixed end must know that the owners of the other partitions are alive.
-        # It therefore begins a *roll call*, and the responses list the owners that have sent no heartbeat
-        # since then.
         session = self._sessions[request.group_id, member.member_id]
-        if self.begins_roll_call(request):
-            session.roll_call = request.roll_call
-            session.roll_call_arrival = session.last_arrival
-        silent: tuple[SilentOwner, ...] = ()
-        # The owners are also looked up for a member without partitions, for the sake of older clients (see
-        # below).
-        if request.roll_call or not member.assigned:
-            owners = self._find_silent_owners(update, member, session.roll_call_arrival)
-            silent = tuple(islice(owners, _SILENT_OWNERS_MAX))
+        silent = self._take_roll_call(update, member, request, session)
 
         # A member that was waiting for silent owners has news once none is left. An owner that has left
         # temporarily (is away) is not waited for.
-        is_waiting = any(not owner.is_away for owner in silent)
-        has_update = has_new_assignment or (session.is_waiting_for_owners and not is_waiting)
-        session.is_waiting_for_owners = is_waiting
+        is_waiting_for_owners = any(not owner.is_away for owner in silent)
+        has_update = has_new_assignment or (session.is_waiting_for_owners and not is_waiting_for_owners)
+        session.is_waiting_for_owners = is_waiting_for_owners
 
         # Clients up to release 1.6 begin no roll call, and end a bounded read as soon as an empty assignment
         # is final. They would then leave the records of a dead owner unread.
-        in_place = in_place and (bool(member.assigned) or not is_waiting)
+        is_assignment_final = is_assignment_final and (bool(member.assigned) or not is_waiting_for_owners)
         # Make a member that is waiting for other members heartbeat more often. An UNREVOKED member is not
         # waiting: it has to give up partitions itself, and heartbeats as soon as it has.
-        if member.state != MemberState.UNREVOKED and (is_waiting or not in_place):
+        if member.state != MemberState.UNREVOKED and (is_waiting_for_owners or not is_assignment_final):
             interval_ms = min(interval_ms, RECONCILE_INTERVAL_MS)
 
-        answer = GroupHeartbeatResponse(
+        response = GroupHeartbeatResponse(
             member_epoch=member.epoch,
             revision=member.revision,
             assigned=member.assigned if has_new_assignment else None,
             heartbeat_ms=interval_ms,
-            in_place=in_place,
+            in_place=is_assignment_final,
             silent_owners=silent if request.roll_call else (),
         )
-        return Decision(update.commands(), answer, has_update)
+        return Decision(update.commands(), response, has_update)
+
+    def _take_roll_call(
+        self, update: GroupUpdate, member: Member, request: GroupHeartbeatRequest, session: _Session
+    ) -> tuple[SilentOwner, ...]:
+        """Return the owners of the member's topics that have sent no heartbeat since its roll call began.
+
+        A member that reads up to a fixed end must know that the owners of the other partitions are alive.
+        It asks for that by raising ``request.roll_call``.
+        """
+        if self.begins_roll_call(request):
+            session.roll_call = request.roll_call
+            session.roll_call_arrival = session.last_arrival
+
+        # Older clients begin no roll call, so the owners are also looked up for any member without
+        # partitions.
+        if request.roll_call or not member.assigned:
+            owners = self._find_silent_owners(update, member, session.roll_call_arrival)
+            return tuple(islice(owners, _SILENT_OWNERS_MAX))
+        return ()
 
     def _begin_group_update(
         self,
@@ -477,23 +486,7 @@ class GroupCoordinator:
         if has_new_topics or update.was_classic or update.is_outdated(request.topics, view):
             update.assign_partitions(view)
 
-        before = update.members[name]
-        # An UNREVOKED member has been told to give up partitions, and advances only once it has done so.
-        # raftlog's own client (``owned`` is None) confirms that by sending the newest revision, and a Kafka
-        # client by listing what it owns.
-        has_released_revoked = owned is None or owned.are_within_assignment(before)
-        # A classic member learns which partitions to give up from its SyncGroup response. Wait for its
-        # confirmation only if it has already been told to give some up.
-        is_classic_member_behind = name in update.classic_members and before.state != MemberState.UNREVOKED
-        after = update.reconcile(before) if has_released_revoked or is_classic_member_behind else before
-        while (
-            owned is not None and after.state == MemberState.UNREVOKED and owned.are_within_assignment(after)
-        ):
-            # The client does not own any of the partitions to revoke, so there is no need to wait for it.
-            after = update.reconcile(after)
-        if after != before:
-            update.members[name] = after
-        return update.members[name]
+        return _reconcile_as_far_as_confirmed(update, name, owned)
 
     def _leave(
         self, update: GroupUpdate, member_id: str, view: TopicView
@@ -599,9 +592,9 @@ class GroupCoordinator:
             if member is None:
                 del self._sessions[group_id, member_id]
             elif session.deadline_ms <= now_ms or self._has_missed_deadline(session, member, now_ms):
-                names = expired.setdefault(group_id, [])
-                if member_id not in names:
-                    names.append(member_id)
+                expired_members = expired.setdefault(group_id, [])
+                if member_id not in expired_members:
+                    expired_members.append(member_id)
                     # Keep a timer, so that the member is removed again if the command cannot be logged.
                     rescheduled.append((now_ms + 1, group_id, member_id))
             else:
@@ -669,6 +662,25 @@ def has_reached_target(member: Member, epoch: int) -> bool:
     return member.state == MemberState.STABLE and member.epoch == epoch
 
 
+def _reconcile_as_far_as_confirmed(update: GroupUpdate, name: str, owned: OwnedPartitions | None) -> Member:
+    """Move a member towards its target assignment, unless it still has partitions to give up."""
+    before = update.members[name]
+    # An UNREVOKED member has been told to give up partitions, and advances only once it has done so.
+    # raftlog's own client (``owned`` is None) confirms that by sending the newest revision, and a Kafka
+    # client by listing what it owns.
+    has_released_revoked = owned is None or owned.are_within_assignment(before)
+    # A classic member learns which partitions to give up from its SyncGroup response. Wait for its
+    # confirmation only if it has already been told to give some up.
+    is_classic_member_behind = name in update.classic_members and before.state != MemberState.UNREVOKED
+    after = update.reconcile(before) if has_released_revoked or is_classic_member_behind else before
+    while owned is not None and after.state == MemberState.UNREVOKED and owned.are_within_assignment(after):
+        # The client does not own any of the partitions to revoke, so there is no need to wait for it.
+        after = update.reconcile(after)
+    if after != before:
+        update.members[name] = after
+    return update.members[name]
+
+
 def _claimed_partitions(update: GroupUpdate, member: Member, topics: list[str]) -> dict[str, tuple[int, ...]]:
     """Return the partitions of these topics that a member owns, is revoking or is due to get, by topic."""
     assignments = member.assigned, member.revoking, member.target
@@ -679,6 +691,18 @@ def _claimed_partitions(update: GroupUpdate, member: Member, topics: list[str]) 
         if indices:
             partitions[name] = tuple(sorted(indices))
     return partitions
+
+
+def _resume_static_member(
+    update: GroupUpdate, static_holder: StaticMember, request: GroupHeartbeatRequest, host: str
+) -> Member:
+    """Move a static member that has come back, together with its partitions, to its new member id."""
+    former_member = update.members.pop(static_holder.member_id)
+    member = msgspec.structs.replace(
+        former_member, member_id=request.member_id, client_id=request.client_id, host=host
+    )
+    update.members[request.member_id] = member
+    return member
 
 
 def _check_instance(

@@ -91,11 +91,11 @@ def commit(staged: GroupsState, request: OffsetCommitRequest) -> Decision[Empty]
     epoch = request.member_epoch
     # ``order`` is the sequence number that raftlog's own client gives its commits, or 0 if there is none.
     order = request.order
-    new = _new_offsets(group_id, request.offsets)
+    new_offsets = _new_offsets(group_id, request.offsets)
     _check_member(staged, group_id, request.member_id, epoch, request.offsets)
 
-    known = staged.offsets.get(group_id, {})
-    new = _drop_superseded_offsets(new, known.get, order, epoch)
+    committed = staged.offsets.get(group_id, {})
+    new_offsets = _drop_superseded_offsets(new_offsets, committed.get, order, epoch)
     if order:
         # A later commit of the same member may also be pending in a transaction.
         for transaction in staged.pending.values():
@@ -104,14 +104,14 @@ def commit(staged: GroupsState, request: OffsetCommitRequest) -> Decision[Empty]
                 for (name, topic_id, index), offset in transaction.offsets.items()
                 if name == group_id
             }
-            new = _drop_superseded_offsets(new, pending_offsets.get, order, epoch)
+            new_offsets = _drop_superseded_offsets(new_offsets, pending_offsets.get, order, epoch)
 
     if not order and group_id not in staged.classic:
         # This commit comes from raftlog's own client, but has no sequence number (``order`` is 0). Store it
         # with the lowest number, 1, because ``is_native`` would mistake a stored 0 for a commit from a Kafka
         # client.
         order = 1
-    return Decision((PutOffsets(group_id, new, epoch, order),) if new else (), EMPTY)
+    return Decision((PutOffsets(group_id, new_offsets, epoch, order),) if new_offsets else (), EMPTY)
 
 
 def restore(request: RestoreOffsetsRequest) -> Decision[Empty]:
@@ -361,18 +361,8 @@ def expire(
     groups_with_pending = {group_id for group_id, _, _ in pending_offsets}
     for name in staged.groups if group_ids is None else group_ids:
         group = staged.groups[name]
-        classic = staged.classic.get(name)
-        # Skip a group that became empty only recently, and a classic group that has members.
-        # ``empty_since_ms`` is 0 while a group has members, so a KIP-848 group with members is not skipped.
-        if group.empty_since_ms > before_ms or (classic is not None and classic.members):
-            continue
-
-        # The groups of raftlog's own consumers may have a longer retention, so repeat the test with their
-        # limit. That limit can be negative, and ``max`` keeps a group with members from being skipped then.
-        limit_ms = before_ms
-        if native_before_ms is not None and is_native(staged, name):
-            limit_ms = native_before_ms
-        if group.empty_since_ms > max(limit_ms, 0):
+        limit_ms = _expiry_limit_ms(staged, name, before_ms, native_before_ms)
+        if limit_ms is None:
             continue
 
         expired = _expired_offsets(staged, name, limit_ms, pending_offsets, image)
@@ -387,6 +377,25 @@ def expire(
     if oldest is not None and oldest.time_ms < producers_before_ms:
         commands.append(ExpireProducers(producers_before_ms))
     return tuple(commands)
+
+
+def _expiry_limit_ms(
+    staged: GroupsState, group_id: str, before_ms: int, native_before_ms: int | None
+) -> int | None:
+    """Return the log time before which the group's offsets count as old, or None if none can expire now."""
+    group = staged.groups[group_id]
+    classic = staged.classic.get(group_id)
+    # Skip a group that became empty only recently, and a classic group that has members.
+    # ``empty_since_ms`` is 0 while a group has members, so a KIP-848 group with members is not skipped.
+    if group.empty_since_ms > before_ms or (classic is not None and classic.members):
+        return None
+
+    # The groups of raftlog's own consumers may have a longer retention, so repeat the test with their
+    # limit. That limit can be negative, and ``max`` keeps a group with members from being skipped then.
+    limit_ms = before_ms
+    if native_before_ms is not None and is_native(staged, group_id):
+        limit_ms = native_before_ms
+    return None if group.empty_since_ms > max(limit_ms, 0) else limit_ms
 
 
 def _expired_offsets(

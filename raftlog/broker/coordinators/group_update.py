@@ -14,6 +14,7 @@ import msgspec
 from raftlog.broker.coordinators.assignors import ASSIGNORS, uniform
 from raftlog.broker.coordinators.consumer_protocol import (
     CONSUMER,
+    Subscription,
     assigned_partitions,
     assignor_data,
     read_subscription,
@@ -117,6 +118,23 @@ class GroupUpdate:
         if not self.members:
             return
 
+        subscribed = self._refresh_topics(view)
+
+        assignor = ASSIGNORS.get(self.assignor, uniform)
+        previous_targets = {name: member.target for name, member in self.members.items()}
+        targets = assignor(subscribed, self.topics, previous_targets)
+        for name, target in targets.items():
+            if self.members[name].target != target:
+                self.members[name] = msgspec.structs.replace(self.members[name], target=target)
+
+        # A static member that has left temporarily sends no heartbeats, so move it towards its new target
+        # here.
+        for static in self.static.values():
+            if static.is_away and static.member_id in self.members:
+                self.reconcile_absent_member(static.member_id)
+
+    def _refresh_topics(self, view: TopicView) -> dict[str, tuple[str, ...]]:
+        """Update ``topics`` to the subscribed topics that exist, and return each member's topic names."""
         # This broker's metadata may be older than that of the coordinator that last assigned the partitions.
         # The topics that the group has stored then take precedence.
         is_view_current = view.version >= self.topics_version
@@ -128,7 +146,7 @@ class GroupUpdate:
         }
 
         topics: dict[str, tuple[bytes, int]] = {}
-        for name in sorted({topic for wanted in subscribed.values() for topic in wanted}):
+        for name in sorted({topic for member_topics in subscribed.values() for topic in member_topics}):
             stored = None if is_view_current else self.topics.get(name)
             topic = stored or view.find(name)
             if topic is not None:
@@ -136,19 +154,7 @@ class GroupUpdate:
                 self._note_added_partitions(name, topic)
         self.topics = topics
         self.topics_version = max(view.version, self.topics_version)
-
-        assignor = ASSIGNORS.get(self.assignor, uniform)
-        previous_targets = {name: member.target for name, member in self.members.items()}
-        targets = assignor(subscribed, topics, previous_targets)
-        for name, target in targets.items():
-            if self.members[name].target != target:
-                self.members[name] = msgspec.structs.replace(self.members[name], target=target)
-
-        # A static member that has left temporarily sends no heartbeats, so move it towards its new target
-        # here.
-        for static in self.static.values():
-            if static.is_away and static.member_id in self.members:
-                self.reconcile_absent_member(static.member_id)
+        return subscribed
 
     def _note_added_partitions(self, name: str, topic: tuple[bytes, int]) -> None:
         """Remember the partitions that a topic has gained since the group's previous assignment."""
@@ -179,29 +185,29 @@ class GroupUpdate:
         # The revision is the version of the member's assignment. A member is UNREVOKED while it has to give
         # up partitions, and keeps its old epoch until then. It is UNRELEASED while it waits for other members
         # to give up theirs.
-        held = set(keys_of(member.assigned))
+        assigned = set(keys_of(member.assigned))
         target = set(keys_of(member.target))
-        lost = held - target
-        if lost:
+        to_revoke = assigned - target
+        if to_revoke:
             return msgspec.structs.replace(
                 member,
                 revision=member.revision + 1,
                 state=MemberState.UNREVOKED,
-                assigned=assignment_from_keys(held - lost),
-                revoking=assignment_from_keys(lost),
+                assigned=assignment_from_keys(assigned - to_revoke),
+                revoking=assignment_from_keys(to_revoke),
             )
 
-        missing = target - held
-        free = missing - self._partitions_owned_by_others(member) if missing else missing
+        missing = target - assigned
+        available = missing - self._partitions_owned_by_others(member) if missing else missing
         # A new member (revision 0) gets a first revision even if it gets no partitions.
-        changed = bool(free or member.revision == 0)
+        has_new_revision = bool(available or member.revision == 0)
         return msgspec.structs.replace(
             member,
             epoch=self.epoch,
             previous_epoch=member.epoch if member.epoch != self.epoch else member.previous_epoch,
-            revision=member.revision + changed,
-            state=MemberState.UNRELEASED if missing - free else MemberState.STABLE,
-            assigned=assignment_from_keys(held | free) if free else member.assigned,
+            revision=member.revision + has_new_revision,
+            state=MemberState.UNRELEASED if missing - available else MemberState.STABLE,
+            assigned=assignment_from_keys(assigned | available) if available else member.assigned,
             revoking={},
         )
 
@@ -261,12 +267,14 @@ class GroupUpdate:
         The type of the command depends on whether static members or members of the classic protocol are
         affected too.
         """
-        before = self.group.members
-        changed = tuple(member for name, member in self.members.items() if before.get(name) is not member)
-        removed = tuple(name for name in before if name not in self.members)
+        previous_members = self.group.members
+        changed = tuple(
+            member for name, member in self.members.items() if previous_members.get(name) is not member
+        )
+        removed = tuple(name for name in previous_members if name not in self.members)
         is_mixed = self.was_classic or bool(self.changed_classic_members)
-        is_same = not changed and not removed and self.epoch == self.group.epoch
-        if is_same and not is_mixed and not self.changed_static:
+        has_same_members_and_epoch = not changed and not removed and self.epoch == self.group.epoch
+        if has_same_members_and_epoch and not is_mixed and not self.changed_static:
             return ()
 
         # Only members of the classic protocol are left, so the group switches back to that protocol.
@@ -349,7 +357,7 @@ def from_classic(
     group = staged.groups[group_id]
     update = GroupUpdate(group, committed=staged.offsets.get(group_id, ()))
     update.was_classic = True
-    taken: set[Key] = set()
+    already_claimed: set[Key] = set()
 
     def take(partitions: Mapping[str, Iterable[int]]) -> set[Key]:
         """Claim and return those of the partitions that exist and that no other member has claimed."""
@@ -357,30 +365,20 @@ def from_classic(
         for name, numbers in partitions.items():
             topic_id, count = view.find(name) or (b"", 0)
             claimed.update((topic_id, number) for number in numbers if 0 <= number < count)
-        claimed -= taken
-        taken.update(claimed)
+        claimed -= already_claimed
+        already_claimed.update(claimed)
         return claimed
 
     members = {name: member for name, member in classic.members.items() if present is None or name in present}
     assigned = {name: take(assigned_partitions(member.assignment)) for name, member in members.items()}
     for name, member in members.items():
-        subscription = read_subscription(member.subscription) if classic.protocol_type == CONSUMER else None
-        # A KIP-848 assignment holds only partitions. The assignor's extra data may be dropped only if it is
-        # empty or repeats the data of the subscription.
-        if subscription is None or assignor_data(member.assignment) not in (b"", subscription.data):
-            raise GroupNotEmpty(
-                f"group {group_id!r} cannot switch from Kafka's classic protocol while it has "
-                f"{len(members)} members: their assignments contain more than partitions, and the extra "
-                f"data would be lost (protocol type {classic.protocol_type!r}, assignor "
-                f"{classic.protocol!r}); stop those members first",
-                members=sorted(members),
-            )
+        subscription = _convertible_subscription(group_id, classic, member, members)
 
         # The member may report partitions that are assigned to nobody. If the group has an assignment, the
         # member is about to give these up. During a rebalance, it keeps them.
         still_owned = take(subscription.owned)
         revoking = still_owned if classic.is_assigned else set()
-        held = assignment_from_keys(assigned[name] | (still_owned - revoking))
+        kept_assignment = assignment_from_keys(assigned[name] | (still_owned - revoking))
         update.members[name] = Member(
             member_id=name,
             client_id=member.client_id,
@@ -392,14 +390,32 @@ def from_classic(
             previous_epoch=group.epoch,
             revision=1,
             state=MemberState.UNREVOKED if revoking else MemberState.STABLE,
-            assigned=held,
+            assigned=kept_assignment,
             revoking=assignment_from_keys(revoking),
-            target=held,
+            target=kept_assignment,
         )
         update.set_classic_member(name, {classic.protocol: member.subscription})
         if member.instance_id is not None:
             update.set_static(member.instance_id, StaticMember(name))
     return update
+
+
+def _convertible_subscription(
+    group_id: str, classic: ClassicGroup, member: ClassicMember, members: Collection[str]
+) -> Subscription:
+    """Return a classic member's subscription, or raise GroupNotEmpty if a conversion would lose data."""
+    subscription = read_subscription(member.subscription) if classic.protocol_type == CONSUMER else None
+    # A KIP-848 assignment holds only partitions. The assignor's extra data may be dropped only if it is
+    # empty or repeats the data of the subscription.
+    if subscription is None or assignor_data(member.assignment) not in (b"", subscription.data):
+        raise GroupNotEmpty(
+            f"group {group_id!r} cannot switch from Kafka's classic protocol while it has "
+            f"{len(members)} members: their assignments contain more than partitions, and the extra "
+            f"data would be lost (protocol type {classic.protocol_type!r}, assignor "
+            f"{classic.protocol!r}); stop those members first",
+            members=sorted(members),
+        )
+    return subscription
 
 
 def topics_of(names: Iterable[str]) -> tuple[str, ...]:

@@ -27,7 +27,7 @@ The rules are those of Apache Kafka with ``group.consumer.migration.policy=bidir
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Sequence
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from typing import Final
 
 from raftlog.broker.coordinators.classic_group_coordinator import (
@@ -90,21 +90,8 @@ class MixedGroupCoordinator:
 
         name = request.name
         group_id = request.group_id
-        if name.member_id and name.instance_id is not None:
-            known = staged.static.get(group_id, {}).get(name.instance_id)
-            if known is not None and known.member_id != name.member_id:
-                raise fenced(group_id, name.instance_id)
-        member_id = name.member_id or f"{name.instance_id or request.client_id}-{self._new_suffix()}"
-        # A new dynamic member first gets only its id, and then joins again with it (KIP-394).
-        if not name.member_id and name.instance_id is None and request.expects_member_id_first:
-            raise member_id_required(member_id)
-
-        owned: set[tuple[bytes, int]] = set()
-        for topic_name, partitions in subscription.owned.items():
-            topic = view.find(topic_name)
-            if topic is not None:
-                topic_id, _ = topic
-                owned.update((topic_id, partition) for partition in partitions)
+        member_id = self._member_id_for_join(staged, request)
+        owned = _keys_of_existing_topics(subscription.owned, view)
 
         # Translate the request into a KIP-848 heartbeat. ``topic_id`` and ``partition`` only route such a
         # request to its coordinator, and are not needed here.
@@ -145,6 +132,25 @@ class MixedGroupCoordinator:
         )
         return Decision(decided.commands, joined)
 
+    def _member_id_for_join(self, staged: GroupsState, request: JoinRequest) -> str:
+        """Return the joining member's id, which is generated if it has none.
+
+        Raises:
+            GroupRefusal: Another member has the instance id, or the member must join again with its new id.
+        """
+        name = request.name
+        group_id = request.group_id
+        if name.member_id and name.instance_id is not None:
+            static_member = staged.static.get(group_id, {}).get(name.instance_id)
+            if static_member is not None and static_member.member_id != name.member_id:
+                raise fenced(group_id, name.instance_id)
+
+        member_id = name.member_id or f"{name.instance_id or request.client_id}-{self._new_suffix()}"
+        # A new dynamic member first gets only its id, and then joins again with it (KIP-394).
+        if not name.member_id and name.instance_id is None and request.expects_member_id_first:
+            raise member_id_required(member_id)
+        return member_id
+
     def sync(
         self, staged: GroupsState, request: SyncRequest, now_ms: int, view: TopicView
     ) -> Decision[Synced]:
@@ -157,11 +163,11 @@ class MixedGroupCoordinator:
         group = staged.groups[request.group_id]
         member = self._find(staged, group_id, request.name, request.generation, now_ms)
         protocol = next(iter(staged.classic_members[group_id][member.member_id]))
-        for wanted, actual in ((request.protocol_type, CONSUMER), (request.protocol, protocol)):
-            if wanted is not None and wanted != actual:
+        for requested, actual in ((request.protocol_type, CONSUMER), (request.protocol, protocol)):
+            if requested is not None and requested != actual:
                 raise refusal(
                     "inconsistent_group_protocol",
-                    f"the member uses protocol {actual!r}, but the request has {wanted!r}",
+                    f"the member uses protocol {actual!r}, but the request has {requested!r}",
                 )
 
         # The group has changed since the member joined, so the member must join again. A member that has
@@ -244,6 +250,19 @@ class MixedGroupCoordinator:
         self._coordinator.renew_session(group_id, member, now_ms)
         self._coordinator.note_arrival(group_id, member.member_id)
         return member
+
+
+def _keys_of_existing_topics(
+    partitions_by_name: Mapping[str, Iterable[int]], view: TopicView
+) -> set[tuple[bytes, int]]:
+    """Return the (topic id, partition) pairs of these partitions, without those of unknown topics."""
+    keys: set[tuple[bytes, int]] = set()
+    for topic_name, partitions in partitions_by_name.items():
+        topic = view.find(topic_name)
+        if topic is not None:
+            topic_id, _ = topic
+            keys.update((topic_id, partition) for partition in partitions)
+    return keys
 
 
 def _member_id(staged: GroupsState, group_id: str, name: MemberName, members: Container[str]) -> str:

@@ -33,6 +33,9 @@ Above this number, each member gets only a subset, because every ShareFetch requ
 partitions.
 """
 
+_TARGETS_OUTDATED: Final = -1
+"""A value of ``ShareGroup.view_version`` that no metadata has, and that so forces new assignments."""
+
 
 @dataclass(slots=True)
 class ShareMember:
@@ -165,16 +168,10 @@ class ShareGroups:
             member.topics = topics
             group.members[member.member_id] = member
             group.epoch += 1
-            # No metadata has the version -1, so this forces new assignments below.
-            group.view_version = -1
+            group.view_version = _TARGETS_OUTDATED
 
         if group.view_version != view.version:
-            targets = _assign(group.members.values(), view)
-            # If ``view_version`` is -1, a change of the members has already raised the epoch.
-            if group.view_version >= 0 and targets != group.targets:
-                group.epoch += 1
-            group.targets = targets
-            group.view_version = view.version
+            _recompute_targets(group, view)
 
         assigned = group.targets[member.member_id]
         # A member that sends its topics is joining, has changed them, or may have missed a response.
@@ -184,6 +181,16 @@ class ShareGroups:
             member.epoch = group.epoch
         member.assigned = assigned
         return member.epoch, assigned if must_send_assignment else None
+
+
+def _recompute_targets(group: ShareGroup, view: TopicView) -> None:
+    """Compute each member's target assignment, and raise the group epoch if the topics have changed it."""
+    targets = _assign(group.members.values(), view)
+    # If the targets were marked as outdated, a change of the members has already raised the epoch.
+    if group.view_version >= 0 and targets != group.targets:
+        group.epoch += 1
+    group.targets = targets
+    group.view_version = view.version
 
 
 def _assign(members: Iterable[ShareMember], view: TopicView) -> dict[str, Assignment]:
@@ -197,7 +204,7 @@ def _assign(members: Iterable[ShareMember], view: TopicView) -> dict[str, Assign
             positions[member.member_id] = len(positions)
 
     # Map each subscribed topic that exists to its (topic id, partition count).
-    topics = {name: place for name in subscribers if (place := view.find(name)) is not None}
+    topics = {name: topic_info for name in subscribers if (topic_info := view.find(name)) is not None}
     targets: dict[str, Assignment] = {}
     for member in members:
         subscribed = [(name, *topics[name]) for name in member.topics if name in topics]

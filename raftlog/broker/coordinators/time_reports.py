@@ -28,15 +28,8 @@ class TimeReports:
         ``_partitions`` keeps the latest report about each partition, and ``_counts`` the record counts of
         each worker. Both are stored with their time of arrival.
         """
-        # A partition's number of late records drops only when the group is rewound. The workers' earlier
-        # counts are then void.
-        previous_counts = {index: time.late.count for index, (time, _) in self._partitions.items()}
-        if any(
-            time.late.count < previous_counts[time.partition]
-            for time in status.partitions
-            if time.partition in previous_counts
-        ):
-            self._counts.clear()
+        if self._was_rewound(status):
+            self._counts.clear()  # The workers' earlier counts are void.
 
         for time in status.partitions:
             name = time.waiting_for and time.waiting_for[:_NAME_CHARS_MAX]
@@ -46,10 +39,19 @@ class TimeReports:
         # while they are too old or too many.
         self._counts.pop(worker, None)
         self._counts[worker] = replace(status, partitions=[]), now
-        for name, (_, at) in list(self._counts.items()):
-            if now - at < RECENT_S and len(self._counts) <= _WORKERS_MAX:
+        for name, (_, reported_at) in list(self._counts.items()):
+            if now - reported_at < RECENT_S and len(self._counts) <= _WORKERS_MAX:
                 break
             del self._counts[name]
+
+    def _was_rewound(self, status: TimeStatus) -> bool:
+        """Return whether a partition's number of late records has dropped, which only a rewind causes."""
+        previous_counts = {index: time.late.count for index, (time, _) in self._partitions.items()}
+        return any(
+            time.late.count < previous_counts[time.partition]
+            for time in status.partitions
+            if time.partition in previous_counts
+        )
 
     def describe(self, now: float) -> TimeStatus:
         """Return the status of the whole processor."""

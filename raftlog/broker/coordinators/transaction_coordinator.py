@@ -297,8 +297,8 @@ class TransactionCoordinator:
         # The next transaction can be open while the previous one is still sending its markers
         # (``is_ending``). Otherwise, a transaction begins only after the previous one is complete. One that
         # was open during a forced recovery is about to be aborted, so its caller has to wait too.
-        begun = old.phase is Phase.ONGOING
-        if (old.is_ending and not begun) or self._may_have_lost_records(old):
+        is_open = old.phase is Phase.ONGOING
+        if (old.is_ending and not is_open) or self._may_have_lost_records(old):
             raise _concurrent_transactions_error(old)
         if self._predates_forced_recovery(old):
             # This looks like the beginning of a transaction, but the recovery may have lost the real one.
@@ -319,7 +319,7 @@ class TransactionCoordinator:
             old,
             now_ms,
             phase=Phase.ONGOING,
-            start_ms=old.start_ms if begun else now_ms,
+            start_ms=old.start_ms if is_open else now_ms,
             partitions=all_partitions,
             groups=all_groups,
             topics_version=max(topics_version, old.topics_version),
@@ -358,18 +358,9 @@ class TransactionCoordinator:
             ProducerFenced, UnknownTransactionalId, NeedsProducerId.
         """
         old = state.transaction(transactional_id)
-        # ``ended`` and ``before`` are the last two transactions that ended. A request with the epoch of one
-        # of them is a retry, and gets the same response again. That response has the current epoch, so it is
-        # not given if that epoch only serves to fence the sender.
-        for ended in (old.ended, old.before):
-            if (
-                ended is not None
-                and identity == ended.identity != old.identity
-                and not _is_fencing_epoch(old)
-            ):
-                if commit != ended.commit:
-                    raise _ended_error(old, ended)
-                return Decision(None, old.identity, begun=old.phase is Phase.ONGOING)
+        repeated = _repeat_end_response(old, identity, commit)
+        if repeated is not None:
+            return repeated
 
         _find_current(state, transactional_id, identity)
         if old.is_ending and not (markers_written and old.phase is Phase.ONGOING):
@@ -442,17 +433,21 @@ class TransactionCoordinator:
         # No transaction is open. If the last one ended in this epoch, treat the request as a retry of its
         # end.
         if ended is not None and ended.identity == identity:
-            if ended.commit and self._predates_forced_recovery(old):
-                # Not UnknownTransactionalId, after which Flink could not restore a checkpoint.
-                raise ProducerFenced(
-                    f"{transactional_id!r}: a forced recovery may have lost this transaction, so its outcome "
-                    "is unknown; create a new producer"
-                )
-            if ended.commit != commit:
-                raise _ended_error(old, ended)
+            self._check_classic_retry(old, ended, commit)
         elif commit:
             raise _no_open_transaction_error(old)
         return Decision(None, identity)
+
+    def _check_classic_retry(self, old: Transaction, ended: Ended, commit: bool) -> None:
+        """Raise unless a repeated end request may be answered with the outcome of the last transaction."""
+        if ended.commit and self._predates_forced_recovery(old):
+            # Not UnknownTransactionalId, after which Flink could not restore a checkpoint.
+            raise ProducerFenced(
+                f"{old.transactional_id!r}: a forced recovery may have lost this transaction, so its outcome "
+                "is unknown; create a new producer"
+            )
+        if ended.commit != commit:
+            raise _ended_error(old, ended)
 
     def find_number(
         self,
@@ -706,19 +701,7 @@ class TransactionCoordinator:
         if transactional_id:
             _check_transaction_is_hanging(state.transaction(transactional_id), identity, target)
         else:
-            # No transactional id was given, so make sure that none of the live ones uses this producer id.
-            for transaction in state.transactions.values():
-                if has_expired(transaction, expired_before_ms):
-                    continue
-                producer_ids = {transaction.identity.producer_id}
-                if transaction.is_ending and transaction.ended is not None:
-                    producer_ids.add(transaction.ended.identity.producer_id)
-                if identity.producer_id in producer_ids:
-                    raise InvalidTransaction(
-                        "cannot abort the transaction by producer id alone: producer "
-                        f"{identity.producer_id} belongs to {transaction.transactional_id!r}, so specify "
-                        "that transactional id"
-                    )
+            _check_producer_id_is_unused(state, identity.producer_id, expired_before_ms)
         return Marker(*identity, self.term, commit=False, number=ANY_TRANSACTION_NUMBER)
 
     def expired(self, state: TransactionsState, before_ms: int, keep: int = 0) -> list[Command]:
@@ -796,6 +779,20 @@ def is_marker_done(error: RaftlogError | None) -> bool:
     return error is None or isinstance(error, ProducerFenced | InvalidTransaction)
 
 
+def _repeat_end_response(old: Transaction, identity: Identity, commit: bool) -> Decision | None:
+    """Return the same response again if an end request is a retry, and otherwise None.
+
+    A retry has the epoch of one of the last two transactions that ended. The response has the current
+    epoch, so it is not given if that epoch only serves to fence the sender.
+    """
+    for ended in (old.ended, old.before):
+        if ended is not None and identity == ended.identity != old.identity and not _is_fencing_epoch(old):
+            if commit != ended.commit:
+                raise _ended_error(old, ended)
+            return Decision(None, old.identity, begun=old.phase is Phase.ONGOING)
+    return None
+
+
 def _find_current(state: TransactionsState, transactional_id: str, identity: Identity) -> Transaction:
     """Return the state of a transactional id, and raise unless ``identity`` is its current identity."""
     transaction = state.transaction(transactional_id)
@@ -825,6 +822,22 @@ def _check_producer_owns_id(old: Transaction, expected: Identity) -> None:
     )
     if expected != old.identity and not is_last_ended:
         raise _fenced_error(old, expected)
+
+
+def _check_producer_id_is_unused(state: TransactionsState, producer_id: int, expired_before_ms: int) -> None:
+    """Raise InvalidTransaction if a transactional id that has not expired uses this producer id."""
+    for transaction in state.transactions.values():
+        if has_expired(transaction, expired_before_ms):
+            continue
+        producer_ids = {transaction.identity.producer_id}
+        if transaction.is_ending and transaction.ended is not None:
+            producer_ids.add(transaction.ended.identity.producer_id)
+        if producer_id in producer_ids:
+            raise InvalidTransaction(
+                "cannot abort the transaction by producer id alone: producer "
+                f"{producer_id} belongs to {transaction.transactional_id!r}, so specify "
+                "that transactional id"
+            )
 
 
 def _check_transaction_is_hanging(transaction: Transaction, identity: Identity, target: Target) -> None:

@@ -121,16 +121,8 @@ class Processor:
         self.setup = request.setup
         self.reported_at = now
 
-        # ``request.time`` has the watermarks and late records of a processor that uses event time.
-        if request.time is None:
-            self._times = None
-        else:
-            self._times = self._times or TimeReports()
-            self._times.add(request.worker, request.time, now)
-        # Keep the most recent error of any worker.
-        if report.error is not None and now - report.error_age_s >= self._error_at:
-            self._failing = report
-            self._error_at = now - report.error_age_s
+        self._record_event_time(request, now)
+        self._record_error(report, now)
 
         # ``skipped`` counts the records that were deleted before a worker could read them, and
         # ``skipped_stored`` those of them that are reported as a loss in the metadata.
@@ -147,6 +139,20 @@ class Processor:
             self._end(report.state, now)
         else:
             self.workers[request.worker] = _Received(report, now, client_id)
+
+    def _record_event_time(self, request: ReportWorkerRequest, now: float) -> None:
+        """Record the watermarks and late records, which only a processor that uses event time reports."""
+        if request.time is None:
+            self._times = None
+        else:
+            self._times = self._times or TimeReports()
+            self._times.add(request.worker, request.time, now)
+
+    def _record_error(self, report: WorkerReport, now: float) -> None:
+        """Keep the most recent error of any worker."""
+        if report.error is not None and now - report.error_age_s >= self._error_at:
+            self._failing = report
+            self._error_at = now - report.error_age_s
 
     def expire(self, now: float) -> None:
         """Remove the workers that have gone silent."""
@@ -307,6 +313,17 @@ def _check(request: ReportWorkerRequest) -> None:
         raise ConfigError(
             f"a string in a worker's report must have at most {TEXT_CHARS_MAX} characters, got {longest}"
         )
+    _check_stack_frames(report)
+    _check_state_and_measurements(report)
+    if request.time is not None:
+        check_time_status(request.time)
+    if len(setup.sources) > SOURCES_MAX:
+        raise ConfigError(f"a report can name at most {SOURCES_MAX} topics, got {len(setup.sources)}")
+    for name in (*setup.sources, *filter(None, [setup.dead_letters, setup.sink])):
+        validate_topic_name(name)
+
+
+def _check_stack_frames(report: WorkerReport) -> None:
     longest = max((max(len(file), len(function)) for file, _, function in report.frames), default=0)
     if len(report.frames) > FRAMES_MAX or longest > FRAME_CHARS_MAX:
         raise ConfigError(
@@ -314,6 +331,8 @@ def _check(request: ReportWorkerRequest) -> None:
             f"{len(report.frames)} frames with names of up to {longest}"
         )
 
+
+def _check_state_and_measurements(report: WorkerReport) -> None:
     if not (report.state.isascii() and report.state.isidentifier()):
         raise ConfigError(f"a worker's state must be a single word, got {report.state!r}")
     for seconds in report.for_s, report.error_age_s:
@@ -331,9 +350,3 @@ def _check(request: ReportWorkerRequest) -> None:
 
     if (size := min(report.state_entries, report.state_bytes)) < 0:
         raise ConfigError(f"the size of a worker's state must not be negative, got {size}")
-    if request.time is not None:
-        check_time_status(request.time)
-    if len(setup.sources) > SOURCES_MAX:
-        raise ConfigError(f"a report can name at most {SOURCES_MAX} topics, got {len(setup.sources)}")
-    for name in (*setup.sources, *filter(None, [setup.dead_letters, setup.sink])):
-        validate_topic_name(name)

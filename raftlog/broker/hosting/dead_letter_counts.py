@@ -88,8 +88,10 @@ class _DeadLetterOffsets:
         """Record each of these offsets under its dead letter's origin, which is the source topic and group
         that its headers name. ``frames`` are the log entries that contain the offsets.
         """
-        for buffer, at in batches_of(frames):
-            batch = memoryview(buffer)[at + FRAME_HEADER_BYTES : at + frame_length(buffer, at)]
+        for buffer, position in batches_of(frames):
+            batch = memoryview(buffer)[
+                position + FRAME_HEADER_BYTES : position + frame_length(buffer, position)
+            ]
             header = BatchHeader.parse(batch)
             if not offsets.overlaps(header.base_offset, header.next_offset):
                 continue
@@ -152,6 +154,17 @@ def _origin_of(letter: Record) -> Origin:
     return topic.decode(errors="replace")[:ID_LENGTH_MAX], group.decode(errors="replace")[:ID_LENGTH_MAX]
 
 
+def _led_dead_letter_partitions(replicas: Iterable[object]) -> dict[bytes, list[PartitionReplica]]:
+    """Return the partitions of default dead-letter topics that this broker leads, by topic id."""
+    led: dict[bytes, list[PartitionReplica]] = {}
+    for replica in replicas:
+        if isinstance(replica, PartitionReplica) and replica.is_serving:
+            spec = replica.log.spec
+            if spec.topic.endswith(DEAD_LETTER_SUFFIX):
+                led.setdefault(spec.topic_id, []).append(replica)
+    return led
+
+
 class DeadLetterCounts:
     """Counts the dead letters in the partitions that one broker leads.
 
@@ -170,20 +183,13 @@ class DeadLetterCounts:
 
         If ``topic_ids`` is given, only those source topics are considered.
         """
-        # Collect the dead-letter partitions that this broker leads, by topic id. Only a leader has a staged
-        # state.
-        led: dict[bytes, list[PartitionReplica]] = {}
-        for replica in replicas:
-            if isinstance(replica, PartitionReplica) and replica.staged is not None:
-                spec = replica.log.spec
-                if spec.topic.endswith(DEAD_LETTER_SUFFIX):
-                    led.setdefault(spec.topic_id, []).append(replica)
+        led = _led_dead_letter_partitions(replicas)
 
         # Forget the scanned offsets of partitions that this broker no longer leads.
         self._dead_letters_by_replica = {
             key: letters
             for key, letters in self._dead_letters_by_replica.items()
-            if letters.replica.staged is not None
+            if letters.replica.is_serving
         }
 
         if not led:

@@ -70,8 +70,8 @@ class CustomDeadLetterTopics:
         requests = []
         for source, name in dict.fromkeys(named):
             # A dead-letter topic may not exist yet, because it is created with the first dead letter.
-            letters = None if name is None else topics.get(name)
-            if letters is None or letters.internal or source not in topics:
+            dead_letter_topic = None if name is None else topics.get(name)
+            if dead_letter_topic is None or dead_letter_topic.internal or source not in topics:
                 continue
             # The default dead-letter topic is recognised by its name, and needs no registration. A topic is
             # never registered as its own dead-letter topic either.
@@ -81,9 +81,14 @@ class CustomDeadLetterTopics:
                 # places that a partition holds in reserve for queues.
                 requests += [
                     AlterQueueRequest(
-                        letters.topic_id, index, group, OPEN, keeps=False, spares_reserved_slots=True
+                        dead_letter_topic.topic_id,
+                        index,
+                        group,
+                        OPEN,
+                        keeps=False,
+                        spares_reserved_slots=True,
                     )
-                    for index in range(len(letters.partitions))
+                    for index in range(len(dead_letter_topic.partitions))
                 ]
 
         return [

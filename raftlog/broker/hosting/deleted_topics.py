@@ -204,7 +204,7 @@ class DeletedTopics:
             Busy: Some brokers did not respond in time. The caller should retry.
         """
         deadline = self._loop.time() + _WAIT_MAX_S
-        pause = _PAUSE_MIN_S
+        backoff_s = _PAUSE_MIN_S
         # Keep probing the brokers that may not have applied the deletion, for as long as they could still
         # commit records together.
         while waiting := self._unaware_of(name):
@@ -218,8 +218,8 @@ class DeletedTopics:
                 )
             await asyncio.gather(*map(self._probe, waiting))
             if self._unaware_of(name):
-                await asyncio.sleep(pause)
-                pause = min(2 * pause, _PAUSE_MAX_S)
+                await asyncio.sleep(backoff_s)
+                backoff_s = min(2 * backoff_s, _PAUSE_MAX_S)
 
     def _unaware_of(self, name: str) -> set[int]:
         """Return the brokers that can still commit records to a deleted topic of this name."""

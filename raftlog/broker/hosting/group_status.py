@@ -36,8 +36,9 @@ from raftlog.net.rpc_processors import (
 )
 from raftlog.record.mirror_notes import decode_note, mirrored_topic
 from raftlog.record.task_records import DEAD_LETTER_GROUP_SUFFIX
+from raftlog.record.time_status import TimeStatus
 from raftlog.record.worker_status import FAILED, FINISHED, LOST, REPORT_EXPIRY_S, RUNNING, STOPPED
-from raftlog.state.groups import GroupsState
+from raftlog.state.groups import GroupsState, Offset
 from raftlog.state.image import Topic
 from raftlog.state.metadata import MetadataState
 
@@ -123,10 +124,13 @@ class GroupStatus:
             self._forget_replaced_processor(replica, name)
         names = [name for name in names if name in machine.groups or self.reports.find(name, _now())]
 
-        known = self._known.setdefault(replica, {})
-        for name in known.keys() - machine.groups.keys() - set(self.reports.groups()):
-            del known[name]
+        self._forget_positions_of_deleted_groups(replica)
         return names
+
+    def _forget_positions_of_deleted_groups(self, replica: GroupReplica) -> None:
+        cached = self._known.setdefault(replica, {})
+        for name in cached.keys() - replica.machine.groups.keys() - set(self.reports.groups()):
+            del cached[name]
 
     def _forget_replaced_processor(self, replica: GroupReplica, name: str) -> None:
         """Forget a processor that has ended, if its group, its queue or its topics were deleted, or if
@@ -137,26 +141,25 @@ class GroupStatus:
         if processor is None or processor.workers:
             return
 
-        # A commit or a join long after the processor's last report must come from another consumer.
-        commits = replica.machine.offsets.get(name, {}).values()
-        active_at = [now - (replica.leader_time_ms() - commit.time_ms) / 1000 for commit in commits]
-        if replica.machine.members(name) and (joined := replica.presence.get(name)) is not None:
-            active_at.append(joined.since_ms / 1000)
-        is_replaced = any(at > processor.reported_at + _LAST_COMMIT_S for at in active_at)
-
+        is_replaced = _has_other_consumers(replica, name, processor, now)
         if processor.setup.is_queue:
-            # The coordinator does not store queues. A queue counts as deleted if every partition has reported
-            # it missing since the processor's last report.
-            positions = self._known.get(replica, {}).get(name, {}).values()
-            is_deleted = bool(positions) and all(
-                position.search_from == NO_QUEUE and position.checked_at > processor.reported_at
-                for position in positions
-            )
+            is_deleted = self._is_queue_deleted(replica, name, processor)
         else:
             is_deleted = name not in replica.machine.groups
 
         if is_replaced or is_deleted or not _existing(self._host.image, processor.setup.sources):
             self.reports.forget(name)
+
+    def _is_queue_deleted(self, replica: GroupReplica, name: str, processor: Processor) -> bool:
+        """Return whether every partition has reported the queue missing since the processor's last report.
+
+        The coordinator does not store queues, so it has no other way to tell.
+        """
+        positions = self._known.get(replica, {}).get(name, {}).values()
+        return bool(positions) and all(
+            position.search_from == NO_QUEUE and position.checked_at > processor.reported_at
+            for position in positions
+        )
 
     def _topics(self, machine: GroupsState, name: str, processor: Processor | None) -> list[Topic]:
         """Return the topics that a group reads now or, if nothing reads for it, has offsets in."""
@@ -184,24 +187,16 @@ class GroupStatus:
         now = _now()
         processor = self.reports.find(name, now)
         offsets = replica.machine.offsets.get(name, {})
-        before = self._known[replica].get(name, {})
+        cached_positions = self._known[replica].get(name, {})
         positions: dict[_Place, _Position] = {}
         for topic in self._topics(replica.machine, name, processor):
             for place in ((topic.topic_id, index) for index in range(len(topic.partitions))):
-                # A queue has no committed offset, so the partition's leader has to find its oldest task. A
-                # ``moved_at`` of minus infinity means that the position has never moved.
-                if processor is not None and processor.setup.is_queue:
-                    current = _Position(committed=None, moved_at=float("-inf"), search_from=0)
-                elif (commit := offsets.get(place)) is not None:
-                    moved_at = now - (replica.leader_time_ms() - commit.time_ms) / 1000
-                    current = _Position(committed=commit.offset, moved_at=moved_at, search_from=commit.offset)
-                elif processor is not None and processor.setup.starts_at_earliest:
-                    current = _Position(committed=0, moved_at=float("-inf"), search_from=0)
-                else:
-                    continue  # consumers need not commit, so their position is unknown
+                current = _current_position(replica, processor, offsets.get(place), now)
+                if current is None:
+                    continue
                 # Keep the earlier time if the same offset was committed again, as Kafka's consumers do.
-                known = before.get(place)
-                positions[place] = known if known and known.committed == current.committed else current
+                cached = cached_positions.get(place)
+                positions[place] = cached if cached and cached.committed == current.committed else current
 
         self._known[replica][name] = positions
         return positions
@@ -211,23 +206,18 @@ class GroupStatus:
         known, so that an alert does not clear by mistake.
         """
         now = _now()
-        asked: dict[_Place, dict[str, _Position]] = {}
-        for name, of_group in positions.items():
-            for place, position in of_group.items():
-                # Ask about every queue (``committed`` is None), and about every group for which no unread
-                # record is known. A known unread record stays the oldest while the offset does not move, so
-                # it is rechecked only rarely.
-                if (
-                    position.committed is None
-                    or position.appended_at is None
-                    or now - position.checked_at > _RECHECK_S
-                ):
-                    asked.setdefault(place, {})[name] = position
+        to_check: dict[_Place, dict[str, _Position]] = {}
+        for name, group_positions in positions.items():
+            for place, position in group_positions.items():
+                if _needs_check(position, now):
+                    to_check.setdefault(place, {})[name] = position
         slots = asyncio.Semaphore(_CONCURRENT_REQUESTS_MAX)
 
         async def ask(place: _Place) -> None:
-            consumers = [position for position in asked[place].values() if position.committed is not None]
-            queues = {name: position for name, position in asked[place].items() if position.committed is None}
+            consumers = [position for position in to_check[place].values() if position.committed is not None]
+            queues = {
+                name: position for name, position in to_check[place].items() if position.committed is None
+            }
             request = OldestUnreadRequest(
                 *place, [position.search_from for position in consumers], list(queues)
             )
@@ -239,7 +229,7 @@ class GroupStatus:
 
         # The least recently checked partitions go first, in case there is not enough time for all.
         order = sorted(
-            asked, key=lambda place: min(position.checked_at for position in asked[place].values())
+            to_check, key=lambda place: min(position.checked_at for position in to_check[place].values())
         )
         with suppress(TimeoutError):
             async with asyncio.timeout(_TIMEOUT_S):
@@ -256,9 +246,6 @@ class GroupStatus:
     ) -> GroupStatusRow:
         """Build the status of one group: what reads for it, how long its oldest unread record in each
         partition has waited, and which topics have its dead letters.
-
-        A stall is counted from the latest of three times: when that record was appended, when the group's
-        offset last moved, and when its readers started or were lost (``since``).
         """
         image = self._host.image
         processor = self.reports.find(name, now)
@@ -272,29 +259,22 @@ class GroupStatus:
         # mirror has yet to copy.
         unread = list(_uncopied(replica, name, image, now - since))
         time = None if described is None else described.time
-        # With event time, a partition can be ahead of the others. ``ahead`` has the indexes of such
-        # partitions.
-        ahead = {partition.partition for partition in (time.partitions if time else ()) if partition.is_ahead}
-        for place, position in positions.items():
-            _, index = place
-            if index in ahead:  # the partition waits for a slower one on purpose, which is no stall
-                position.moved_at = now
-            if position.appended_at is not None:
-                # A queue's oldest task says nothing about its progress, since workers finish tasks in any
-                # order. While they are running, only their own reports tell whether they are stuck.
-                is_busy_queue = position.committed is None and presence == RUNNING
-                stalled_s = (
-                    0.0 if is_busy_queue else now - max(position.appended_at, position.moved_at, since)
-                )
-                unread.append(UnreadRow(*place, now - position.appended_at, max(stalled_s, 0.0)))
+        unread += _unread_rows(positions, time, presence, since, now)
 
+        dead_letter_topic_ids = self._dead_letter_topic_ids(replica, name, processor)
+        return GroupStatusRow(name, presence, described, unread, dead_letter_topic_ids)
+
+    def _dead_letter_topic_ids(
+        self, replica: GroupReplica, name: str, processor: Processor | None
+    ) -> list[bytes]:
+        """Return the ids of the existing topics that get a group's dead letters."""
+        image = self._host.image
         if processor is not None and processor.setup.dead_letters is not None:
             letters = [image.topics.get(processor.setup.dead_letters)]
         else:
             topics = self._topics(replica.machine, name, processor)
             letters = [dead_letter_topic_of(image, topic) for topic in topics]
-        dead_letter_topic_ids = [topic.topic_id for topic in letters if topic]
-        return GroupStatusRow(name, presence, described, unread, dead_letter_topic_ids)
+        return [topic.topic_id for topic in letters if topic]
 
 
 async def _for_each(names: Iterable[str], compute: Callable[[str], T]) -> dict[str, T]:
@@ -328,6 +308,65 @@ def _uncopied(
             behind_s = max(behind_ms, 0) / 1000
             stalled_s = note.stalled_ms / 1000
             yield UnreadRow(topic_id, index, silent_s + behind_s, min(silent_s + stalled_s, stall_s_max))
+
+
+def _has_other_consumers(replica: GroupReplica, name: str, processor: Processor, now: float) -> bool:
+    """Return whether the group has had a commit or a join long after the processor's last report."""
+    commits = replica.machine.offsets.get(name, {}).values()
+    active_at = [now - (replica.leader_time_ms() - commit.time_ms) / 1000 for commit in commits]
+    if replica.machine.members(name) and (joined := replica.presence.get(name)) is not None:
+        active_at.append(joined.since_ms / 1000)
+    return any(at > processor.reported_at + _LAST_COMMIT_S for at in active_at)
+
+
+def _current_position(
+    replica: GroupReplica, processor: Processor | None, commit: Offset | None, now: float
+) -> _Position | None:
+    """Return a group's position in one partition, or None if it is unknown, since consumers need not
+    commit.
+    """
+    never = float("-inf")
+    if processor is not None and processor.setup.is_queue:
+        # A queue has no committed offset, so the partition's leader has to find its oldest task.
+        return _Position(committed=None, moved_at=never, search_from=0)
+    if commit is not None:
+        moved_at = now - (replica.leader_time_ms() - commit.time_ms) / 1000
+        return _Position(committed=commit.offset, moved_at=moved_at, search_from=commit.offset)
+    if processor is not None and processor.setup.starts_at_earliest:
+        return _Position(committed=0, moved_at=never, search_from=0)
+    return None
+
+
+def _needs_check(position: _Position, now: float) -> bool:
+    """Return whether to ask the partition's leader for the oldest unread record at this position.
+
+    A known unread record stays the oldest while a group's offset does not move, so it is rechecked only
+    rarely. A queue has no such offset.
+    """
+    is_queue = position.committed is None
+    return is_queue or position.appended_at is None or now - position.checked_at > _RECHECK_S
+
+
+def _unread_rows(
+    positions: dict[_Place, _Position], time: TimeStatus | None, presence: str, since: float, now: float
+) -> Iterator[UnreadRow]:
+    """Yield, for each partition with unread records, the age of the oldest and the length of the stall.
+
+    A stall is counted from the latest of three times: when that record was appended, when the group's
+    offset last moved, and when its readers started or were lost (``since``).
+    """
+    # With event time, a partition can be ahead of the others.
+    ahead = {partition.partition for partition in (time.partitions if time else ()) if partition.is_ahead}
+    for place, position in positions.items():
+        _, index = place
+        if index in ahead:  # the partition waits for a slower one on purpose, which is no stall
+            position.moved_at = now
+        if position.appended_at is not None:
+            # A queue's oldest task says nothing about its progress, since workers finish tasks in any
+            # order. While they are running, only their own reports tell whether they are stuck.
+            is_busy_queue = position.committed is None and presence == RUNNING
+            stalled_s = 0.0 if is_busy_queue else now - max(position.appended_at, position.moved_at, since)
+            yield UnreadRow(*place, now - position.appended_at, max(stalled_s, 0.0))
 
 
 def _presence_of_consumers(replica: GroupReplica, name: str) -> tuple[str, float]:

@@ -78,28 +78,28 @@ class LossReports:
         for replica_id in self._backoffs.keys() - self._replicas.by_id.keys():
             del self._backoffs[replica_id]
 
-        # Only a leader has a staged state.
-        leaders = [replica for replica in self._replicas.by_partition.values() if replica.staged is not None]
+        leaders = [replica for replica in self._replicas.by_partition.values() if replica.is_serving]
         for replica in leaders:
-            spec = replica.log.spec
-            # ``known`` has what the metadata stores about the partition's lost ranges, including the users'
-            # consents to lose them.
-            known = host.image.known_losses_of(spec.topic_id, spec.partition)
             try:
-                await self._report(replica, known)
-                # ``faults`` has the offset ranges that could not be read from the archive. Both kinds of
-                # range are read again, with a backoff, in case they have become readable.
-                faults = replica.archive_faults if isinstance(replica, PartitionReplica) else frozenset()
-                if (known or faults) and self._is_due(replica, (known, faults)):
-                    await self._remove_lapsed(replica, known)
-                    for start, end in faults:
-                        if isinstance(replica, PartitionReplica) and await self._is_readable(
-                            replica, start, end
-                        ):
-                            replica.archive_faults -= {(start, end)}
+                await self._review_partition(replica)
             # FileNotFoundError means that the replica was deleted in the meantime.
             except (RaftlogError, FileNotFoundError) as error:
                 logger.warning("the losses of %s cannot be reviewed now: %s", replica.name, error)
+
+    async def _review_partition(self, replica: AssignedReplica[Any]) -> None:
+        """Report a partition's new losses, and now and then check whether its lost ranges are readable
+        again.
+        """
+        spec = replica.log.spec
+        known_losses = self._host.image.known_losses_of(spec.topic_id, spec.partition)
+        await self._report(replica, known_losses)
+
+        archive_faults = replica.archive_faults if isinstance(replica, PartitionReplica) else frozenset()
+        if (known_losses or archive_faults) and self._is_due(replica, (known_losses, archive_faults)):
+            await self._remove_lapsed(replica, known_losses)
+            for start, end in archive_faults:
+                if isinstance(replica, PartitionReplica) and await self._is_readable(replica, start, end):
+                    replica.archive_faults -= {(start, end)}
 
     async def _report(self, replica: AssignedReplica[Any], known: Sequence[KnownLoss]) -> None:
         """Store a report in the metadata for each loss of this partition that is not among the ``known``
@@ -108,32 +108,15 @@ class LossReports:
         A loss is a range of offsets that readers skip, or a transaction that counts as aborted because of
         such a range.
         """
-        spec = replica.log.spec
         wall_ms = self._host.wall_ms()
-        # ``lost`` has the ranges that the log lacks, and ``skipped`` the lost ranges that readers have
+        # The log may lack ranges that no reader has come to yet. ``skipped`` has those that readers have
         # actually skipped since the last report.
         lost = _lost_ranges(replica)
         skipped = replica.skipped if isinstance(replica, PartitionReplica) else frozenset()
         if not (lost or skipped or known):
             return
 
-        reported = ranges_of(known, ACCEPTED, REPORTED)
-        new: list[tuple[KnownLoss, str]] = []
-        # Internal topics, and topics with ``unclean_leader_election``, skip every lost range without a user's
-        # consent, so all of those ranges are reported.
-        skips_all = not isinstance(replica, PartitionReplica) or replica.settings.unclean_leader_election
-        for start, end in Runs(skipped.union(lost if skips_all else ())):
-            if not covers(reported, max(start, _first_offset(replica)), end):
-                report = skip_report(spec.topic, spec.partition, start, end, is_internal=spec.internal)
-                new.append((KnownLoss(spec.topic_id, spec.partition, REPORTED, start, end), report))
-
-        if isinstance(replica, PartitionReplica):
-            aborts = _find_aborts(replica, Runs([*lost, *reported]))
-            new += [
-                (loss, text) for loss, text in aborts if loss not in known and loss.end > replica.first_offset
-            ]
-
-        await self._store_reports(new, wall_ms)
+        await self._store_reports(_find_unreported(replica, known, lost, skipped), wall_ms)
 
         if isinstance(replica, PartitionReplica):
             # Remove only the ranges that were handled above, because readers may have skipped more in the
@@ -224,6 +207,34 @@ def _lost_ranges(replica: AssignedReplica[Any]) -> Runs:
     first = _first_offset(replica)
     spans = [*(part.span(log.spec) for part in log.missing), *log.missing_ranges()]
     return Runs((start, end) for start, end in spans if end > first)
+
+
+def _find_unreported(
+    replica: AssignedReplica[Any], known: Sequence[KnownLoss], lost: Runs, skipped: frozenset[tuple[int, int]]
+) -> list[tuple[KnownLoss, str]]:
+    """Return each loss that is not among the ``known`` ones, together with its report.
+
+    Args:
+        lost: The ranges that the log lacks.
+        skipped: The lost ranges that readers have skipped since the last report.
+    """
+    spec = replica.log.spec
+    reported = ranges_of(known, ACCEPTED, REPORTED)
+    unreported: list[tuple[KnownLoss, str]] = []
+    # Internal topics, and topics with ``unclean_leader_election``, skip every lost range without a user's
+    # consent, so all of those ranges are reported.
+    skips_all = not isinstance(replica, PartitionReplica) or replica.settings.unclean_leader_election
+    for start, end in Runs(skipped.union(lost if skips_all else ())):
+        if not covers(reported, max(start, _first_offset(replica)), end):
+            report = skip_report(spec.topic, spec.partition, start, end, is_internal=spec.internal)
+            unreported.append((KnownLoss(spec.topic_id, spec.partition, REPORTED, start, end), report))
+
+    if isinstance(replica, PartitionReplica):
+        aborts = _find_aborts(replica, Runs([*lost, *reported]))
+        unreported += [
+            (loss, text) for loss, text in aborts if loss not in known and loss.end > replica.first_offset
+        ]
+    return unreported
 
 
 def _find_aborts(replica: PartitionReplica, lost: Runs) -> Iterator[tuple[KnownLoss, str]]:

@@ -65,8 +65,8 @@ async def _first_record(
             break
         if scanned.tasks:
             # A read of one byte returns a single batch.
-            buffer, at = next(iter(batches_of(frames)))
-            appended_ms = FrameHeader(buffer, at).leader_time_ms
+            buffer, position = next(iter(batches_of(frames)))
+            appended_ms = FrameHeader(buffer, position).leader_time_ms
             age_ms = max(replica.leader_time_ms() - appended_ms, 0) if appended_ms else 0
             return OldestUnread(offset, age_ms)
     return OldestUnread(offset, -1)

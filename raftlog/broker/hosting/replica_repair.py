@@ -167,7 +167,7 @@ class ReplicaRepair:
         """Log a structured event about a replica's repair, with the topic and partition if they are known."""
         broker_id = self._broker_id
         spec = self._damage.spec_of(replica_id)
-        place = {} if spec is None else {"topic": spec.topic, "partition": spec.partition}
+        partition_fields = {} if spec is None else {"topic": spec.topic, "partition": spec.partition}
         name = "" if spec is None else f" ({spec.topic}/{spec.partition})"
         log_event(
             logger,
@@ -180,7 +180,7 @@ class ReplicaRepair:
             what,
             broker=broker_id,
             replica=replica_id,
-            **place,
+            **partition_fields,
         )
 
     def _on_damage_found(self, replica_id: int) -> None:
@@ -198,10 +198,7 @@ class ReplicaRepair:
         while True:
             self._repair_requested.clear()
             completed_before = self.completed
-            # Forget the state of the replicas that have been repaired or deleted in the meantime.
-            for removed in self._blocked.keys() - set(self._damage.needing_repair):
-                del self._blocked[removed]
-                self._waits.pop(removed, None)
+            self._forget_finished_repairs()
 
             for replica_id in self._damage.needing_repair:
                 if replica_id not in self._replicas.unrepairable:
@@ -218,6 +215,12 @@ class ReplicaRepair:
             with suppress(TimeoutError):
                 async with asyncio.timeout(backoff):
                     await self._repair_requested.wait()
+
+    def _forget_finished_repairs(self) -> None:
+        """Forget the state of the replicas that have been repaired or deleted in the meantime."""
+        for removed in self._blocked.keys() - set(self._damage.needing_repair):
+            del self._blocked[removed]
+            self._waits.pop(removed, None)
 
     async def repair_before_start(self, replica_id: int) -> None:
         """Repair a replica without which the broker cannot start.
@@ -312,7 +315,7 @@ class ReplicaRepair:
         Args:
             postponed: Receives the base index of each segment that cannot be repaired now, with any error.
         """
-        steps = 0
+        repaired_count = 0
         # An unrecovered replica is one that could not be opened at the start, because of this damage.
         was_stopped = replica_id in self._damage.unrecovered
         # These are the ranges that the replica skips as lost. ``_finish`` compares them, to log whether some
@@ -323,32 +326,31 @@ class ReplicaRepair:
             spec = self._damage.spec_of(replica_id)
             if spec is None:
                 break
-            # Some segments are still unrepaired, the replica is not running, and the next damage is in
-            # another kind of file.
+            # Keep a damaged snapshot of a stopped replica while some segments are unrepaired. If the
+            # snapshot's fault passes, the replica can start without those segments.
             if postponed and not isinstance(damage, BrokenLog) and replica_id not in self._replicas.by_id:
-                # Keep the snapshot. If its fault passes, the replica can start without those segments.
                 return
 
             # Damage in a file other than a segment, such as a snapshot, is postponed under the key
             # ``_NO_SEGMENT``.
-            key = damage.segment.base_index if isinstance(damage, BrokenLog) else _NO_SEGMENT
+            damaged_segment = damage.segment.base_index if isinstance(damage, BrokenLog) else _NO_SEGMENT
             try:
                 if damage.message == previous_message:
                     raise damage  # The last step has not helped, as on a disk that fails every read.
                 previous_message = damage.message
                 if await self._repair_once(spec, damage):
-                    steps += 1
+                    repaired_count += 1
                     continue
-                postponed[key] = None
+                postponed[damaged_segment] = None
             except RaftlogError as error:
-                postponed[key] = error
-            if key == _NO_SEGMENT or replica_id in self._damage.unrecovered:
+                postponed[damaged_segment] = error
+            if damaged_segment == _NO_SEGMENT or replica_id in self._damage.unrecovered:
                 return  # The same damage would be found again.
 
         if not postponed:
             # A stopped replica counts as repaired even if no step succeeded just now: an earlier write may
             # have reached the disk although it was reported as failed.
-            self._finish(replica_id, is_changed=bool(steps) or was_stopped, missing=missing_before)
+            self._finish(replica_id, is_changed=bool(repaired_count) or was_stopped, missing=missing_before)
 
     async def _repair_once(self, spec: ReplicaSpec, damage: DamagedData) -> bool:
         """Repair one piece of damage, and return whether that succeeded."""
@@ -510,16 +512,7 @@ class ReplicaRepair:
         # If a peer has already deleted the entries, a replica that is not running can restart from that
         # peer's snapshot.
         if self._dropped_below > index and self._replicas.by_id.get(spec.replica_id) is None:
-            is_restarted = await self._restart_from_peer_snapshot(spec, self._dropped_below - 1)
-            # False means that the restart has failed for good. None means that no peer sent the snapshot, so
-            # a later attempt may succeed.
-            if is_restarted is False:
-                self.replace(
-                    spec, f"the other replicas' logs begin at entry {self._dropped_below}: {damage.message}"
-                )
-            elif is_restarted is None:
-                self._status_notes[spec.replica_id] = f"waits for a peer's snapshot: {damage.message}"
-            return bool(is_restarted)
+            return await self._restart_after_dropped_entries(spec, damage)
 
         if self._dropped_below <= index and await self._salvage_or_skip(spec, damage):
             return True
@@ -527,6 +520,21 @@ class ReplicaRepair:
             f"waits for a peer that has entries {index} to {last_index}: {damage.message}"
         )
         return False
+
+    async def _restart_after_dropped_entries(self, spec: ReplicaSpec, damage: BrokenLog) -> bool:
+        """Restart the log from the snapshot at which the peers' logs begin, and return whether that
+        worked.
+        """
+        is_restarted = await self._restart_from_peer_snapshot(spec, self._dropped_below - 1)
+        # False means that the restart has failed for good. None means that no peer sent the snapshot, so
+        # a later attempt may succeed.
+        if is_restarted is False:
+            self.replace(
+                spec, f"the other replicas' logs begin at entry {self._dropped_below}: {damage.message}"
+            )
+        elif is_restarted is None:
+            self._status_notes[spec.replica_id] = f"waits for a peer's snapshot: {damage.message}"
+        return bool(is_restarted)
 
     async def _apply(self, spec: ReplicaSpec, patch: LogRepair, damage: BrokenLog) -> bool:
         """Write the verified entries to their segments. Return False if the replica has to be replaced."""
@@ -601,14 +609,10 @@ class ReplicaRepair:
 
         # No peer has the snapshot. If the peers' logs begin after it, a replica that is not running can
         # restart from their newer snapshot.
-        if self._replicas.by_id.get(spec.replica_id) is None:
-            self._dropped_below = 0
-            # Find out where the peers' logs begin: a peer that lacks the requested entry responds with its
-            # first index.
+        is_running = self._replicas.by_id.get(spec.replica_id) is not None
+        if not is_running:
             wanted_index = damage.indexes[0] + 1
-            for broker_id in self._sources(spec):
-                await self._frames_of(broker_id, spec, wanted_index, prev_crc=0)
-            first_index = self._dropped_below
+            first_index = await self._find_peers_log_start(spec, wanted_index)
             if first_index > wanted_index and await self._restart_from_peer_snapshot(spec, first_index - 1):
                 return True
 
@@ -617,6 +621,14 @@ class ReplicaRepair:
             f"waits for a peer that has a snapshot at {indexes}: {damage.message}"
         )
         return False
+
+    async def _find_peers_log_start(self, spec: ReplicaSpec, index: int) -> int:
+        """Return the highest log start index among the peers that lack the entry at ``index``, or 0."""
+        # A peer that lacks the requested entry responds with its first index, which ``_frames_of`` records.
+        self._dropped_below = 0
+        for broker_id in self._sources(spec):
+            await self._frames_of(broker_id, spec, index, prev_crc=0)
+        return self._dropped_below
 
     async def _restart_from_peer_snapshot(self, spec: ReplicaSpec, index: int) -> bool | None:
         """Restart the log from the snapshot of a peer that has already dropped the missing entries.
@@ -646,11 +658,11 @@ class ReplicaRepair:
         try:
             while True:
                 request = SnapshotBytesRequest(spec.topic_id, spec.partition, index, len(data), CHUNK_BYTES)
-                answer, payload = await self._router.send_for_payload(
+                response, payload = await self._router.send_for_payload(
                     broker_id, request, timeout=_ASK_TIMEOUT_S
                 )
                 data += payload
-                if not payload or not len(data) < answer.total <= SNAPSHOT_BYTES_MAX:
+                if not payload or not len(data) < response.total <= SNAPSHOT_BYTES_MAX:
                     return bytes(data)
         except RaftlogError as error:
             logger.debug(

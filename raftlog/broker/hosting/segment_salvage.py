@@ -35,6 +35,7 @@ from raftlog.errors import (
 from raftlog.net.rpc_repair import WAITS_FOR_ARCHIVE, SegmentBytesRequest, SegmentBytesResponse
 from raftlog.record.consents import name_ranges
 from raftlog.record.frame import iter_frames
+from raftlog.state.image import Topic
 from raftlog.storage.disk import Disk
 from raftlog.storage.repair.intact_frames import READ_BYTES, frames_after, valid_run
 from raftlog.storage.repair.missing_records import DamagedRange
@@ -76,10 +77,38 @@ class SegmentSalvage:
         if topic is None:
             raise FileNotFoundError(segment.path)
 
+        ranges, silent_replicas, is_unreadable_on_peer = await self._copy_from_peers(segment, topic)
+
+        try:
+            if ranges and await self._copy_from_archive(segment, ranges):
+                ranges = await host.store.damage.find_damaged_ranges(segment)
+        except (ArchiveUnavailable, ArchiveRefused, Busy) as error:
+            offsets = name_ranges((damaged.lost.span(spec) for damaged in ranges), is_internal=spec.internal)
+            raise Busy(f"it has damaged records at {offsets}, and {WAITS_FOR_ARCHIVE}: {error}") from error
+
+        # The caller will give up the remaining ranges. Raise if a replica may still have them. Ranges that
+        # were given up earlier need no response again.
+        given_up = () if is_final else host.store.damage.missing.get(spec.replica_id, ())
+        newly_lost = [damaged.lost.span(spec) for damaged in ranges if damaged.lost not in given_up]
+        check_responded(host, topic, spec, newly_lost, silent_replicas)
+        # What a peer's disk could not read may be intact, so giving it up needs a user's consent.
+        if is_unreadable_on_peer:
+            check_accepted(host, spec, [damaged.lost.span(spec) for damaged in ranges])
+        return not ranges
+
+    async def _copy_from_peers(
+        self, segment: Segment, topic: Topic
+    ) -> tuple[list[DamagedRange], list[int], bool]:
+        """Copy the valid entries that the other replicas have into the damaged ranges of a segment.
+
+        Returns:
+            The ranges that are still damaged, the ids of the replicas that did not respond, and whether a
+            peer's disk could not read some of the entries.
+        """
+        host = self._host
+        spec = segment.spec
         find_ranges = partial(host.store.damage.find_damaged_ranges, segment)
         ranges = await find_ranges()
-        # ``silent`` collects the replicas that do not respond, and which may therefore still have the
-        # entries.
         silent: list[int] = []
         is_unreadable = False
         for member, broker_id in topic.partitions[spec.partition].members:
@@ -99,23 +128,7 @@ class SegmentSalvage:
                 is_unreadable |= any(source.is_unreadable for source in sources)
                 if any(copied):
                     ranges = await find_ranges()
-
-        try:
-            if ranges and await self._copy_from_archive(segment, ranges):
-                ranges = await find_ranges()
-        except (ArchiveUnavailable, ArchiveRefused, Busy) as error:
-            place = name_ranges((damaged.lost.span(spec) for damaged in ranges), is_internal=spec.internal)
-            raise Busy(f"it has damaged records at {place}, and {WAITS_FOR_ARCHIVE}: {error}") from error
-
-        # The caller will give up the remaining ranges. Raise if a replica may still have them. The ``known``
-        # ranges were given up earlier, and need no response again.
-        known = () if is_final else host.store.damage.missing.get(spec.replica_id, ())
-        new = [damaged.lost.span(spec) for damaged in ranges if damaged.lost not in known]
-        check_responded(host, topic, spec, new, silent)
-        # What a peer's disk could not read may be intact, so giving it up needs a user's consent.
-        if is_unreadable:
-            check_accepted(host, spec, [damaged.lost.span(spec) for damaged in ranges])
-        return not ranges
+        return ranges, silent, is_unreadable
 
     async def _copy(self, source: _PeerFile, damaged: DamagedRange, writer: SegmentWriter) -> bool:
         """Copy a peer's valid entries into the damaged range of the file. Return whether any were copied."""
@@ -153,7 +166,7 @@ class SegmentSalvage:
         pieces = await CutIndex.read(archive.bucket, cut, lost=set())
         # Each range needs one particular entry next, which is identified by its index and the checksum of its
         # predecessor. The values are the entry's position, and the last index of its range.
-        wanted = {
+        next_entries = {
             (damaged.lost.first_index, damaged.prev_crc): (damaged.lost.position, damaged.lost.last_index)
             for damaged in ranges
         }
@@ -163,12 +176,12 @@ class SegmentSalvage:
             # If this part of the archive is damaged too, skip it and try the remaining parts.
             with suppress(DamagedData):
                 async for frames in read_range(archive.bucket, place):
-                    for header, at in iter_frames(frames, check=False):
+                    for header, frame_start in iter_frames(frames, check=False):
                         # An entry that no range needs gets the last index 0, and so fails the test below.
-                        position, last_index = wanted.pop((header.index, header.prev_crc), (0, 0))
+                        position, last_index = next_entries.pop((header.index, header.prev_crc), (0, 0))
                         if header.index <= last_index:
-                            await writer.add(position, frames[at : at + header.length])
-                            wanted[header.index + 1, header.crc] = position + header.length, last_index
+                            await writer.add(position, frames[frame_start : frame_start + header.length])
+                            next_entries[header.index + 1, header.crc] = position + header.length, last_index
                             has_copied = True
         await writer.flush()
         return has_copied
@@ -189,14 +202,14 @@ class SegmentSalvage:
         store = self._host.store
         size = min(request.bytes_max, READ_BYTES)
         log = store.logs.get(request.replica_id)
-        is_held = False
+        is_flush_blocked = False
         if log is not None:
             # The requested log entries may so far be only in memory and in the write-ahead log. Flush them to
             # the segment file, because the code below reads that file directly.
             await store.seal(log)
-            # A log is held while its flush waits for a page that the disk cannot read. Its file may then lack
-            # entries that this replica has, so the response must not say that they are gone.
-            is_held = store.is_held(log)
+            # A flush may be waiting for a page that the disk cannot read. The file may then lack entries that
+            # this replica has, so the response must not say that they are gone.
+            is_flush_blocked = store.is_held(log)
             if request.base_index < log.first_index:
                 raise Busy("the replica has already deleted, compacted or archived this segment")
             segment = log.segment_of(request.base_index)
@@ -211,7 +224,7 @@ class SegmentSalvage:
             return SegmentBytesResponse(), b""
         except StorageFailed:
             return SegmentBytesResponse(is_unreadable=True), b""
-        return SegmentBytesResponse(is_held or bool(unreadable_ranges(data))), data
+        return SegmentBytesResponse(is_flush_blocked or bool(unreadable_ranges(data))), data
 
 
 async def _fill_page(source: _PeerFile, writer: SegmentWriter, start: int, end: int) -> None:
@@ -254,9 +267,9 @@ class _PeerFile:
         # Serve the read from the previous result if possible. The caller scans a large chunk and then reads
         # each entry in it again, and a request for each small entry would keep the partition offline for
         # minutes.
-        start, last = self._last_read
-        if start <= position and position + size <= start + len(last):
-            return last[position - start : position - start + size]
+        start, last_data = self._last_read
+        if start <= position and position + size <= start + len(last_data):
+            return last_data[position - start : position - start + size]
 
         data = bytearray()
         size = min(size, self._end - position)

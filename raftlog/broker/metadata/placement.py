@@ -209,26 +209,26 @@ def _choose_leaders(placement: list[list[int]], leaders: dict[int, int]) -> None
     of leaders among these replicas is more balanced (Harvey et al., "Semi-matchings for bipartite graphs and
     load balancing", 2003).
     """
-    # ``leaders`` counts the leaderships of each broker, and is updated in place. ``led`` has the new
-    # partitions that each broker leads. Start by giving each partition to its least busy broker.
-    led: dict[int, dict[int, list[int]]] = {broker_id: {} for broker_id in leaders}
+    # ``leaders`` counts the leaderships of each broker, and is updated in place. Start by giving each
+    # partition to its least busy broker.
+    partitions_by_leader: dict[int, dict[int, list[int]]] = {broker_id: {} for broker_id in leaders}
     for index, brokers in enumerate(placement):
         least_busy = min(brokers, key=leaders.__getitem__)
         _make_preferred_leader(brokers, least_busy)
         leaders[brokers[0]] += 1
-        led[brokers[0]][index] = brokers
+        partitions_by_leader[brokers[0]][index] = brokers
 
-    # ``done`` collects the brokers from which no chain can improve the balance.
-    done: set[int] = set()
-    while len(done) < len(leaders):
-        most = max(leaders[broker_id] for broker_id in leaders.keys() - done)
+    # Collect the brokers from which no chain can improve the balance.
+    balanced_brokers: set[int] = set()
+    while len(balanced_brokers) < len(leaders):
+        most = max(leaders[broker_id] for broker_id in leaders.keys() - balanced_brokers)
         least = min(leaders.values())
         if most - least < 2:
             return
         busiest = [broker_id for broker_id in leaders if leaders[broker_id] == most]
         for source in busiest:
-            if source not in done:
-                _move_one_leadership(led, leaders, source, done)
+            if source not in balanced_brokers:
+                _move_one_leadership(partitions_by_leader, leaders, source, balanced_brokers)
 
 
 def _move_one_leadership(

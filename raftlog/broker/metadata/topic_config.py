@@ -88,16 +88,23 @@ def changed_config(topic: Topic, changes: Mapping[str, Any], replace: bool = Fal
     """
     before = TopicConfig.model_validate(topic.config)
     new_values = {name: value for name, value in changes.items() if value is not None}
-    kept = {
+    retained = {
         name: value
         for name, value in explicit_config(before).items()
         if not replace or name in _IMMUTABLE_SETTINGS
     }
     changed_names = TopicConfig.names_of(changes)
-    unchanged = {name: value for name, value in kept.items() if name not in changed_names}
+    unchanged = {name: value for name, value in retained.items() if name not in changed_names}
     changed = explicit_config(TopicConfig.model_validate(new_values))
     after = TopicConfig.model_validate(unchanged | changed)
 
+    _check_immutable_settings(topic, before, after)
+    check_min_insync_replicas(after, min(len(partition.replicas) for partition in topic.partitions))
+    return explicit_config(after)
+
+
+def _check_immutable_settings(topic: Topic, before: TopicConfig, after: TopicConfig) -> None:
+    """Raise ConfigError if a setting has changed that is fixed when the topic is created."""
     for name, reason in _IMMUTABLE_SETTINGS.items():
         old_value = getattr(before, name)
         new_value = getattr(after, name)
@@ -108,9 +115,6 @@ def changed_config(topic: Topic, changes: Mapping[str, Any], replace: bool = Fal
                 f"{name} of topic {topic.name!r} cannot be changed from {old_value!r} to {new_value!r}, "
                 f"because {reason}; create another topic with the new value instead"
             )
-
-    check_min_insync_replicas(after, min(len(partition.replicas) for partition in topic.partitions))
-    return explicit_config(after)
 
 
 def check_min_insync_replicas(settings: TopicConfig, replicas: int) -> None:

@@ -52,19 +52,22 @@ def choose_voters(
         chosen.append(best)
         remaining.remove(best)
 
-    # No voter was added, so try every way to replace one voter with another member.
-    if len(chosen) == len(voters):
-        candidates = _distinct_candidates(remaining, chosen)
-        # Among equally good options, min() returns the first. No change therefore wins a tie, and replacing
-        # the leader is the last choice.
-        leader_last = sorted(voters, key=lambda voter: (voter.member == leader, -voter.member))
-        options = [
-            [*(voter for voter in voters if voter is not old), new]
-            for old in leader_last
-            for new in candidates
-        ]
-        chosen = min([chosen, *options], key=_joint_failure_risk)
+    if len(chosen) == len(voters):  # No voter was added.
+        chosen = _replace_one_if_safer(chosen, _distinct_candidates(remaining, chosen), leader)
     return [voter.member for voter in chosen]
+
+
+def _replace_one_if_safer(
+    voters: list[VoterCandidate], candidates: Sequence[VoterCandidate], leader: int
+) -> list[VoterCandidate]:
+    """Try every way to replace one voter with a candidate, and return the safest set of voters."""
+    # Among equally good options, min() returns the first. No change therefore wins a tie, and replacing
+    # the leader is the last choice.
+    leader_last = sorted(voters, key=lambda voter: (voter.member == leader, -voter.member))
+    options = [
+        [*(voter for voter in voters if voter is not old), new] for old in leader_last for new in candidates
+    ]
+    return min([voters, *options], key=_joint_failure_risk)
 
 
 def _distinct_candidates(

@@ -126,11 +126,10 @@ class BrokerSampler:
         """
         broker = self._broker
         counters = broker.counters
-        # These are the topics whose producers choose partitions by different rules.
-        mixed = broker.partitioners.topics(broker.image, broker.now_ms())
+        topics_with_mixed_partitioners = broker.partitioners.topics(broker.image, broker.now_ms())
 
         for topic, traffic in counters.topics.items():
-            yield Sample(c.MIXED_PARTITIONERS, (int(topic in mixed),), (topic,))
+            yield Sample(c.MIXED_PARTITIONERS, (int(topic in topics_with_mixed_partitioners),), (topic,))
             yield Sample(c.PRODUCED_RECORDS, (traffic.records_in,), (topic,))
             yield Sample(c.PRODUCED_BYTES, (traffic.bytes_in,), (topic,))
             yield Sample(c.FETCHED_BYTES, (traffic.bytes_out,), (topic,))
@@ -301,22 +300,13 @@ class BrokerSampler:
         """Yield the metrics of the task queues in the partitions that this broker leads: their tasks by
         state, their dead letters, and the tasks that have finished or failed.
         """
-        tasks: Counter[tuple[str, str, str]] = Counter()
-        for replica in self._broker.replicas:
-            # Only a leader has a staged state.
-            if isinstance(replica, PartitionReplica) and replica.staged is not None:
-                for group in replica.machine.queues.by_group:
-                    for state, count in zip(_TASK_STATES, replica.count_tasks(group), strict=True):
-                        tasks[replica.log.spec.topic, group, state] += count
-        for tags, count in tasks.items():
-            yield Sample(c.QUEUE_TASKS, (count,), tags)
-
+        yield from self._tasks_by_state()
         yield from self._partitions_forgetting_ids()
 
-        dead = Counter[Origin]()
+        dead_letter_counts = Counter[Origin]()
         for counts in self._dead_letters.values():
-            dead.update(counts)
-        for origin, count in dead.items():
+            dead_letter_counts.update(counts)
+        for origin, count in dead_letter_counts.items():
             yield Sample(c.DEAD_LETTERS, (count,), origin)
 
         for topic_id, group, ended in self._broker.queues.ended():
@@ -325,6 +315,16 @@ class BrokerSampler:
                 yield Sample(c.QUEUE_FINISHED, (ended.finished,), (topic.name, group))
                 for reason, count in ended.failed.items():
                     yield Sample(c.QUEUE_FAILED, (count,), (topic.name, group, reason))
+
+    def _tasks_by_state(self) -> Iterator[Sample]:
+        tasks: Counter[tuple[str, str, str]] = Counter()
+        for replica in self._broker.replicas:
+            if isinstance(replica, PartitionReplica) and replica.is_serving:
+                for group in replica.machine.queues.by_group:
+                    for state, count in zip(_TASK_STATES, replica.count_tasks(group), strict=True):
+                        tasks[replica.log.spec.topic, group, state] += count
+        for tags, count in tasks.items():
+            yield Sample(c.QUEUE_TASKS, (count,), tags)
 
     # -- pending work ----------------------------------------------------------------------------------------
 

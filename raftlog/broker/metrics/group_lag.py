@@ -98,32 +98,36 @@ class GroupLag:
         """Yield every partition of the topics that a group subscribes to or has committed offsets for."""
         image = self._host.image
         for replica in self._replicas:
-            # Only a coordinator reports its groups, and only the leader has a staged state.
-            if not isinstance(replica, GroupReplica) or replica.staged is None:
+            # Only the leader of a partition of ``__groups`` reports its groups.
+            if not isinstance(replica, GroupReplica) or not replica.is_serving:
                 continue
-            machine = replica.machine
             for group in replica.groups_with_metrics():
-                offsets = machine.offsets.get(group, {})
-                topic_ids = _subscribed_topic_ids(machine, group, image)
-                # Also include the topics for which the group has committed offsets but no subscription. Do
-                # not do so for a running ``log.process`` call, because such offsets are then just leftovers
-                # from an earlier version of the program.
-                if not (machine.members(group) and self._has_processor(group)):
-                    topic_ids |= {topic_id for topic_id, _ in offsets}
+                yield from self._partitions_of_group(replica.machine, group, image)
 
-                for topic_id in topic_ids:
-                    topic = image.topic_by_id(topic_id)
-                    if topic is None:
-                        continue
+    def _partitions_of_group(
+        self, machine: GroupsState, group: str, image: MetadataState
+    ) -> Iterator[_ConsumedPartition]:
+        offsets = machine.offsets.get(group, {})
+        topic_ids = _subscribed_topic_ids(machine, group, image)
+        # Also include the topics for which the group has committed offsets but no subscription. Do
+        # not do so for a running ``log.process`` call, because such offsets are then just leftovers
+        # from an earlier version of the program.
+        if not (machine.members(group) and self._has_processor(group)):
+            topic_ids |= {topic_id for topic_id, _ in offsets}
 
-                    # A mirror copies an external Kafka topic. It stores a note with its lag behind Kafka in
-                    # the metadata of its offsets.
-                    is_mirror = mirrored_topic(group) == topic.name
-                    for index in range(len(topic.partitions)):
-                        committed = offsets.get((topic_id, index))
-                        offset = None if committed is None else committed.offset
-                        note = decode_note(committed.metadata, topic_id) if committed and is_mirror else None
-                        yield _ConsumedPartition(group, (topic.name, index), offset, note)
+        for topic_id in topic_ids:
+            topic = image.topic_by_id(topic_id)
+            if topic is None:
+                continue
+
+            # A mirror copies an external Kafka topic. It stores a note with its lag behind Kafka in
+            # the metadata of its offsets.
+            is_mirror = mirrored_topic(group) == topic.name
+            for index in range(len(topic.partitions)):
+                committed = offsets.get((topic_id, index))
+                offset = None if committed is None else committed.offset
+                note = decode_note(committed.metadata, topic_id) if committed and is_mirror else None
+                yield _ConsumedPartition(group, (topic.name, index), offset, note)
 
     def _local_offset_ranges(self, wanted: set[PartitionName]) -> dict[PartitionName, Span]:
         """Return the start and end offsets of the partitions that have a local replica with a known
@@ -141,15 +145,15 @@ class GroupLag:
     async def _ask_leaders(self, missing: set[PartitionName], spans: dict[PartitionName, Span]) -> None:
         """Request the offsets of the ``missing`` partitions from their brokers, and add them to ``spans``."""
         image = self._host.image
-        topics: dict[int, set[str]] = {}
+        topics_by_broker: dict[int, set[str]] = {}
         for name, partition in missing:
             for _, broker_id in image.topics[name].partitions[partition].replicas:
-                topics.setdefault(broker_id, set()).add(name)
+                topics_by_broker.setdefault(broker_id, set()).add(name)
 
         responses = await asyncio.gather(
             *(
-                self._request_broker_status(broker_id, sorted(topics[broker_id]))
-                for broker_id in sorted(topics)
+                self._request_broker_status(broker_id, sorted(topics_by_broker[broker_id]))
+                for broker_id in sorted(topics_by_broker)
             )
         )
 

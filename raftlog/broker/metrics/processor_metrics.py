@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator
 
-from raftlog.net.rpc_processors import GroupStatusRow
+from raftlog.net.rpc_processors import GroupStatusRow, ProcessorRow
 from raftlog.record.worker_status import error_type_of
 from raftlog.state.metadata import MetadataState
 from raftlog.stateful import FOREVER
@@ -26,12 +26,15 @@ def status_samples(row: GroupStatusRow, image: MetadataState) -> Iterator[Sample
     stalled_s = max((unread.stalled_s for unread in row.unread), default=0.0)
     yield Sample(c.GROUP_STALLED, (stalled_s,), (row.presence, group))
 
-    # The remaining metrics exist only if a processor (a ``log.process`` call) reads for the group.
-    if row.processor is None:
-        return
-    summary = row.processor.summary
+    if row.processor is not None:
+        yield from _processor_samples(group, row.processor)
+
+
+def _processor_samples(group: str, processor: ProcessorRow) -> Iterator[Sample]:
+    """Yield the metrics of the processor (a ``log.process`` call) that reads for a group."""
+    summary = processor.summary
     yield Sample(c.PROCESSOR_STATE, (summary.for_s,), (summary.state, group))
-    for state, count in Counter(worker.report.state for worker in row.processor.workers).items():
+    for state, count in Counter(worker.report.state for worker in processor.workers).items():
         yield Sample(c.PROCESSOR_WORKERS, (count,), (state, group))
     if summary.state_entries:
         yield Sample(c.STATE_ENTRIES, (summary.state_entries,), (group,))
@@ -43,9 +46,9 @@ def status_samples(row: GroupStatusRow, image: MetadataState) -> Iterator[Sample
         yield Sample(c.PROCESSOR_ERROR, (summary.error_age_s,), (error_type_of(summary.error), group))
 
     # ``time`` is set for a processor that uses event time.
-    if (time := row.processor.time) is not None:
+    if (time := processor.time) is not None:
         yield Sample(c.RECENT_RECORDS, (time.recent_late,), ("late", group))
         yield Sample(c.RECENT_RECORDS, (time.recent_records - time.recent_late,), ("on_time", group))
-        for part in time.partitions:
-            if part.watermark is not None and part.watermark < FOREVER:
-                yield Sample(c.WATERMARK, (part.watermark / 1000,), (group, str(part.partition)))
+        for partition in time.partitions:
+            if partition.watermark is not None and partition.watermark < FOREVER:
+                yield Sample(c.WATERMARK, (partition.watermark / 1000,), (group, str(partition.partition)))

@@ -111,11 +111,16 @@ class HeldBack:
                     return
 
                 for buffer in buffers:
-                    for frame, position in iter_frames(buffer, check=False):
-                        if frame.kind == BATCH:
-                            header = BatchHeader.parse(buffer, position + FRAME_HEADER_BYTES)
-                            self._scanned = header.next_offset
-                            if machine.is_committed(header):
-                                self._note(header.next_offset, frame.leader_time_ms)
+                    self._scan_batches(buffer)
                 if self._scanned <= start:  # only lost records are left
                     return
+
+    def _scan_batches(self, buffer: Buffer) -> None:
+        """Note the committed batches among these log entries, and advance the scan past them."""
+        machine = self._machine
+        for frame, position in iter_frames(buffer, check=False):
+            if frame.kind == BATCH:
+                header = BatchHeader.parse(buffer, position + FRAME_HEADER_BYTES)
+                self._scanned = header.next_offset
+                if machine.is_committed(header):
+                    self._note(header.next_offset, frame.leader_time_ms)

@@ -89,13 +89,7 @@ class LossGuard:
                 check_accepted(host, log.spec, [part.span(log.spec) for part in segment.missing])
             check_unproven(host, log.spec, scan.unproven)
         except RaftlogError as error:
-            # An error's ``blocked`` detail lists the damaged ranges that must not be given up yet. There are
-            # three causes: a broker that may have a copy has not responded (``error.brokers``), the ranges
-            # have unproven records (``is_unproven``), or the disk cannot read them. The last cause, which
-            # ``check_accepted`` raises, has no detail of its own, so it is recognized by the absence of the
-            # other two.
-            is_blocked = "blocked" in error.details
-            if is_blocked and not error.brokers and "is_unproven" not in error.details:
+            if _is_blocked_by_unreadable_disk(error):
                 # The repair takes over. It reports the unreadable records, and keeps readers from skipping
                 # them.
                 host.store.damage.add_damaged_segment(segment)
@@ -138,3 +132,12 @@ class LossGuard:
         self.note = ""
         self.blocked = None
         self._next_check_ms = 0
+
+
+def _is_blocked_by_unreadable_disk(error: RaftlogError) -> bool:
+    """Return whether damaged ranges must not be given up because a disk cannot read them.
+
+    That cause has no detail of its own in the error, so it is recognised by the absence of the other two: a
+    broker that may have a copy has not responded, or the ranges have unproven records.
+    """
+    return "blocked" in error.details and not error.brokers and "is_unproven" not in error.details

@@ -48,15 +48,7 @@ class RecordReplica(AssignedReplica[PartitionState]):
         log = self.log
         for start, end in log.missing_ranges():
             if start <= offset < end:
-                # While a segment awaits its repair, a range that it skips may be merely unreadable and not
-                # lost. Release 1.5 skipped such ranges without asking, and a user's consent to skip one may
-                # no longer apply. The range then counts as lost only with a current consent
-                # (``is_accepted``).
-                is_in_doubt = any(
-                    self.host.store.damage.is_damaged(log.segment_of(part.base_index))
-                    for part in log.missing
-                    if part.start_offset <= offset < part.end_offset
-                )
+                is_in_doubt = self._awaits_repair_at(offset)
                 if is_in_doubt and not self.is_accepted(start, end):
                     return None
                 return (start, end)
@@ -71,6 +63,19 @@ class RecordReplica(AssignedReplica[PartitionState]):
         if "offsets" in error.details or self.is_accepted(*span):
             return span
         return None
+
+    def _awaits_repair_at(self, offset: int) -> bool:
+        """Return whether the segment that skips this offset is still to be repaired.
+
+        The skipped range may then be merely unreadable and not lost: release 1.5 skipped such ranges without
+        asking, and a user's consent to skip one may no longer apply.
+        """
+        log = self.log
+        return any(
+            self.host.store.damage.is_damaged(log.segment_of(part.base_index))
+            for part in log.missing
+            if part.start_offset <= offset < part.end_offset
+        )
 
     def find_archive_fault(self, offset: int, error: DamagedData) -> tuple[int, int] | None:
         """Return the (start, end) of the records at ``offset`` that the archive has failed to supply, or None

@@ -85,20 +85,20 @@ class Retention:
             return None
 
         remaining_bytes = sum_bytes(segments) + sum(volume.bytes for volume in volumes)
-        start = None
+        deletable_end = None
         for volume in volumes:
             remaining_bytes -= volume.bytes
             is_old = old_ms is not None and volume.last_batch_ms < old_ms
             exceeds_size_limit = self.bytes is not None and remaining_bytes >= self.bytes
             if not (is_old or exceeds_size_limit):
-                return start
-            start = volume.end_offset
+                return deletable_end
+            deletable_end = volume.end_offset
 
         deletable_segments = max(
             0 if old_ms is None else count_older(segments, old_ms),
             0 if self.bytes is None else count_beyond_size(segments, self.bytes),
         )
-        return segments[deletable_segments - 1].end_offset if deletable_segments else start
+        return segments[deletable_segments - 1].end_offset if deletable_segments else deletable_end
 
 
 def last_index_below(segments: Sequence[Segment], offset: int) -> int:

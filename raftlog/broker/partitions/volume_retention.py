@@ -79,7 +79,7 @@ class VolumeRetention:
         log_start = self._partition.machine.log_start
         end = self._log.start_offset
         stored: list[StoredVolume] = []
-        times: dict[Volume, int] = {}
+        read_times: dict[Volume, int] = {}
 
         for entry in self._volumes.listed:
             if entry.base_offset >= end:
@@ -97,10 +97,10 @@ class VolumeRetention:
                 time_ms = volume.last_batch_ms
                 if not time_ms:
                     time_ms = await self._read_last_entry_ms(volume)
-                    times[volume] = time_ms
+                    read_times[volume] = time_ms
                 stored.append(StoredVolume(volume.end_offset, volume.data_bytes, time_ms))
 
-        self._last_entry_ms_by_volume = times
+        self._last_entry_ms_by_volume = read_times
         return stored
 
     async def _read_last_entry_ms(self, volume: Volume) -> int:
@@ -158,7 +158,7 @@ class VolumeRetention:
         record. If the list of volumes begins with a bundle (a group of volume files), the count begins at the
         start of that bundle. The result is 0 if the log start offset is not inside the first file or bundle.
         """
-        start = self._partition.machine.log_start
+        log_start = self._partition.machine.log_start
         if not self._volumes.listed:
             return 0
 
@@ -167,19 +167,25 @@ class VolumeRetention:
         # Find the file that contains the log start offset. The files of a bundle that precede it count in
         # full.
         volume = None if first.is_bundle else first
-        if first.is_bundle and first.base_offset < min(start, self._log.start_offset):
+        if first.is_bundle and first.base_offset < min(log_start, self._log.start_offset):
             bundled = await self._volumes.unbundle(first)
-            volume = entry_at(bundled, start)
-            expired_volumes = bundled[: position_of(bundled, min(start, self._log.start_offset))]
+            volume = entry_at(bundled, log_start)
+            expired_volumes = bundled[: position_of(bundled, min(log_start, self._log.start_offset))]
             expired_gaps = sum(
                 volume.end_offset - volume.base_offset - volume.record_count for volume in expired_volumes
             )
-        if volume is None or not volume.base_offset < start < volume.end_offset <= self._log.start_offset:
+        if volume is None or not volume.base_offset < log_start < volume.end_offset <= self._log.start_offset:
             return expired_gaps
 
-        # Count the file's records below the log start offset. The remaining offsets there are gaps.
+        return expired_gaps + await self._count_gaps_in_volume(volume, log_start)
+
+    async def _count_gaps_in_volume(self, volume: Volume, log_start: int) -> int:
+        """Count the offsets without a record in ``volume``, below the log start offset, which lies in it.
+
+        The file's records up to that offset are counted, resuming from the previous call if possible.
+        """
         counted_volume, offset, records = self._count_resume_point
-        if counted_volume != volume or offset > start:
+        if counted_volume != volume or offset > log_start:
             offset = volume.base_offset
             records = 0
 
@@ -188,15 +194,15 @@ class VolumeRetention:
             (frames,) = await self._volumes.read(offset, _READ_BYTES)
             for frame, position in iter_frames(frames, check=False):
                 header = BatchHeader.parse(frames, position + FRAME_HEADER_BYTES)
-                if header.next_offset > start:
+                if header.next_offset > log_start:
                     batch = frames[position + FRAME_HEADER_BYTES : position + frame.length]
-                    records_in_last_batch = _count_records_below(batch, header, start)
+                    records_in_last_batch = _count_records_below(batch, header, log_start)
                     break
                 offset = header.next_offset
                 records = records + header.record_count
 
         self._count_resume_point = volume, offset, records
-        return expired_gaps + max(start - volume.base_offset - records - records_in_last_batch, 0)
+        return max(log_start - volume.base_offset - records - records_in_last_batch, 0)
 
 
 def _count_records_below(batch: Buffer, header: BatchHeader, end: int) -> int:

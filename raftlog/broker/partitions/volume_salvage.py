@@ -15,6 +15,7 @@ from raftlog.broker.partitions.volume_transfer import VolumeTransfer
 from raftlog.errors import ArchiveUnavailable, RaftlogError
 from raftlog.record.frame import Buffer
 from raftlog.record.volume import Volume
+from raftlog.state.image import Topic
 from raftlog.storage.volumes.volume_file import ReadPart
 
 
@@ -38,24 +39,10 @@ async def salvage_volumes(partition: RecordReplica, transfer: VolumeTransfer) ->
     if topic is None or partition.log.start_offset < end or any(volume.is_bundle for volume in damaged):
         return None
 
-    members: list[int] = []
-    silent: list[int] = []
-    for member, _ in topic.partitions[spec.partition].members:
-        if member == spec.replica_id:
-            continue
-        try:
-            response = await transfer.ask(member)
-        except RaftlogError:
-            silent.append(member)
-            continue
-
-        # The records are lost only if each peer has either the same damaged files and no segments for them,
-        # or no files at all because it is new.
-        is_new = not response.volumes and member not in partition.node.conf.voters
-        has_same_files = response.start_offset >= end and set(damaged) <= set(response.volumes)
-        if not is_new and not has_same_files:
-            return None
-        members.append(member)
+    survey = await _ask_peers(partition, transfer, topic, damaged)
+    if survey is None:
+        return None
+    members, silent = survey
 
     damaged_ranges = [(volume.base_offset, volume.end_offset) for volume in damaged]
     check_responded(host, topic, spec, damaged=damaged_ranges, silent=silent)
@@ -84,6 +71,38 @@ async def salvage_volumes(partition: RecordReplica, transfer: VolumeTransfer) ->
         else:
             result.append(volume)
     return result
+
+
+async def _ask_peers(
+    partition: RecordReplica, transfer: VolumeTransfer, topic: Topic, damaged: list[Volume]
+) -> tuple[list[int], list[int]] | None:
+    """Ask the other replicas which files they have.
+
+    Returns:
+        The ids of the replicas that have responded, and of those that have not. The result is None if a
+        replica may have the damaged records in other files.
+    """
+    spec = partition.log.spec
+    end = damaged[-1].end_offset
+    members: list[int] = []
+    silent: list[int] = []
+    for member, _ in topic.partitions[spec.partition].members:
+        if member == spec.replica_id:
+            continue
+        try:
+            response = await transfer.ask(member)
+        except RaftlogError:
+            silent.append(member)
+            continue
+
+        # The records are lost only if each peer has either the same damaged files and no segments for them,
+        # or no files at all because it is new.
+        is_new = not response.volumes and member not in partition.node.conf.voters
+        has_same_files = response.start_offset >= end and set(damaged) <= set(response.volumes)
+        if not is_new and not has_same_files:
+            return None
+        members.append(member)
+    return members, silent
 
 
 async def read_archived(partition: RecordReplica, volume: Volume, position: int, size: int) -> Buffer:

@@ -122,23 +122,23 @@ class TaskIdKeeper:
 
         near_eviction = len(producers) + _EVICTION_LOOKAHEAD - state.PRODUCERS_MAX
         near_eviction = max(min(near_eviction, self._ids_left_to_keep), 0)
-        kept = _unfinished_among_oldest(state, near_eviction)
+        to_refresh = _unfinished_among_oldest(state, near_eviction)
 
         if before_ms is not None:
             for producer_id, producer in islice(producers.items(), near_eviction, None):
                 if producer.last_time_ms >= before_ms:
                     break  # The table is ordered by last use, so no later producer has expired either.
                 if _is_unfinished_task(state, producer) or _has_ended_after(state, producer, ended_after_ms):
-                    kept.append(producer_id)
+                    to_refresh.append(producer_id)
 
-        if kept:
+        if to_refresh:
             # Keeping a producer makes it the newest, which the next call must not take for a new arrival.
-            self._newest_producer_id = kept[-1]
-            self._ids_left_to_keep -= len(kept)
+            self._newest_producer_id = to_refresh[-1]
+            self._ids_left_to_keep -= len(to_refresh)
         else:
             self._newest_producer_id = next(reversed(producers))
             self._ids_left_to_keep = 0
-        return tuple(kept)
+        return tuple(to_refresh)
 
 
 def _task_of(producer: ProducerState) -> RecentBatch | None:

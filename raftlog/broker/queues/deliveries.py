@@ -237,9 +237,9 @@ class Deliveries:
 
     def arrange(self, ordering: Ordering) -> None:
         """Deliver the waiting tasks in this order from now on."""
-        before = self._ordering
+        previous = self._ordering
         self._ordering = ordering
-        if ordering == before:
+        if ordering == previous:
             return
 
         # These delays were computed for the former rate. A task that is still too early gets a new delay when
@@ -247,8 +247,8 @@ class Deliveries:
         # Every time is before ``OFFSET_MAX``, so this takes all tasks that are waiting for their key's rate
         # limit.
         throttled = self._key_rate_times.take_overdue(OFFSET_MAX)
-        only_rate_differs = ordering == before._replace(key_rate=ordering.key_rate)
-        if only_rate_differs and ordering.key_rate and before.key_rate:
+        only_rate_differs = ordering == previous._replace(key_rate=ordering.key_rate)
+        if only_rate_differs and ordering.key_rate and previous.key_rate:
             self._assign_state(throttled)
             return
 
@@ -310,7 +310,7 @@ class Deliveries:
             NotLeader, StorageFailed, DamagedData: see :meth:`give`.
         """
         finder = self._finder
-        for number in range(_READS_PER_SCAN_MAX):
+        for read_count in range(_READS_PER_SCAN_MAX):
             end = self._replica.machine.last_stable_offset
             # Tasks below ``_withheld_below`` are left for later, because workers may still hold them from a
             # previous leader.
@@ -320,7 +320,7 @@ class Deliveries:
             if start is None or has_enough or self._has_too_many_due_times or self._is_closed:
                 return True
 
-            if number:
+            if read_count:
                 # Yield to the event loop, because reads from the in-memory end of the log never do.
                 await asyncio.sleep(0)
             try:
@@ -355,14 +355,7 @@ class Deliveries:
             if due_ms > wall_ms:
                 self._due_times.set(Runs.of(offsets), due_ms)
 
-        # ``queue.returned`` has the tasks that came back from a worker, with their retry times. Restore the
-        # delays that are not in memory, for example because an earlier leader set them.
-        for offset in scanned.tasks.among(queue.returned):
-            if self._retry_times.time_of(offset) is None:
-                if self._may_have_crashed_worker(queue, offset):
-                    self._delivered_alone.add(offset, offset + 1)
-                _, retry_at_ms = queue.returned[offset]
-                self._delay_redelivery(offset, retry_at_ms - self._replica.leader_time_ms())
+        self._restore_retry_delays(queue, scanned.tasks)
 
         if self.keys is not None:
             self._add_to_key_queues(self.keys, queue, scanned)
@@ -370,6 +363,18 @@ class Deliveries:
         self._assign_state(scanned.tasks)
         if self._table[TaskState.DELAYED]:
             self._set_timer()
+
+    def _restore_retry_delays(self, queue: QueueState, tasks: Runs) -> None:
+        """Restore from the log the retry times of those tasks that came back from a worker.
+
+        A retry time is missing from memory if, for example, an earlier leader set it.
+        """
+        for offset in tasks.among(queue.returned):
+            if self._retry_times.time_of(offset) is None:
+                if self._may_have_crashed_worker(queue, offset):
+                    self._delivered_alone.add(offset, offset + 1)
+                _, retry_at_ms = queue.returned[offset]
+                self._delay_redelivery(offset, retry_at_ms - self._replica.leader_time_ms())
 
     def _add_to_key_queues(self, keys: KeyOrder, queue: QueueState, scanned: ScanResult) -> None:
         unavailable = scanned.tasks.without(self._table.outside(scanned.tasks, *_UNAVAILABLE))
@@ -476,10 +481,10 @@ class Deliveries:
             NotLeader: leadership ended during the call.
             StorageFailed, DamagedData: the records cannot be read now.
         """
-        is_scanned = await self.scan(room)
+        is_scan_complete = await self.scan(room)
         # The scan is incomplete, and has found no free task, or a task with a higher priority may still be
         # unseen. Wake the queue, so that it calls again and the scan continues.
-        if not is_scanned and (self.priorities is not None or not self._free_tasks):
+        if not is_scan_complete and (self.priorities is not None or not self._free_tasks):
             self._listener.wake()
             return None
         if self._is_closed:
@@ -495,15 +500,15 @@ class Deliveries:
         # ends during the read, ``self.leases`` no longer holds this very object.
         self._table.lease(worker, picked)
         lease = self.leases[worker]
-        # The read fills ``covered`` with the tasks that it has reached within the byte limit, and ``removed``
-        # with those whose records compaction has deleted.
+        # The read fills in which tasks it has reached within the byte limit, and which have lost their
+        # records to compaction.
         frames: list[Buffer] = []
-        covered = Runs()
-        removed = Runs()
+        reached = Runs()
+        compacted_away = Runs()
         is_read = False
         try:
             frames = await self._read_tasks(
-                picked, covered=covered, removed=removed, bytes_max=bytes_max, rules=rules
+                picked, covered=reached, removed=compacted_away, bytes_max=bytes_max, rules=rules
             )
             queue = self._queue  # raises if leadership was lost during the read
             is_read = True
@@ -512,17 +517,17 @@ class Deliveries:
             if rules is not None and rules.fills and frames and self.leases.get(worker) is lease:
                 rest = self._pick_rest_of_batch(picked, frames[-1], attempts_max)
                 self._table.lease(worker, rest)
-                covered.update(rest)
+                reached.update(rest)
         finally:
             # Release the tasks that were not read, or all of them if the read has failed.
             if not self._is_closed:
-                self._drop_compacted(worker, removed)
-                self.take_back(worker, picked.without(covered) if is_read else picked)
+                self._drop_compacted(worker, compacted_away)
+                self.take_back(worker, picked.without(reached) if is_read else picked)
 
         if self.leases.get(worker) is not lease:
             return None  # the worker left during the read, and others may hold these tasks by now
 
-        return self._complete_delivery(queue, covered.common(lease), frames, limit_ms)
+        return self._complete_delivery(queue, reached.common(lease), frames, limit_ms)
 
     def _pick_for_worker(self, worker: str, room: int, rules: DeliveryRules | None, key_rate: float) -> Runs:
         """Select the tasks for a delivery, after setting aside those that have no attempts left."""
@@ -752,25 +757,15 @@ class Deliveries:
         """
         queue = self._queue
         end = self._replica.machine.next_offset
-        ranges: dict[int, list[tuple[int, int]]] = {}
-        for attempt, packed in held:
-            ranges.setdefault(attempt, []).extend(Runs.unpack(packed))
-        by_attempt = {attempt: Runs(sorted(attempt_ranges)) for attempt, attempt_ranges in ranges.items()}
-        named = Runs(sorted(chain.from_iterable(ranges.values())))
+        by_attempt, named = _unpack_claims(held)
 
         # Only unfinished tasks that the worker does not hold yet need a new lease.
         tasks = Runs(named.within(queue.start, end)).without(queue.done).without(self._table.of(worker))
-        failed = tasks.among(queue.returned)
-        # A claim is valid for the current attempt: the first if the task never failed, else the next one.
-        claimed = tasks.common(by_attempt.get(1, Runs())).without(Runs.of(failed))
-        claimed.update(
-            Runs.of(offset for offset in failed if offset in by_attempt.get(queue.attempts(offset) + 1, ()))
-        )
-        claimed = self._table.outside(claimed.without(self._table.leased), TaskState.NO_TASK)
+        claimed = self._select_valid_claims(queue, tasks, by_attempt)
 
         # The worker loses the tasks that it could not claim, and those beyond the end of the log.
-        lost = tasks.without(claimed)
-        lost.update(Runs(named.within(end, OFFSET_MAX)))
+        rejected = tasks.without(claimed)
+        rejected.update(Runs(named.within(end, OFFSET_MAX)))
 
         self._table.lease(worker, claimed)
         self._set_time_limit(claimed, limit_ms)
@@ -778,7 +773,17 @@ class Deliveries:
         # A new leader withholds the older tasks while claims are still arriving, so extend that period.
         if self._claims_below:
             self._claims_end = min(self._replica.host.now_ms() + CLAIM_MS, self._claims_end_max)
-        return lost
+        return rejected
+
+    def _select_valid_claims(self, queue: QueueState, tasks: Runs, by_attempt: Mapping[int, Runs]) -> Runs:
+        """Return those of ``tasks`` that are claimed for their current attempt, and that nobody holds."""
+        failed = tasks.among(queue.returned)
+        # A claim is valid for the current attempt: the first if the task never failed, else the next one.
+        claimed = tasks.common(by_attempt.get(1, Runs())).without(Runs.of(failed))
+        claimed.update(
+            Runs.of(offset for offset in failed if offset in by_attempt.get(queue.attempts(offset) + 1, ()))
+        )
+        return self._table.outside(claimed.without(self._table.leased), TaskState.NO_TASK)
 
     def note_started(self, tasks: Runs) -> None:
         """Record that a worker has started these tasks."""
@@ -962,9 +967,9 @@ class Deliveries:
             self._assign_state(self._due_times.take_overdue(host.wall_ms()))
             if overdue:
                 for worker, tasks in list(self.leases.items()):
-                    late = tasks.common(overdue)
-                    if late:
-                        self._revoke_expired(worker, late)
+                    expired_tasks = tasks.common(overdue)
+                    if expired_tasks:
+                        self._revoke_expired(worker, expired_tasks)
         except RaftlogError as error:  # leadership is ending
             logger.debug("%s: %s", self._replica.name, error)
             return
@@ -1035,9 +1040,19 @@ class Deliveries:
             return TaskRow(self.partition, offset, state=WAITING, failed=failed_attempts)
 
         due_ms = self._due_times.time_of(offset)
-        pause_ms = self._retry_times.time_of(offset) or self._key_rate_times.time_of(offset)
-        left_ms = max((due_ms or 0) - host.wall_ms(), (pause_ms or 0) - host.now_ms(), 0)
+        delayed_until_ms = self._retry_times.time_of(offset) or self._key_rate_times.time_of(offset)
+        left_ms = max((due_ms or 0) - host.wall_ms(), (delayed_until_ms or 0) - host.now_ms(), 0)
         return TaskRow(self.partition, offset, state=DELAYED, failed=failed_attempts, due_in_ms=left_ms)
+
+
+def _unpack_claims(held: Sequence[tuple[int, PackedRuns]]) -> tuple[dict[int, Runs], Runs]:
+    """Return the tasks that a worker claims by attempt number, and all of them as one set."""
+    ranges: dict[int, list[tuple[int, int]]] = {}
+    for attempt, packed in held:
+        ranges.setdefault(attempt, []).extend(Runs.unpack(packed))
+    by_attempt = {attempt: Runs(sorted(attempt_ranges)) for attempt, attempt_ranges in ranges.items()}
+    named = Runs(sorted(chain.from_iterable(ranges.values())))
+    return by_attempt, named
 
 
 def _is_full(queue: QueueState) -> bool:

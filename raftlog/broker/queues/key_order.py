@@ -153,16 +153,20 @@ class KeyOrder:
             if not self.is_ordered and (successor := self._leave(name, offset)) is not None:
                 start_times[successor] = math.ceil(now_ms + interval_ms)
 
-        # Forget the keys whose interval has passed. Doubling the threshold keeps the cost of this constant
-        # per key.
         if len(self._last_delivery_ms) > self._prune_threshold:
-            self._last_delivery_ms = {
-                key: delivered_ms
-                for key, delivered_ms in self._last_delivery_ms.items()
-                if delivered_ms + interval_ms > now_ms
-            }
-            self._prune_threshold = 2 * len(self._last_delivery_ms) + _LAST_DELIVERY_KEYS_MIN
+            self._forget_idle_keys(now_ms, interval_ms)
         return start_times
+
+    def _forget_idle_keys(self, now_ms: int, interval_ms: float) -> None:
+        """Forget the keys whose interval has passed. Doubling the threshold keeps the cost per key
+        constant.
+        """
+        self._last_delivery_ms = {
+            key: delivered_ms
+            for key, delivered_ms in self._last_delivery_ms.items()
+            if delivered_ms + interval_ms > now_ms
+        }
+        self._prune_threshold = 2 * len(self._last_delivery_ms) + _LAST_DELIVERY_KEYS_MIN
 
     def note_started(self, tasks: Runs) -> None:
         """Record that these tasks have started, so that they count for the rate limit even if they return."""

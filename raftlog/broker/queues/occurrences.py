@@ -46,18 +46,26 @@ def check_timing(schedule: Schedule, now_ms: int) -> None:
             f"{schedule.missed_max}"
         )
 
-    if not cron:
-        if not EVERY_MS_MIN <= schedule.every_ms <= EVERY_MS_MAX:
-            raise ConfigError(
-                f"the interval of a schedule must be from 1 second to 366 days, got {schedule.every_ms} ms"
-            )
-        if schedule.timezone != "UTC":
-            raise ConfigError(
-                "a schedule with an interval cannot have a time zone",
-                hint="use a cron expression to follow local time",
-            )
-        return
+    if cron:
+        _check_cron(schedule, now_ms)
+    else:
+        _check_interval(schedule)
 
+
+def _check_interval(schedule: Schedule) -> None:
+    if not EVERY_MS_MIN <= schedule.every_ms <= EVERY_MS_MAX:
+        raise ConfigError(
+            f"the interval of a schedule must be from 1 second to 366 days, got {schedule.every_ms} ms"
+        )
+    if schedule.timezone != "UTC":
+        raise ConfigError(
+            "a schedule with an interval cannot have a time zone",
+            hint="use a cron expression to follow local time",
+        )
+
+
+def _check_cron(schedule: Schedule, now_ms: int) -> None:
+    cron = schedule.cron
     if len(cron) > _CRON_CHARS_MAX:
         raise ConfigError(
             f"a cron expression must have at most {_CRON_CHARS_MAX} characters, got {len(cron)}"

@@ -184,41 +184,53 @@ class QueueCompaction:
         last_check = self._last_check
         # Records below this offset have expired, but unfinished tasks keep retention from deleting them. The
         # value is 0 if retention is not held back.
-        expired = self.retention_held_below()
+        expired_below = self.retention_held_below()
         # ``kept_from`` is the offset from which queues protect their unfinished tasks from retention, or None
         # if no queue does.
         kept_from = partition.check_serving().queues.kept_from
         now_ms = partition.host.now_ms()
-        if kept_from is None or not expired:
+        if kept_from is None or not expired_below:
             self._last_check = None
             return None
         if last_check is not None and now_ms - last_check.time_ms < GRACE_MS:
             return None
 
-        # Remove only tasks that had already expired at the last check, which is at least GRACE_MS ago.
-        finished = None
         if last_check is not None and kept_from < last_check.expired:
-            finished = self.find_finished(last_check.expired)
-        if last_check is not None and finished is not None:
-            # Once a day, a sweep starts at offset 0 and rewrites every file from which anything can be
-            # removed, however little.
-            sweep_number = partition.leader_time_ms() // SWEEP_MS
-            if self._sweep_number is not None and sweep_number > self._sweep_number:
-                self._sweep_offset = 0
-            self._sweep_number = sweep_number
-
-            # If retention is still advancing through the oldest file, it will soon delete that file anyway.
-            # Do not count that space as a gain of the rewrite.
-            counted_from = 0 if kept_from == last_check.kept_from else kept_from
-            expired_segments = [segment for segment in segments if segment.end_offset <= last_check.expired]
-            rewrite = self._plan(volumes, expired_segments, finished.offsets, counted_from)
-            if rewrite is not None:
-                return rewrite, finished
+            planned = self._plan_since_check(volumes, segments, last_check, kept_from)
+            if planned is not None:
+                return planned
 
         # No rewrite is due. Remember this check for the next one, and end any sweep.
-        self._last_check = _Check(now_ms, expired, kept_from)
+        self._last_check = _Check(now_ms, expired_below, kept_from)
         self._sweep_offset = OFFSET_MAX
         return None
+
+    def _plan_since_check(
+        self, volumes: Sequence[Volume], segments: Sequence[Segment], last_check: _Check, kept_from: int
+    ) -> tuple[Rewrite, RemovableTasks] | None:
+        """Plan the removal of the finished tasks that had already expired at the last check.
+
+        That check is at least ``GRACE_MS`` ago. ``kept_from`` is the offset from which queues now protect
+        their unfinished tasks from retention.
+        """
+        finished = self.find_finished(last_check.expired)
+        if finished is None:
+            return None
+        self._start_sweep_if_due()
+
+        # If retention is still advancing through the oldest file, it will soon delete that file anyway.
+        # Do not count that space as a gain of the rewrite.
+        counted_from = 0 if kept_from == last_check.kept_from else kept_from
+        expired_segments = [segment for segment in segments if segment.end_offset <= last_check.expired]
+        rewrite = self._plan(volumes, expired_segments, finished.offsets, counted_from)
+        return None if rewrite is None else (rewrite, finished)
+
+    def _start_sweep_if_due(self) -> None:
+        """Once a day, start a sweep that rewrites every file from which anything can be removed."""
+        sweep_number = self._partition.leader_time_ms() // SWEEP_MS
+        if self._sweep_number is not None and sweep_number > self._sweep_number:
+            self._sweep_offset = 0
+        self._sweep_number = sweep_number
 
     def note_made(self, volumes: Sequence[Volume], made: Sequence[Volume], finished: RemovableTasks) -> None:
         """Update the counts of unremovable records after a rewrite. ``made`` is the subset of ``volumes``
@@ -256,19 +268,9 @@ class QueueCompaction:
                 after=volumes[first + 1 :],
             )
 
-        # The run ends at a bundle or at a volume that is not due. Otherwise it continues into the segments.
-        end = first
-        while end < volume_count and not volumes[end].is_bundle and self._is_due(estimates[end]):
-            end += 1
-        if end == volume_count:
-            end += self._count_segments_to_rewrite(estimates[volume_count:])
+        end = self._find_end_of_run(volumes, estimates, first)
         if first == end:
             return None
-
-        # Shorten the run if it needs too much disk space.
-        limit = _VOLUMES_PER_REWRITE_MAX * self._volume_bytes
-        sizes = accumulate(part.kept_bytes + part.fetched_bytes for part in estimates[first:end])
-        end = next((number for number, size in enumerate(sizes, first + 1) if size >= limit), end)
 
         # Merge small volumes that precede the run into it, so that the number of files stays low.
         kept_bytes = sum(part.kept_bytes for part in estimates[first:end])
@@ -286,6 +288,28 @@ class QueueCompaction:
             segments=segments[:segment_count],
             after=volumes[end:],
         )
+
+    def _find_end_of_run(
+        self, volumes: Sequence[Volume], estimates: Sequence[_FileEstimate], first: int
+    ) -> int:
+        """Return the position after the last file of the rewrite that begins at position ``first``.
+
+        ``estimates`` has an item for each volume, followed by one for each segment.
+        """
+        volume_count = len(volumes)
+        # The run ends at a bundle or at a volume that is not due. Otherwise it continues into the segments.
+        end = first
+        while end < volume_count and not volumes[end].is_bundle and self._is_due(estimates[end]):
+            end += 1
+        if end == volume_count:
+            end += self._count_segments_to_rewrite(estimates[volume_count:])
+        if first == end:
+            return end
+
+        # Shorten the run if it needs too much disk space.
+        limit = _VOLUMES_PER_REWRITE_MAX * self._volume_bytes
+        sizes = accumulate(part.kept_bytes + part.fetched_bytes for part in estimates[first:end])
+        return next((number for number, size in enumerate(sizes, first + 1) if size >= limit), end)
 
     def _estimate_rewrite(self, part: Volume | Segment, finished: Runs, counted_from: int) -> _FileEstimate:
         """Estimate how many bytes a rewrite of this file keeps and frees. Offsets without a record may count

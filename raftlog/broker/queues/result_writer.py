@@ -163,16 +163,15 @@ class ResultWriter:
         host = self._replica.host
         outbox = self._replica.machine.queues.outbox
         # The outbox holds the results that are committed here but not yet known to be in the result topic.
-        # Its ``writer`` is the producer id with which they are sent, and may still be that of a previous
-        # leader.
-        is_own = outbox.writer == self._producer_id
-        # ``end`` is the number of results that may be sent with the outbox's current producer id.
-        if is_own:
-            end = len(outbox.results)
+        # They are sent with its producer id, which may still be that of a previous leader.
+        has_own_producer_id = outbox.writer == self._producer_id
+        if has_own_producer_id:
+            sendable_count = len(outbox.results)
         elif outbox.writer == NO_WRITER:
-            end = 0
+            sendable_count = 0
         else:
-            end = self._inherited
+            sendable_count = self._inherited
+        has_sent_all = self._written >= sendable_count
 
         self._change_event.clear()
         is_progress_due = (
@@ -186,15 +185,19 @@ class ResultWriter:
             await asyncio.sleep(_WRITE_INTERVAL_S)
         # Log the progress when that is due. Also log it once all inherited results are written, because the
         # same command switches the outbox to this leader's producer id.
-        elif (self._written and is_progress_due) or (not is_own and self._written >= end):
-            await self._log_progress(is_own=is_own or self._written >= end)
-        elif self._written < end:
-            await self._write(end)
+        elif (self._written and is_progress_due) or (not has_own_producer_id and has_sent_all):
+            await self._log_progress(is_own=has_own_producer_id or has_sent_all)
+        elif not has_sent_all:
+            await self._write(sendable_count)
         else:
-            with suppress(TimeoutError):
-                timeout_s = _LOG_PROGRESS_INTERVAL_MS / 1000 if self._written else None
-                async with asyncio.timeout(timeout_s):
-                    await self._change_event.wait()
+            await self._wait_for_results()
+
+    async def _wait_for_results(self) -> None:
+        """Wait for new results, but no longer than until unlogged progress is due to be logged."""
+        with suppress(TimeoutError):
+            timeout_s = _LOG_PROGRESS_INTERVAL_MS / 1000 if self._written else None
+            async with asyncio.timeout(timeout_s):
+                await self._change_event.wait()
 
     async def _log_progress(self, *, is_own: bool) -> None:
         """Remove the results that have reached the result topic from the outbox, by committing

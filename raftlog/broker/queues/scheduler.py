@@ -115,19 +115,7 @@ class Scheduler:
             self._wake_event.clear()
             self._plans = {name: plan for name, plan in self._plans.items() if name in self._states}
 
-            served = 0
-            for name in list(self._states):
-                state = self._states.get(name)
-                plan = self._plans.get(name)
-                now_ms = self._host.wall_ms()
-                if state is None:
-                    continue  # The schedule was deleted while an earlier one was being served.
-                if plan and plan.schedule is state.schedule and plan.checked_ms <= now_ms < plan.until_ms:
-                    continue  # The schedule is unchanged, and not due yet.
-                self._plans[name] = await self._add_due_tasks(state, now_ms)
-                served += 1
-                if served % _SCHEDULES_PER_YIELD == 0:
-                    await asyncio.sleep(0)
+            await self._serve_due_schedules()
 
             now_ms = self._host.wall_ms()
             wait_ms = min(
@@ -136,6 +124,22 @@ class Scheduler:
             with suppress(TimeoutError):
                 async with asyncio.timeout(max(wait_ms, 1) / 1000):
                     await self._wake_event.wait()
+
+    async def _serve_due_schedules(self) -> None:
+        """Add the due tasks of each schedule whose plan has run out or is void, and make it a new plan."""
+        served = 0
+        for name in list(self._states):
+            state = self._states.get(name)
+            plan = self._plans.get(name)
+            now_ms = self._host.wall_ms()
+            if state is None:
+                continue  # The schedule was deleted while an earlier one was being served.
+            if plan and plan.schedule is state.schedule and plan.checked_ms <= now_ms < plan.until_ms:
+                continue  # The schedule is unchanged, and not due yet.
+            self._plans[name] = await self._add_due_tasks(state, now_ms)
+            served += 1
+            if served % _SCHEDULES_PER_YIELD == 0:
+                await asyncio.sleep(0)
 
     def _after_ms(self, state: ScheduleState, now_ms: int) -> int:
         """Return the time up to which a schedule's tasks have already been added.
@@ -156,13 +160,7 @@ class Scheduler:
         after_ms = self._after_ms(state, now_ms)
         try:
             for due_ms in occurrences.due(schedule, after_ms, now_ms):
-                # Limit the number of uncommitted tasks, because a schedule may have many missed occurrences
-                # to catch up on.
-                while self._uncommitted_count >= _UNCOMMITTED_MAX:
-                    self._wake_event.clear()
-                    await self._wake_event.wait()
-                    self._wake_event.set()  # keep the event set, because the schedules may have changed too
-
+                await self._wait_until_few_are_uncommitted()
                 current = self._states.get(schedule.name)
                 # The schedule may have been changed or deleted during the wait.
                 if current is None or current.schedule is not schedule:
@@ -170,21 +168,32 @@ class Scheduler:
                 self._append_occurrence(schedule, due_ms)
             next_ms = occurrences.next_after(schedule, max(after_ms, now_ms))
         except RaftlogError as error:
-            previous_plan = self._plans.get(schedule.name)
-            # Warn only about the first failure in a row.
-            if not isinstance(error, Busy) and (previous_plan is None or not previous_plan.problem):
-                logger.warning(
-                    "%s: schedule %r cannot add its task, and will retry: %s",
-                    self._replica.name,
-                    schedule.name,
-                    error,
-                )
-            retry_after_ms = _RETRY_MS if error.retriable else _CLOCK_CHECK_INTERVAL_MS
-            return _Plan(schedule, now_ms, now_ms + retry_after_ms, error.message)
+            return self._plan_retry(schedule, error, now_ms)
 
         # A schedule without a next occurrence is checked again after a fixed time.
         until_ms = now_ms + CORRECTION_MS if next_ms is None else next_ms
         return _Plan(schedule, now_ms, until_ms)
+
+    async def _wait_until_few_are_uncommitted(self) -> None:
+        """Limit the uncommitted tasks, because a schedule may have many missed occurrences to catch up on."""
+        while self._uncommitted_count >= _UNCOMMITTED_MAX:
+            self._wake_event.clear()
+            await self._wake_event.wait()
+            self._wake_event.set()  # keep the event set, because the schedules may have changed too
+
+    def _plan_retry(self, schedule: Schedule, error: RaftlogError, now_ms: int) -> _Plan:
+        """Return the plan for a schedule whose task could not be added."""
+        previous_plan = self._plans.get(schedule.name)
+        # Warn only about the first failure in a row.
+        if not isinstance(error, Busy) and (previous_plan is None or not previous_plan.problem):
+            logger.warning(
+                "%s: schedule %r cannot add its task, and will retry: %s",
+                self._replica.name,
+                schedule.name,
+                error,
+            )
+        retry_after_ms = _RETRY_MS if error.retriable else _CLOCK_CHECK_INTERVAL_MS
+        return _Plan(schedule, now_ms, now_ms + retry_after_ms, error.message)
 
     def _append_occurrence(self, schedule: Schedule, due_ms: int) -> None:
         """Append the task for one occurrence, subject to the same checks as a produce request."""

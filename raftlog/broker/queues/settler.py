@@ -152,30 +152,30 @@ class Settler:
         queue = self._queue
         table = self._table
         settlement = self._pending_settlement
-        held = table.of(worker)
+        leased_to_worker = table.of(worker)
         # Reject the outcomes of tasks that belong to an open transaction or to another worker.
         # ``queue.staged`` has the tasks that open transactions have reserved, and will finish if they commit.
-        refused = done.common(queue.staged)
+        rejected = done.common(queue.staged)
         if worker != NO_WORKER:
-            refused.update(done.without(held).common(table.leased))
+            rejected.update(done.without(leased_to_worker).common(table.leased))
         end = self._replica.machine.next_offset
         # ``done`` is what the worker reports now, whereas ``queue.done`` has the tasks above ``queue.start``
         # that were already finished before this report.
-        accepted = Runs(done.without(refused).within(queue.start, end)).without(queue.done)
+        accepted = Runs(done.without(rejected).within(queue.start, end)).without(queue.done)
 
         # ``returns_to_log`` has the returned tasks whose failed attempt or delay has to be logged.
-        returns_to_log = self._requeue_returned_tasks(worker, returned, accepted, refused)
+        returns_to_log = self._requeue_returned_tasks(worker, returned, accepted, rejected)
         # The worker forgets tasks whose outcomes are rejected, so end its leases on them. Such a task may
         # belong to an open transaction, and must be deliverable again if that transaction aborts.
-        self._pool.take_back(worker, refused)
+        self._pool.take_back(worker, rejected)
         if not accepted and not returns_to_log:
             # There is nothing to log. However, ``queue`` includes the effects of this leader's uncommitted
             # log entries, so the entries that finished the reported tasks may have yet to commit. The
             # response waits for them.
             if done:
-                self._replica.reply_when_confirmed(refused.packed(), None, answered)
+                self._replica.reply_when_confirmed(rejected.packed(), None, answered)
             else:
-                answered(refused.packed(), None)
+                answered(rejected.packed(), None)
             return
 
         # The tasks are ENDING until the command is committed. For the metrics, count the returned tasks that
@@ -188,7 +188,7 @@ class Settler:
         if not settlement.answers:
             asyncio.get_running_loop().call_soon(self.flush)
         settlement.add(accepted, returns_to_log, results)
-        settlement.answers.append((worker, accepted, refused.packed(), answered))
+        settlement.answers.append((worker, accepted, rejected.packed(), answered))
 
     def _requeue_returned_tasks(
         self, worker: str, returned: Iterable[tuple[int, int, int]], done: Runs, refused: Runs
@@ -203,7 +203,7 @@ class Settler:
         # the same report finishes. The tasks that the worker no longer holds are added to ``refused``, in
         # place.
         queue = self._queue
-        counted: dict[int, tuple[int, int]] = {}
+        returns_to_log: dict[int, tuple[int, int]] = {}
         delays_ms: dict[int, int] = {}
         held = self._table.of(worker)
         end = self._replica.machine.next_offset
@@ -227,11 +227,11 @@ class Settler:
             has_failed = reported_attempts > known_attempts
             if has_room and (has_failed or delay_ms):
                 attempts = known_attempts + 1 if has_failed else known_attempts
-                counted[offset] = attempts, delay_ms
+                returns_to_log[offset] = attempts, delay_ms
             delays_ms[offset] = delay_ms
         if delays_ms:
             self._pool.requeue(worker, delays_ms)
-        return counted
+        return returns_to_log
 
     def flush(self) -> None:
         """Propose the collected task outcomes as one command."""
@@ -304,20 +304,20 @@ class Settler:
             The tasks for which an attempt was counted.
         """
         queue = self._queue
-        failed = tasks.without(queue.done).without(queue.staged)
-        failed = Runs(failed.within(queue.start, OFFSET_MAX))
-        self._listener.ended.failed[reason] += failed.size
+        failed_tasks = tasks.without(queue.done).without(queue.staged)
+        failed_tasks = Runs(failed_tasks.within(queue.start, OFFSET_MAX))
+        self._listener.ended.failed[reason] += failed_tasks.size
         if len(queue.returned) >= 2 * FAILED_MAX:
             # The queue tracks too many failed tasks, so count only those that it tracks already.
-            failed = Runs.of(failed.among(queue.returned))
+            failed_tasks = Runs.of(failed_tasks.among(queue.returned))
         # A per-user budget limits how many tasks of a lost worker count as failed.
-        failed = failed.first(self._listener.count_lost_attempts(worker, failed.size))
+        failed_tasks = failed_tasks.first(self._listener.count_lost_attempts(worker, failed_tasks.size))
 
         # Tasks without attempts left are finished. The others return to the queue with one more failed
         # attempt, and no delay.
-        exhausted = self.tasks_without_attempts_left(failed, attempts_max)
+        exhausted = self.tasks_without_attempts_left(failed_tasks, attempts_max)
         returned = tuple(
-            (offset, queue.attempts(offset) + 1, 0) for offset in failed.without(exhausted).offsets()
+            (offset, queue.attempts(offset) + 1, 0) for offset in failed_tasks.without(exhausted).offsets()
         )
         if returned or exhausted:
             # Only newer feature levels, at which a queue has a ``life``, can log that the cause was a lost
@@ -334,7 +334,7 @@ class Settler:
                     self._group,
                     error,
                 )
-        return failed
+        return failed_tasks
 
     def tasks_without_attempts_left(self, failed: Runs, attempts_max: int) -> Runs:
         """Return the failed tasks for which this was the last allowed attempt."""
@@ -361,12 +361,12 @@ class Settler:
         """
         self.flush()
         if worker != NO_WORKER:
-            lost = tasks.without(self._table.of(worker)).common(self._table.leased)
-            if lost:
+            held_by_others = tasks.without(self._table.of(worker)).common(self._table.leased)
+            if held_by_others:
                 raise TaskLost(
                     f"cannot add tasks of {self._replica.name} to the transaction: another worker holds "
-                    f"{lost.size} of them",
-                    offsets=list(lost.packed()),
+                    f"{held_by_others.size} of them",
+                    offsets=list(held_by_others.packed()),
                 )
 
         # ``before`` reports that the producer's previous transaction has committed. Its marker may not have
@@ -426,9 +426,8 @@ class Settler:
         queue = self._queue
         non_tasks = self._table[TaskState.NO_TASK]
         candidates: Iterable[tuple[int, int]] = non_tasks
-        # The goal is to find the ranges in ``non_tasks`` that touch a range of
-        # finished tasks. For speed, iterate over whichever of the two collections is smaller. ``non_tasks``
-        # can be huge, for example if a transaction marker follows every record.
+        # Find the ranges in ``non_tasks`` that touch a range of finished tasks. For speed, iterate over the
+        # smaller of the two collections: ``non_tasks`` is huge if a transaction marker follows every record.
         if len(queue.done) < len(non_tasks):
             candidates = (
                 (non_tasks.start_of(touched), non_tasks.end_of(touched))

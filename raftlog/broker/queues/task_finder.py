@@ -119,31 +119,31 @@ class TaskFinder:
         has_no_aborted_records = isinstance(frames, VolumeFrames)
         aborted = [] if has_no_aborted_records else self._replica.machine.aborted_in(start, end)
 
-        position = start
+        next_offset = start
         scanned = ScanResult()
         for buffer, at in batches_of(frames):
             batch_start = batch_base_offset(buffer, at)
             batch_end, _ = batch_fields(buffer, at)
             if batch_start >= end:
                 break
-            if batch_end <= position:
+            if batch_end <= next_offset:
                 continue
 
             # No batch has these offsets, because compaction has removed them.
-            if batch_start > position:
-                scanned.others.add(position, batch_start)
-                position = batch_start
+            if batch_start > next_offset:
+                scanned.others.add(next_offset, batch_start)
+                next_offset = batch_start
             if is_marker(buffer, at) or is_gap(buffer, at) or (aborted and _is_aborted(buffer, at, aborted)):
-                scanned.others.add(position, batch_end)
-            elif self.unread.overlaps(position, batch_end):
-                scanned.tasks.add(position, batch_end)
+                scanned.others.add(next_offset, batch_end)
+            elif self.unread.overlaps(next_offset, batch_end):
+                scanned.tasks.add(next_offset, batch_end)
                 self._read_records(_batch_in(buffer, at), scanned)
-            position = batch_end
+            next_offset = batch_end
 
         scanned.tasks = scanned.tasks.common(self.unread)
         scanned.others = scanned.others.common(self.unread)
-        self.unread.remove(start, position)
-        return scanned if position > start else None
+        self.unread.remove(start, next_offset)
+        return scanned if next_offset > start else None
 
     def _read_records(self, batch: memoryview, scanned: ScanResult) -> None:
         """Extract due times, priorities, keys and other groups' retries from a batch. Most batches need not
@@ -152,21 +152,23 @@ class TaskFinder:
         unread = self.unread
         with suppress(CorruptBatch):  # the worker that receives the batch reports the corruption
             header = BatchHeader.parse(batch)
-            plain = bytes(uncompressed(batch, header))
+            uncompressed_batch = bytes(uncompressed(batch, header))
 
             # A retried dead letter is a task for only one group, which its ``_ONLY_FOR`` header names.
-            if _ONLY_FOR in plain and (skipped := self._retries_of_other_groups(plain)):
+            if _ONLY_FOR in uncompressed_batch and (
+                skipped := self._retries_of_other_groups(uncompressed_batch)
+            ):
                 scanned.tasks.subtract(skipped)
                 scanned.others.update(skipped)
                 unread = Runs(unread.within(header.base_offset, header.next_offset)).without(skipped)
 
             if self.wants_keys:
-                keys = keys_of(plain, BatchHeader.parse(plain))
+                keys = keys_of(uncompressed_batch, BatchHeader.parse(uncompressed_batch))
                 scanned.keys += [
                     (offset, key) for offset, key in keys if key is not None and offset in unread
                 ]
-            if _DUE in plain or (self.wants_priorities and _PRIORITY in plain):
-                self._read_headers(plain, unread, scanned)
+            if _DUE in uncompressed_batch or (self.wants_priorities and _PRIORITY in uncompressed_batch):
+                self._read_headers(uncompressed_batch, unread, scanned)
 
     def _read_headers(self, batch: bytes, unread: Runs, scanned: ScanResult) -> None:
         """Extract the due times and priorities of the ``unread`` records of an uncompressed batch."""

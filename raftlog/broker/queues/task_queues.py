@@ -172,30 +172,12 @@ class TaskQueue:
         Raises:
             NeedsUpgrade, ConfigError: the queue cannot be created.
         """
-        session = self._sessions.get(request.worker)
-        if session is None:
-            session = Session(request.worker, rights)
-            self._sessions[request.worker] = session
-        session.rights = rights
-        session.reports = request.reports
-        session.failing_ms = request.failing_ms
-        if request.failing_ms:
-            session.failing_reported_ms = self._host.now_ms()
-        # The worker is alive, so cancel the timer that would end its session.
-        session.end_after(0, None)
-
-        # On a new connection, take back the tasks whose delivery was lost with the old one.
-        if session.connection is not reply.connection:
-            self._reconcile_leases(request)
-            if reply.connection is not None:
-                reply.connection.enable_keepalive()
-                session.client_id = reply.connection.peer.client_id
-        session.connection = reply.connection
+        session = self._renew_session(request, reply, rights)
         # Respond to the worker's previous request, if that is still waiting.
         self._end_wait(session)
 
-        # A negative room means that the worker is leaving.
-        if request.room < 0:
+        is_leaving = request.room < 0
+        if is_leaving:
             # The worker leaves in good order, so its tasks are released as if it had not begun them, and it
             # is not reported as lost.
             self._end(session, has_begun=False)
@@ -219,7 +201,34 @@ class TaskQueue:
             self._respond(session, poll, rows=[], frames=[])
             return
 
-        wait_s = min(max(request.wait_ms, 0), WAIT_MS_MAX) / 1000
+        self._begin_wait(session, poll, request.wait_ms)
+
+    def _renew_session(self, request: TakeTasksRequest, reply: Reply, rights: WorkerRights) -> Session:
+        """Return the worker's session, created if necessary and updated from its request."""
+        session = self._sessions.get(request.worker)
+        if session is None:
+            session = Session(request.worker, rights)
+            self._sessions[request.worker] = session
+        session.rights = rights
+        session.reports = request.reports
+        session.failing_ms = request.failing_ms
+        if request.failing_ms:
+            session.failing_reported_ms = self._host.now_ms()
+        # The worker is alive, so cancel the timer that would end its session.
+        session.end_after(0, None)
+
+        # On a new connection, take back the tasks whose delivery was lost with the old one.
+        if session.connection is not reply.connection:
+            self._reconcile_leases(request)
+            if reply.connection is not None:
+                reply.connection.enable_keepalive()
+                session.client_id = reply.connection.peer.client_id
+        session.connection = reply.connection
+        return session
+
+    def _begin_wait(self, session: Session, poll: Poll, wait_ms: int) -> None:
+        """Let a worker's request wait for tasks or notifications, for at most ``wait_ms``."""
+        wait_s = min(max(wait_ms, 0), WAIT_MS_MAX) / 1000
         poll.timer = asyncio.get_running_loop().call_later(wait_s, self._time_out, session, poll)
         if poll.room:
             self._waiting_sessions[session.worker] = session
@@ -303,14 +312,14 @@ class TaskQueue:
         describes. Return the previous settings if they differed.
         """
         self._load_settings()
-        before = self.settings
-        changes = "" if before is None else settings.changes_from(before)
+        previous = self.settings
+        changes = "" if previous is None else settings.changes_from(previous)
 
         # Settings without a revision have not been stored by any leader yet. They take precedence if the
         # current settings are only provisional, or if the request explicitly ``replaces`` them. In that case,
         # give them a revision above the current one.
         if not settings.revision and self._is_new(settings, replaces=replaces):
-            previous_revision = PROVISIONAL_REVISION if before is None else before.revision
+            previous_revision = PROVISIONAL_REVISION if previous is None else previous.revision
             revision = max(self._host.wall_ms(), previous_revision + 1)
             settings = replace(settings, revision=revision)
             if changes:
@@ -321,7 +330,7 @@ class TaskQueue:
         for replica in list(self._partitions.values()):
             with suppress(RaftlogError):  # leadership is ending, and workers will tell the next leader
                 self.store_settings(replica)
-        return before if changes and self.settings is settings else None
+        return previous if changes and self.settings is settings else None
 
     def _load_settings(self) -> None:
         for replica in self._partitions.values():
@@ -394,8 +403,7 @@ class TaskQueue:
                 if queue is not None and held.partition not in lost:
                     rejected = queue.claim(session.worker, held.tasks, request.limit_ms)
                     if rejected:
-                        # Notify the worker that it no longer holds these leases. Unlike the argument
-                        # ``lost``, the method ``self.lost`` does not imply that any records are missing.
+                        # The worker no longer holds these leases, although no records are missing.
                         self.lost(session.worker, held.partition, rejected)
             except RaftlogError as error:
                 session.errors[held.partition] = wire_error(error)
@@ -428,15 +436,15 @@ class TaskQueue:
         session.note_begun(queue.partition, begun)
 
         queue.note_started(begun.common(queue.leases.get(session.worker, Runs())))
-        refused = begun.without(queue.leases.get(session.worker, Runs()))
-        if refused:
+        no_longer_held = begun.without(queue.leases.get(session.worker, Runs()))
+        if no_longer_held:
             # The lease may have ended because the start took too long. Try to restore it.
             queue.claim(session.worker, request.begun, request.limit_ms)
-            refused = begun.without(queue.leases.get(session.worker, Runs()))
+            no_longer_held = begun.without(queue.leases.get(session.worker, Runs()))
 
         for offset, fraction, note in request.progress:
             queue.note_progress(session.worker, offset, fraction, note)
-        return refused
+        return no_longer_held
 
     def note_marks(self, marks: TaskMarks, connection: ServerConnection) -> None:
         """Buffer a worker's start and completion notifications (marks). Ignore them unless they come from the
@@ -848,18 +856,9 @@ class TaskQueue:
         poll.is_busy = True
         try:
             queues = list(self.open(session.rights))
-            available = sum(queue.available for queue in queues)
-            waiting = len(self._waiting_sessions) + len(self.waiters)
-            fair_share = -(-available // waiting)  # rounded up
-            room = min(poll.room, fair_share)
-            if self._is_outdated(session):  # one of the partitions has just revealed newer settings
-                room = 0
-
-            # Start at another partition each time, so that none is starved.
+            room = self._fair_share(session, poll, queues)
             bytes_left = poll.bytes_max
-            self._partition_rotation += 1
-            first = self._partition_rotation % len(queues) if queues else 0
-            queues = queues[first:] + queues[:first]
+            queues = self._rotate(queues)
             # Sort the partitions by priority, and reduce ``room`` to what the rate limit allows.
             if room > 0 and (poll.rate or self._ordering.by_priority):
                 room = await self._prepare(queues, poll, room)
@@ -868,19 +867,19 @@ class TaskQueue:
                 if room <= 0 or (bytes_left <= 0 and rows):
                     break
                 try:
-                    given = await queue.give(
+                    delivery = await queue.give(
                         session.worker, room, max(bytes_left, 1), poll.limit_ms, key_rate=poll.key_rate
                     )
                 except RaftlogError as error:
                     if not isinstance(error, NotLeader):
                         rows.append(TakenTasks(queue.partition, error=read_error(error)))
                     continue
-                if given is not None:
-                    length = sum(map(len, given.frames))
-                    rows.append(_taken_row(queue, given, length))
-                    frames += given.frames
-                    room -= given.tasks.size
-                    self._permits.use(given.tasks.size)
+                if delivery is not None:
+                    length = sum(map(len, delivery.frames))
+                    rows.append(_taken_row(queue, delivery, length))
+                    frames += delivery.frames
+                    room -= delivery.tasks.size
+                    self._permits.use(delivery.tasks.size)
                     bytes_left -= length
         except RaftlogError as error:
             poll.is_busy = False
@@ -889,6 +888,21 @@ class TaskQueue:
 
         poll.is_busy = False
         self._finish_giving(session, poll, rows, frames)
+
+    def _fair_share(self, session: Session, poll: Poll, queues: list[Deliveries]) -> int:
+        """Return how many of the available tasks this worker may get, given how many others are waiting."""
+        available = sum(queue.available for queue in queues)
+        waiting = len(self._waiting_sessions) + len(self.waiters)
+        fair_share = -(-available // waiting)  # rounded up
+        if self._is_outdated(session):  # one of the partitions has just revealed newer settings
+            return 0
+        return min(poll.room, fair_share)
+
+    def _rotate(self, queues: list[Deliveries]) -> list[Deliveries]:
+        """Start at another partition each time, so that none is starved."""
+        self._partition_rotation += 1
+        first = self._partition_rotation % len(queues) if queues else 0
+        return queues[first:] + queues[:first]
 
     def _finish_giving(
         self, session: Session, poll: Poll, rows: list[TakenTasks], frames: list[Buffer]
@@ -910,12 +924,12 @@ class TaskQueue:
         # A request that was replaced or timed out during the read has had no response, because it was busy.
         has_ended = poll is not session.poll or poll.timer is None
         if rows or session.has_notifications or self._is_outdated(session) or has_ended:
-            more = (
+            has_more_tasks = (
                 bool(frames)
                 and not poll.rate
                 and any(queue.available > 0 for queue in self._open_deliveries())
             )
-            self._respond(session, poll, rows, frames, more=more)
+            self._respond(session, poll, rows, frames, more=has_more_tasks)
 
     async def _prepare(self, queues: list[Deliveries], poll: Poll, room: int) -> int:
         """Sort the partitions by the priority of their next task, and return how many tasks the rate limit
@@ -969,11 +983,11 @@ class TaskQueue:
         if session.poll is poll:
             session.poll = None
             self._waiting_sessions.pop(session.worker, None)
-            lost = session.lost
+            revoked = session.lost
             session.lost = {}
             errors = session.errors
             session.errors = {}
-            rows += [TakenTasks(partition, lost=tasks.packed()) for partition, tasks in lost.items()]
+            rows += [TakenTasks(partition, lost=tasks.packed()) for partition, tasks in revoked.items()]
             rows += [TakenTasks(partition, error=error) for partition, error in errors.items()]
             session.end_after(SILENT_SESSION_MS, self._on_session_timeout)
 

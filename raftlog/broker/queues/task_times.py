@@ -101,16 +101,16 @@ class TaskDeadlines:
         if low >= high:
             return low
 
-        first = self._starts[low]
+        first_start = self._starts[low]
         first_ms = self._times[low]
-        last = self._ends[high - 1]
+        last_end = self._ends[high - 1]
         last_ms = self._times[high - 1]
         del self._starts[low:high], self._ends[low:high], self._times[low:high]
         # Put back the parts of the first and last range that lie outside the removed offsets.
-        if end < last:
-            self._insert(low, end, last, last_ms)
-        if first < start:
-            self._insert(low, first, start, first_ms)
+        if end < last_end:
+            self._insert(low, end, last_end, last_ms)
+        if first_start < start:
+            self._insert(low, first_start, start, first_ms)
             return low + 1
         return low
 

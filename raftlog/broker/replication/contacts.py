@@ -167,7 +167,22 @@ class Contacts:
         }
         self._is_voter = self._own_broker_id in voters
         self.voters = frozenset(voters - {self._own_broker_id})
+        needs = self._choose_rates(voters)
 
+        previous_needs = self._needed_rates
+        self._needed_rates = needs
+        changed_broker_ids = {broker_id for broker_id, _ in previous_needs.items() ^ needs.items()}
+        for broker_id in sorted(changed_broker_ids):
+            self._update_rate(broker_id)
+
+    def _choose_rates(self, voters: set[int]) -> dict[int, int]:
+        """Return the heartbeat rate that this broker needs from each other broker, given the metadata
+        voters.
+        """
+        replica = self._metadata
+        node = replica.node
+        image = replica.machine
+        hosts = replica.hosts
         has_old_release = any(broker.level < SPARSE_HEARTBEATS_LEVEL for broker in image.brokers.values())
 
         # The rates are assigned from the lowest to the highest, so that the highest one that applies wins.
@@ -186,12 +201,7 @@ class Contacts:
         elif self._is_voter:
             needs |= dict.fromkeys(voters, HEARTBEAT_RATE_FULL)
         needs.pop(self._own_broker_id, None)
-
-        previous_needs = self._needed_rates
-        self._needed_rates = needs
-        changed_broker_ids = {broker_id for broker_id, _ in previous_needs.items() ^ needs.items()}
-        for broker_id in sorted(changed_broker_ids):
-            self._update_rate(broker_id)
+        return needs
 
     def _update_rate(self, broker_id: int) -> None:
         rate = min(self.needed_rate(broker_id), self._requested_rates.get(broker_id, NEVER))
@@ -220,7 +230,18 @@ class Contacts:
         if len(self._partners) >= _REDUCED_RATE_PARTNERS_MIN:
             self._update_active_partners(now_ms, awake)
 
-        leader = replica.leader_broker
+        self._update_leader_and_hub(now_ms, is_heard)
+
+        unreachable_cache_key = self._metadata_cache_key, self._peers.revision, self.leader
+        if unreachable_cache_key != self._unreachable_cache_key:
+            self._unreachable_cache_key = unreachable_cache_key
+            self._update_unreachable_brokers()
+
+        self._announce_address_if_isolated(now_ms, is_heard)
+
+    def _update_leader_and_hub(self, now_ms: int, is_heard: Callable[[int], bool]) -> None:
+        """Update which broker leads the metadata group, and whether this one relays updates to all others."""
+        leader = self._metadata.leader_broker
         if leader is not None and (leader == self._own_broker_id or is_heard(leader)):
             self.leader = leader
         else:
@@ -239,15 +260,13 @@ class Contacts:
         if self.is_hub and not was_hub:
             self._relay_updates(None)
 
-        unreachable_cache_key = self._metadata_cache_key, self._peers.revision, self.leader
-        if unreachable_cache_key != self._unreachable_cache_key:
-            self._unreachable_cache_key = unreachable_cache_key
-            self._update_unreachable_brokers()
+    def _announce_address_if_isolated(self, now_ms: int, is_heard: Callable[[int], bool]) -> None:
+        """Let another broker pass on this one's address, if no voter has been heard from for a long time.
 
+        The reason for their silence may be that they do not know the address.
+        """
         waited_ms = now_ms - max(self._leader_seen_ms, self._address_announced_ms)
         is_announcement_due = waited_ms >= _ANNOUNCE_AFTER_TIMEOUTS * self._timeout_ms
-        # This broker has heard from no voter for a long time. The voters may not know its address, so let
-        # another broker pass it on.
         if is_announcement_due and not any(map(is_heard, self.voters)):
             self._address_announced_ms = now_ms
             self._announce_to_next_broker()

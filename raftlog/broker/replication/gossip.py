@@ -148,13 +148,13 @@ class Gossip:
         peers = self._peers
         addresses = self._addresses
         self._addresses = {}
-        leads = self._leaderships_to_relay
+        leaderships = self._leaderships_to_relay
         self._leaderships_to_relay = {}
 
         # A voter that is not the hub relays too, if it reaches some brokers that the hub cannot.
         if contacts.is_hub or contacts.unreachable_from_hub:
             relayed: dict[int, BrokerLeaderships] = {
-                broker_id: self._leaders.relay(broker_id, leads[broker_id]) for broker_id in leads
+                broker_id: self._leaders.relay(broker_id, leaderships[broker_id]) for broker_id in leaderships
             }
             if addresses:
                 peers.tell_all(contacts.voters, Addresses(addresses))

@@ -391,22 +391,28 @@ class BrokerLiveness:
         contacts.update(now_ms, self.is_heard, self._next_tick_by_replica)
         if contacts.revision != self._revision:
             self._contacts_changed(now_ms)
+        self._round = (self._round + 1) % self._rounds_per_silence_timeout
+        self._send_to(self._recipients_of_round(), now_ms)
+        if self._round == 0:
+            self._peers.close_unused()
+        self._detect_silent_brokers(now_ms)
+
+    def _recipients_of_round(self) -> list[int]:
+        """Return the brokers whose heartbeat is due, plus some that must soon learn who is unreachable."""
+        contacts = self._contacts
         if contacts.unreachable != self._reported_unreachable:
             # When an unreachable broker comes back, all brokers should learn of it immediately. Only one
             # metadata voter needs to tell them: the one that relays updates (the hub).
             self._reported_unreachable = contacts.unreachable
             self._brokers_to_notify = sorted(contacts.heartbeat_rates) if contacts.is_hub else []
-        self._round = (self._round + 1) % self._rounds_per_silence_timeout
+
         recipients = self._recipients_by_round[self._round]
         if self._brokers_to_notify:
             recipients = list(
                 dict.fromkeys(recipients + self._brokers_to_notify[:_EARLY_HEARTBEATS_PER_ROUND])
             )
             del self._brokers_to_notify[:_EARLY_HEARTBEATS_PER_ROUND]
-        self._send_to(recipients, now_ms)
-        if self._round == 0:
-            self._peers.close_unused()
-        self._detect_silent_brokers(now_ms)
+        return recipients
 
     def _detect_silent_brokers(self, now_ms: int) -> None:
         """Mark the brokers whose heartbeat is an election timeout overdue, and wake their dependents."""
@@ -515,15 +521,7 @@ class BrokerLiveness:
         peer.is_transient = message.is_transient
         peer.record_progress(message, step_ms=2 * self._heartbeat_ms)
 
-        # Use the peer's reported progress only if it is meaningful. An older release reports none, and a peer
-        # that does not receive this broker's messages will never respond.
-        may_answer = message.sent_ms and peer.unacknowledged_for_ms < 2 * self._silence_timeout_ms
-        answered_ms = message.answered_ms if may_answer else now_ms - self._silence_timeout_ms
-        if message.pause_ms:
-            # Messages sent before the peer was connected will never be answered. A peer with a low heartbeat
-            # rate would report that late, so treat them as processed when its first heartbeat arrives.
-            answered_ms = now_ms if is_first else max(answered_ms, peer.answered_ms)
-        peer.answered_ms = answered_ms
+        peer.answered_ms = self._estimate_answered_ms(peer, message, now_ms, is_first=is_first)
         peer.pause_ms = message.pause_ms
         # Remember this heartbeat, to acknowledge it once everything that arrived before it has been answered.
         if peer.unanswered is None:
@@ -541,6 +539,23 @@ class BrokerLiveness:
             peer.retired = retired
             self._on_members_out_of_service(retired - previously_retired, now_ms)
             self._on_members_back_in_service(previously_retired - retired, now_ms)
+
+    def _estimate_answered_ms(
+        self, peer: _PeerState, message: BrokerHeartbeat, now_ms: int, *, is_first: bool
+    ) -> int:
+        """Return the time up to which a peer counts as having processed this broker's messages.
+
+        ``is_first`` is True for the peer's first heartbeat after a start or a silence.
+        """
+        # Use the peer's reported progress only if it is meaningful. An older release reports none, and a peer
+        # that does not receive this broker's messages will never respond.
+        may_answer = message.sent_ms and peer.unacknowledged_for_ms < 2 * self._silence_timeout_ms
+        answered_ms = message.answered_ms if may_answer else now_ms - self._silence_timeout_ms
+        if message.pause_ms:
+            # Messages sent before the peer was connected will never be answered. A peer with a low heartbeat
+            # rate would report that late, so treat them as processed when its first heartbeat arrives.
+            answered_ms = now_ms if is_first else max(answered_ms, peer.answered_ms)
+        return answered_ms
 
     def on_raft_messages(self, broker_id: int, now_ms: int) -> None:
         """Record that Raft messages arrived from another broker.

@@ -418,29 +418,35 @@ class Peers:
                 continue
 
             backoff_s = _BACKOFF_MIN_S
-            link.is_switching_to_tls = False
-            link.control = control
-            link.bulk = bulk
-            link.first_attempt_done.set()
+            await self._use_until_down(link, control, bulk, down)
+
+    async def _use_until_down(
+        self, link: _Link, control: RpcConnection, bulk: RpcConnection, down: asyncio.Event
+    ) -> None:
+        """Report the peer as up, wait until one of its connections breaks, and then close both."""
+        link.is_switching_to_tls = False
+        link.control = control
+        link.bulk = bulk
+        link.first_attempt_done.set()
+        self.revision += 1
+        # The incarnation counts the peer's starts. Report it only if it has changed, which means that the
+        # peer has restarted.
+        incarnation = control.peer.incarnation
+        new_incarnation = incarnation if incarnation != link.incarnation else None
+        link.incarnation = incarnation
+        self._on_up(link.broker_id, new_incarnation)
+        try:
+            await down.wait()
+        finally:
+            link.control = link.bulk = None
             self.revision += 1
-            # The incarnation counts the peer's starts. Report it only if it has changed, which means that the
-            # peer has restarted.
-            incarnation = control.peer.incarnation
-            new_incarnation = incarnation if incarnation != link.incarnation else None
-            link.incarnation = incarnation
-            self._on_up(link.broker_id, new_incarnation)
-            try:
-                await down.wait()
-            finally:
-                link.control = link.bulk = None
-                self.revision += 1
-                link.control_out = []
-                link.bulk_out = []
-                link.one_way_out = []
-                control.close()
-                bulk.close()
-            if not self._closed and not link.is_switching_to_tls:
-                self._on_down(link.broker_id)
+            link.control_out = []
+            link.bulk_out = []
+            link.one_way_out = []
+            control.close()
+            bulk.close()
+        if not self._closed and not link.is_switching_to_tls:
+            self._on_down(link.broker_id)
 
     async def _wait_before_retry(self, link: _Link, backoff_s: float, error: Exception) -> float:
         """Wait until the backoff has passed or an immediate retry is requested. Return the next backoff."""

@@ -48,6 +48,32 @@ async def recover(log: ReplicaLog, machine: StateMachine) -> RecoveredLog:
         The initial state for the Raft core.
     """
     recovered = log.recovered
+    applied = await _replay_committed(log, machine)
+    log.set_committed(applied)
+    return RecoveredLog(
+        hard_state=recovered.hard_state,
+        confs=recovered.confs,
+        first_index=recovered.first_index,
+        prev_term=recovered.prev_term,
+        prev_crc=recovered.prev_crc,
+        terms=recovered.terms,
+        last_index=recovered.last_index,
+        tail=tuple(log.tail.entries),
+        applied=applied,
+        last_crc=recovered.last_crc,
+        last_leader_time_ms=recovered.last_leader_time_ms,
+        # An amnesiac replica may lack entries that it has acknowledged, and does not vote until it has caught
+        # up. A replica that is still waiting for the first entry after a forced recovery is treated in the
+        # same way.
+        amnesiac=log.amnesiac or lacks_timeline_start(recovered),
+        # A doubtful replica is an amnesiac one whose loss is only suspected.
+        is_doubtful=log.is_doubtful and not lacks_timeline_start(recovered),
+    )
+
+
+async def _replay_committed(log: ReplicaLog, machine: StateMachine) -> int:
+    """Apply the committed entries after the snapshot, skipping lost ones, and return the last index."""
+    recovered = log.recovered
     confs = ConfStack(log.recovered.confs)
     applied = log.snapshot.index if log.snapshot is not None else recovered.first_index - 1
     commit = min(recovered.hard_state.commit, recovered.last_index)
@@ -78,35 +104,21 @@ async def recover(log: ReplicaLog, machine: StateMachine) -> RecoveredLog:
                 conf = confs.at(applied)
                 log.save_snapshot(Snapshot(applied, entry.term, entry.crc, conf, machine.snapshot()))
 
+    if is_after_loss:
+        _finish_replay_after_loss(log, machine, confs, applied)
+    return applied
+
+
+def _finish_replay_after_loss(log: ReplicaLog, machine: StateMachine, confs: ConfStack, applied: int) -> None:
     # A lost entry may have added a partition to a transaction. The coordinator must therefore abort the open
     # transactions, and give the producers new ids.
-    if is_after_loss and isinstance(machine, TransactionsState):
+    if isinstance(machine, TransactionsState):
         machine.distrust_producers()
+
     last = log.entry_or_checkpoint_at(applied)
     # Save a snapshot after the lost entries, so that archiving can start from it and never needs them.
-    if is_after_loss and last is not None:
+    if last is not None:
         log.save_snapshot(Snapshot(applied, last.term, last.crc, confs.at(applied), machine.snapshot()))
-
-    log.set_committed(applied)
-    return RecoveredLog(
-        hard_state=recovered.hard_state,
-        confs=recovered.confs,
-        first_index=recovered.first_index,
-        prev_term=recovered.prev_term,
-        prev_crc=recovered.prev_crc,
-        terms=recovered.terms,
-        last_index=recovered.last_index,
-        tail=tuple(log.tail.entries),
-        applied=applied,
-        last_crc=recovered.last_crc,
-        last_leader_time_ms=recovered.last_leader_time_ms,
-        # An amnesiac replica may lack entries that it has acknowledged, and does not vote until it has caught
-        # up. A replica that is still waiting for the first entry after a forced recovery is treated in the
-        # same way.
-        amnesiac=log.amnesiac or lacks_timeline_start(recovered),
-        # A doubtful replica is an amnesiac one whose loss is only suspected.
-        is_doubtful=log.is_doubtful and not lacks_timeline_start(recovered),
-    )
 
 
 def _apply_after_loss(machine: StateMachine, entry: Entry) -> None:

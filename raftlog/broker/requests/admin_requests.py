@@ -97,17 +97,17 @@ class AdminRequests:
         yet.
         """
         current = len(topic.partitions)
-        wanted = request.partitions
-        if wanted == current:
+        requested = request.partitions
+        if requested == current:
             return []
-        if not current < wanted <= TOPIC_PARTITIONS_MAX:
+        if not current < requested <= TOPIC_PARTITIONS_MAX:
             raise ConfigError(
-                f"cannot change topic {topic.name!r} from {current} to {wanted} partitions: the number "
+                f"cannot change topic {topic.name!r} from {current} to {requested} partitions: the number "
                 f"can grow up to {TOPIC_PARTITIONS_MAX}, but never shrink"
             )
         if not request.allow_key_reorder:
             raise ConfigError(
-                f"going from {current} to {wanted} partitions can reorder records with the same key, "
+                f"going from {current} to {requested} partitions can reorder records with the same key, "
                 f"because most keys of topic {topic.name!r} move to other partitions. Set "
                 "allow_key_reorder=True (--allow-key-reorder) if that is acceptable, or if no record has "
                 "a key"
@@ -119,10 +119,11 @@ class AdminRequests:
         if request.assignment:
             assignment = [list(brokers) for brokers in request.assignment]
         else:
-            assignment = self._broker.metadata.place_replicas(staged, wanted - current, replication)
-        if len(assignment) != wanted - current:
+            assignment = self._broker.metadata.place_replicas(staged, requested - current, replication)
+        if len(assignment) != requested - current:
             raise ConfigError(
-                f"the replica assignment lists {len(assignment)} new partitions, expected {wanted - current}"
+                f"the replica assignment lists {len(assignment)} new partitions, expected "
+                f"{requested - current}"
             )
         return [AddPartitions(topic.topic_id, current, assignment)]
 

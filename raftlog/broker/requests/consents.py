@@ -9,7 +9,7 @@ from typing import Final
 from raftlog.broker.replication.leader_router import LeaderRouter
 from raftlog.errors import ConfigError, RaftlogError
 from raftlog.net.rpc import BrokerStatusRequest, ReplicaRow
-from raftlog.record.consents import ACCEPTED, LASTING_S, POWER, KnownLoss, skip_report
+from raftlog.record.consents import ACCEPTED, LASTING_S, POWER, BlockedRange, KnownLoss, skip_report
 from raftlog.record.runs import Runs
 from raftlog.state.image import Topic
 from raftlog.state.metadata import MetadataState
@@ -72,14 +72,17 @@ async def find_lasting_faults(router: LeaderRouter, topic: Topic) -> list[KnownL
         for row in rows:
             if topic.internal and len(topic.partitions[row.partition].hosts) > 1:
                 continue  # A replicated internal topic never skips entries.
-            for blocked in row.blocked:
-                # A blocked range is merely unreadable if it neither waits for unresponsive brokers nor has
-                # valid batches whose origin is unproven.
-                if not (blocked.brokers or blocked.is_unproven) and blocked.age_s >= LASTING_S:
-                    lasting.setdefault(row.partition, Runs()).add(blocked.start, blocked.end)
+            for blocked in filter(_has_long_been_unreadable, row.blocked):
+                lasting.setdefault(row.partition, Runs()).add(blocked.start, blocked.end)
 
     return [
         KnownLoss(topic.topic_id, partition, ACCEPTED, start, end)
         for partition, ranges in lasting.items()
         for start, end in ranges
     ]
+
+
+def _has_long_been_unreadable(blocked: BlockedRange) -> bool:
+    # A blocked range is merely unreadable if it neither waits for unresponsive brokers nor has
+    # valid batches whose origin is unproven.
+    return not (blocked.brokers or blocked.is_unproven) and blocked.age_s >= LASTING_S

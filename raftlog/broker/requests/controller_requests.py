@@ -103,31 +103,35 @@ class ControllerRequests:
         # Send only the entries that the caller lacks, if they are few and still in memory. Otherwise send a
         # snapshot.
         node = replica.node
-        behind = image.applied_index - request.known
+        missing_entry_count = image.applied_index - request.known
         entries = None
-        if request.term == node.term and 0 < behind <= _ENTRIES_MAX and request.known >= 0:
+        if request.term == node.term and 0 < missing_entry_count <= _ENTRIES_MAX and request.known >= 0:
             entries = node.entries_in_memory(request.known + 1, image.applied_index + 1)
         changes: list[Buffer] = []
         if entries is not None:
             changes = [entry.frame for entry in entries]
-        elif behind:
+        elif missing_entry_count:
             changes = [image.snapshot()]
 
-        is_heard = broker.liveness.is_heard
-        is_up = broker.peers.is_up
-        heard = [
-            broker_id
-            for broker_id in image.brokers
-            if broker_id == broker.broker_id or (is_heard(broker_id) and is_up(broker_id))
-        ]
         response = ImageResponse(
             version=image.applied_index,
-            heard=heard,
+            heard=self._reachable_brokers(),
             voters=replica.voting_brokers,
             term=node.term,
             payload_is_entries=entries is not None,
         )
         reply.ok(response, changes)
+
+    def _reachable_brokers(self) -> list[int]:
+        """Return this broker, and those that it is connected to and has recently heard from."""
+        broker = self._broker
+        is_heard = broker.liveness.is_heard
+        is_up = broker.peers.is_up
+        return [
+            broker_id
+            for broker_id in broker.image.brokers
+            if broker_id == broker.broker_id or (is_heard(broker_id) and is_up(broker_id))
+        ]
 
     def _get_report(self, request: ReportRequest, payload: memoryview, reply: Reply) -> None:
         """Answer the controller's poll with the partitions that this broker leads, its disk usage and its
@@ -145,20 +149,7 @@ class ControllerRequests:
         if self._disk_measurement_task is None or self._disk_measurement_task.done():
             self._disk_measurement_task = broker.spawn(self._measure_free_space())
 
-        metadata_replica = broker.metadata.replica
-        # Describe the partitions that this broker leads, which are those with a staged state. A row's last
-        # field says whether a membership change is in progress.
-        rows = [
-            LedPartitionRow(
-                replica.replica_id,
-                replica.node.conf.voters,
-                replica.log.size_bytes,
-                replica.node.conf.is_joint or bool(replica.node.conf.learners),
-            )
-            for replica in broker.replicas
-            if replica is not metadata_replica and replica.staged is not None
-        ]
-
+        rows = self._describe_led_partitions()
         # The partitions are sent only if their digest differs from the one that the controller already has
         # (``request.known``).
         digest = _digest(rows)
@@ -173,6 +164,21 @@ class ControllerRequests:
             processor_ms=int(broker.runtime.processor_s() * 1000),
         )
         reply.ok(report)
+
+    def _describe_led_partitions(self) -> list[LedPartitionRow]:
+        broker = self._broker
+        metadata_replica = broker.metadata.replica
+        # A row's last field says whether a membership change is in progress.
+        return [
+            LedPartitionRow(
+                replica.replica_id,
+                replica.node.conf.voters,
+                replica.log.size_bytes,
+                replica.node.conf.is_joint or bool(replica.node.conf.learners),
+            )
+            for replica in broker.replicas
+            if replica is not metadata_replica and replica.is_serving
+        ]
 
     async def _measure_free_space(self) -> None:
         """Measure the free disk space in the background, for the next report.

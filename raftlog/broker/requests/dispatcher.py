@@ -11,6 +11,7 @@ from typing import Any, Final, TypeAlias
 
 import msgspec
 
+from raftlog.broker.archiving.access.archive import Archive
 from raftlog.broker.archiving.volumes.archive_upkeep import missing_objects
 from raftlog.broker.broker import Broker
 from raftlog.broker.metadata.metadata_service import check_topic
@@ -349,23 +350,23 @@ class RequestDispatcher:
         # ``request.lengths`` has the length of every batch but the last.
         # A request with a single batch is the common case, and needs no bookkeeping.
         if len(partitions) == 1 and not request.lengths:
-            (to,) = partitions
-            replica = find_replica(to.topic_id, to.partition)
-            replica.produce(payload, partial(answer_batch, reply), to.before, request.counted)
+            (target,) = partitions
+            replica = find_replica(target.topic_id, target.partition)
+            replica.produce(payload, partial(answer_batch, reply), target.before, request.counted)
             return
 
         batches = split_batches(request, payload)
-        answer = MultiBatchResponse(reply, list(map(len, batches)), self._broker.scheduler)
-        for number, (to, batch) in enumerate(zip(partitions, batches, strict=True)):
+        response = MultiBatchResponse(reply, list(map(len, batches)), self._broker.scheduler)
+        for number, (target, batch) in enumerate(zip(partitions, batches, strict=True)):
             try:
-                replica = find_replica(to.topic_id, to.partition)
-                replica.produce(batch, partial(answer.settle, number), to.before, request.counted)
+                replica = find_replica(target.topic_id, target.partition)
+                replica.produce(batch, partial(response.settle, number), target.before, request.counted)
             except RaftlogError as error:
-                answer.settle(number, None, error)
+                response.settle(number, None, error)
             except Exception as bug:  # noqa: BLE001 - a bug that hits one batch must not fail the others
-                message = f"error while handling a batch for partition {to.partition}"
+                message = f"error while handling a batch for partition {target.partition}"
                 asyncio.get_running_loop().call_exception_handler({"message": message, "exception": bug})
-                answer.settle(number, None, RaftlogError(f"internal broker error: {bug!r}"))
+                response.settle(number, None, RaftlogError(f"internal broker error: {bug!r}"))
 
     def _produce_unacknowledged(
         self, message: rpc.ProduceRequest, payload: memoryview, find: FindReplica
@@ -660,44 +661,24 @@ class RequestDispatcher:
         """Describe all replicas and the free disk space. If the disk stalls, respond without the free
         space.
         """
-        rows = []
-        for number, replica in enumerate(list(self._broker.replicas), 1):
-            if number % _ROWS_PER_YIELD == 0:
-                await asyncio.sleep(0)
-            rows.append(replica_row(self._broker, replica))
-
+        rows = await self._describe_replicas()
         status = self._status_of(rows + out_of_service_rows(self._broker))
         free_bytes = -1
         with contextlib.suppress(OSError, TimeoutError):
             async with asyncio.timeout(DISK_TIMEOUT_S):
                 free_bytes = await self._broker.free_bytes()
 
-        archive = self._broker.archive
         tls = self._broker.server.tls
+        archive = self._broker.archive
         expires_ms = 0 if tls is None else await tls.expires_ms()
-        # This is when the newest cut (cluster snapshot) in the archive was taken. In the response, -1 means
-        # that a value is unknown or does not apply.
-        claimed_s = self._broker.cut_participant.claimed_s
-        cut_maker = self._broker.cut_maker
-        claimed_ago_s = -1 if claimed_s is None else int(asyncio.get_running_loop().time() - claimed_s)
+
+        # In the response, -1 means that a value is unknown or does not apply.
         full_in_s = self._broker.disk_forecast.full_in_s()
         reply.ok(
             msgspec.structs.replace(
-                status,
+                self._with_archive_status(status, archive),
                 free_bytes=free_bytes,
                 certificate_expires_ms=expires_ms,
-                archive_fault="" if archive is None else archive.fault,
-                unsaved_s=-1 if archive is None else int(self._broker.cut_participant.unsaved_s),
-                left_out=self._broker.cut_participant.left_out,
-                archive_taken_by="" if archive is None else archive.taken_by,
-                archive_missing=missing_objects(archive, self._broker.replicas.upkeeps()),
-                archive_rewritten=[] if archive is None else archive.losses.recent(),
-                archive_unremoved="" if archive is None else archive.removal_fault,
-                archive="" if archive is None else archive.bucket.url,
-                archive_claimed_s=claimed_ago_s,
-                archive_held_bytes=0 if cut_maker is None else cut_maker.held_bytes,
-                archive_oldest_time_ms=0 if cut_maker is None else cut_maker.oldest_ms,
-                knows_no_cut=archive is not None and self._broker.cut_participant.saved_s is None,
                 settings=shown_settings(self._broker),
                 disk_full_in_s=-1 if full_in_s is None else int(full_in_s),
                 mixed_partitioners=self._broker.partitioners.topics(
@@ -708,6 +689,39 @@ class RequestDispatcher:
                 removed_folders=self._controller.removed_folders,
                 client_certificates=self._broker.client_certificates.in_use(self._broker.now_ms()),
             )
+        )
+
+    async def _describe_replicas(self) -> list[rpc.ReplicaRow]:
+        rows = []
+        for number, replica in enumerate(list(self._broker.replicas), 1):
+            if number % _ROWS_PER_YIELD == 0:
+                await asyncio.sleep(0)
+            rows.append(replica_row(self._broker, replica))
+        return rows
+
+    def _with_archive_status(
+        self, status: rpc.BrokerStatusResponse, archive: Archive | None
+    ) -> rpc.BrokerStatusResponse:
+        """Fill in the fields about the archive and its cuts (cluster snapshots). -1 means unknown."""
+        newest_cut_s = self._broker.cut_participant.claimed_s
+        newest_cut_age_s = (
+            -1 if newest_cut_s is None else int(asyncio.get_running_loop().time() - newest_cut_s)
+        )
+        cut_maker = self._broker.cut_maker
+        return msgspec.structs.replace(
+            status,
+            archive_fault="" if archive is None else archive.fault,
+            unsaved_s=-1 if archive is None else int(self._broker.cut_participant.unsaved_s),
+            left_out=self._broker.cut_participant.left_out,
+            archive_taken_by="" if archive is None else archive.taken_by,
+            archive_missing=missing_objects(archive, self._broker.replicas.upkeeps()),
+            archive_rewritten=[] if archive is None else archive.losses.recent(),
+            archive_unremoved="" if archive is None else archive.removal_fault,
+            archive="" if archive is None else archive.bucket.url,
+            archive_claimed_s=newest_cut_age_s,
+            archive_held_bytes=0 if cut_maker is None else cut_maker.held_bytes,
+            archive_oldest_time_ms=0 if cut_maker is None else cut_maker.oldest_ms,
+            knows_no_cut=archive is not None and self._broker.cut_participant.saved_s is None,
         )
 
 

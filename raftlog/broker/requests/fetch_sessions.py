@@ -80,35 +80,33 @@ class FetchSessions:
             self._answer(session, request, reply)
             return
 
-        held = self._connections.get(connection)
-        if held is None:
-            budget = PartitionBudget(CONNECTION_MAX, self._budget)
-            held = self._connections[connection] = _ConnectionSessions(budget)
-        existing_session = held.by_number.get(request.session)
+        sessions = self._sessions_of(connection)
+        existing_session = sessions.by_number.get(request.session)
         session = existing_session or FetchSession(
-            find, self._spawn, self._counters, request.isolation, budget=held.budget, refused=refused
+            find, self._spawn, self._counters, request.isolation, budget=sessions.budget, refused=refused
         )
         session.forget(request.forget)
 
-        if held.budget.is_full and not held.has_warned:
-            held.has_warned = True
-            logger.warning(
-                "%r wants more partitions than fetch sessions can remember for one client (%d) or for all "
-                "clients (%d), so it has to keep polling for the rest",
-                connection,
-                CONNECTION_MAX,
-                BROKER_MAX,
-            )
+        if sessions.budget.is_full and not sessions.has_warned:
+            sessions.has_warned = True
+            _warn_too_many_partitions(connection)
 
         self._answer(session, request, reply)
         # A session is kept only while it remembers partitions. The session itself counts as one partition
         # against the limit.
         if existing_session is None and not session.is_empty:
-            held.by_number[request.session] = session
-            held.budget.take(1)
+            sessions.by_number[request.session] = session
+            sessions.budget.take(1)
         elif existing_session is not None and session.is_empty:
-            del held.by_number[request.session]
-            held.budget.take(-1)
+            del sessions.by_number[request.session]
+            sessions.budget.take(-1)
+
+    def _sessions_of(self, connection: Hashable) -> _ConnectionSessions:
+        sessions = self._connections.get(connection)
+        if sessions is None:
+            budget = PartitionBudget(CONNECTION_MAX, self._budget)
+            sessions = self._connections[connection] = _ConnectionSessions(budget)
+        return sessions
 
     def _answer(self, session: FetchSession, request: FetchRequest, reply: Reply) -> None:
         for number, wanted in enumerate(request.partitions, request.first):
@@ -123,3 +121,13 @@ class FetchSessions:
                 session.forget()
                 session.end_wait()
                 held.budget.take(-1)
+
+
+def _warn_too_many_partitions(connection: Hashable) -> None:
+    logger.warning(
+        "%r wants more partitions than fetch sessions can remember for one client (%d) or for all "
+        "clients (%d), so it has to keep polling for the rest",
+        connection,
+        CONNECTION_MAX,
+        BROKER_MAX,
+    )

@@ -400,13 +400,7 @@ def _filter_status(
     everything except other users' topics and, without a further permission, the settings.
     """
     shows_all = user.allows(DESCRIBE, Resource.CLUSTER)
-    replicas = []
-    for row in response.replicas:
-        topic = user.image.topics.get(row.topic)
-        if user.sees_topic(row.topic) or (shows_all and (topic is None or topic.internal)):
-            replicas.append(row)
-        elif topic is not None and topic.internal:
-            replicas.append(_without_offsets_and_sizes(row))  # all users may see if coordinators are healthy
+    replicas = _filter_replicas(user, response.replicas, shows_all=shows_all)
 
     settings = response.settings if user.allows(Operation.DESCRIBE_CONFIGS, Resource.CLUSTER) else None
     visible_losses = response.losses
@@ -437,6 +431,20 @@ def _filter_status(
         losses=visible_losses,
         alive_brokers=response.alive_brokers,
     )
+
+
+def _filter_replicas(
+    user: UserAccess, rows: Iterable[rpc.ReplicaRow], *, shows_all: bool
+) -> list[rpc.ReplicaRow]:
+    """Keep the rows that the user may see. ``shows_all`` is True if the user may describe the cluster."""
+    replicas = []
+    for row in rows:
+        topic = user.image.topics.get(row.topic)
+        if user.sees_topic(row.topic) or (shows_all and (topic is None or topic.internal)):
+            replicas.append(row)
+        elif topic is not None and topic.internal:
+            replicas.append(_without_offsets_and_sizes(row))  # all users may see if coordinators are healthy
+    return replicas
 
 
 def _sees_loss(user: UserAccess, loss: Loss) -> bool:
@@ -508,22 +516,7 @@ def _filter_group(user: UserAccess, row: rpc.GroupRow) -> rpc.GroupRow:
     as partial if the group reads any of them.
     """
 
-    def shown(assignment: dict[bytes, tuple[int, ...]]) -> dict[bytes, tuple[int, ...]]:
-        return {
-            topic_id: partitions
-            for topic_id, partitions in assignment.items()
-            if user.sees_topic_id(topic_id)
-        }
-
-    members = [
-        replace(
-            member,
-            topics=tuple(name for name in member.topics if is_pattern(name) or user.sees_topic(name)),
-            assigned=shown(member.assigned),
-            target=shown(member.target),
-        )
-        for member in row.members
-    ]
+    members = [_filter_member(user, member) for member in row.members]
 
     # A deleted topic does not make the description partial, because no user can see the offsets in it.
     topics_read = {topic.name for offset in row.offsets if (topic := user.image.topic_by_id(offset.topic_id))}
@@ -536,6 +529,22 @@ def _filter_group(user: UserAccess, row: rpc.GroupRow) -> rpc.GroupRow:
         pending=[
             (topic_id, partition) for topic_id, partition in row.pending if user.sees_topic_id(topic_id)
         ],
+    )
+
+
+def _filter_member(user: UserAccess, member: rpc.MemberRow) -> rpc.MemberRow:
+    def shown(assignment: dict[bytes, tuple[int, ...]]) -> dict[bytes, tuple[int, ...]]:
+        return {
+            topic_id: partitions
+            for topic_id, partitions in assignment.items()
+            if user.sees_topic_id(topic_id)
+        }
+
+    return replace(
+        member,
+        topics=tuple(name for name in member.topics if is_pattern(name) or user.sees_topic(name)),
+        assigned=shown(member.assigned),
+        target=shown(member.target),
     )
 
 

@@ -15,8 +15,9 @@ from msgspec.structs import replace
 
 from raftlog.archive import cut_retention
 from raftlog.archive.bucket import Bucket
-from raftlog.archive.cuts import cut_name, newest_cut, read_cut
+from raftlog.archive.cuts import Cut, cut_name, newest_cut, read_cut
 from raftlog.archive.point_settings import (
+    Policy,
     check_name,
     read_marks,
     read_policy,
@@ -155,32 +156,20 @@ class PointRequests:
         async with self._changing() as bucket:
             policy = await read_policy_or_default(bucket)
             marks = await read_marks(bucket)
-            earlier = [mark for mark in marks if mark.name == request.name]
-            if earlier and earlier[-1].cut != request.cut:
+            same_name_marks = [mark for mark in marks if mark.name == request.name]
+            if same_name_marks and same_name_marks[-1].cut != request.cut:
                 raise ConfigError(
-                    f"the name {request.name!r} already belongs to restore point {earlier[-1].cut}",
+                    f"the name {request.name!r} already belongs to restore point {same_name_marks[-1].cut}",
                     hint="choose another name, or remove this one with "
                     f"{shell_command('raftlog archive unmark', cluster=UNKNOWN_CLUSTER)}",
                 )
-            if len(marks) >= MARKS_MAX and not earlier:
+            if len(marks) >= MARKS_MAX and not same_name_marks:
                 raise ConfigError(f"an archive can have {MARKS_MAX:,} named points: unmark some first")
 
-            cut = None
-            with suppress(FileNotFoundError):
-                cut = await read_cut(bucket, cut_name(request.cut))
-            # A cut is no restore point if it has no archived log files (tails), or if an administrator has
-            # expired it.
-            if cut is None or not cut.tails or policy.has_given_up(cut.number, cut.wall_ms):
-                raise DataNotFound(
-                    f"the archive {bucket.url} has no restore point {request.cut}",
-                    path=bucket.url,
-                    hint=f"{shell_command('raftlog archive points', cluster=UNKNOWN_CLUSTER)} lists the "
-                    "points",
-                )
-
+            cut = await _read_restore_point(bucket, request.cut, policy)
             keep_ms = request.keep_ms or policy.mark_kept_ms
             mark = await write_mark_for(bucket, request.name, cut.number, self._broker.wall_ms(), keep_ms)
-            await remove_marks(bucket, (each for each in earlier if each != mark))
+            await remove_marks(bucket, (old_mark for old_mark in same_name_marks if old_mark != mark))
         return rpc.MarkPointResponse(cut.contents_ms or cut.wall_ms, mark.expires_ms)
 
     async def _unmark(self, request: rpc.UnmarkPointRequest) -> Empty:
@@ -229,6 +218,22 @@ class PointRequests:
                     f"no point was given up, because an unfinished restore needs restore point {restore.cut}",
                     hint=f"finish it with {restore.command}, or delete its topics",
                 )
+
+
+async def _read_restore_point(bucket: Bucket, number: int, policy: Policy) -> Cut:
+    """Return the cut with this number, or raise DataNotFound if it cannot be restored from."""
+    cut = None
+    with suppress(FileNotFoundError):
+        cut = await read_cut(bucket, cut_name(number))
+    # A cut is no restore point if it has no archived log files (tails), or if an administrator has
+    # expired it.
+    if cut is None or not cut.tails or policy.has_given_up(cut.number, cut.wall_ms):
+        raise DataNotFound(
+            f"the archive {bucket.url} has no restore point {number}",
+            path=bucket.url,
+            hint=f"{shell_command('raftlog archive points', cluster=UNKNOWN_CLUSTER)} lists the points",
+        )
+    return cut
 
 
 def _check_duration(keep_ms: int, min_ms: int) -> None:

@@ -112,7 +112,7 @@ class ProcessorRequests:
         host = self._host
         has_registered = await host.dead_letter_topics.register(named_by_queues(host.replicas))
         rows: list[GroupDeadLettersRow] = []
-        counted: list[tuple[bytes, int]] = []
+        counted_partitions: list[tuple[bytes, int]] = []
 
         async def count(default_source: str | None, replica: PartitionReplica) -> None:
             """Add the counts of one partition to the response. ``default_source`` is the topic whose default
@@ -131,15 +131,15 @@ class ProcessorRequests:
             if counts is None:
                 return
 
-            place = (replica.log.spec.topic_id, replica.log.spec.partition)
+            partition_key = (replica.log.spec.topic_id, replica.log.spec.partition)
             topics = host.image.topics
-            counted.append(place)
+            counted_partitions.append(partition_key)
             rows.extend(
-                GroupDeadLettersRow(topics[source].topic_id, group, *place, number)
+                GroupDeadLettersRow(topics[source].topic_id, group, *partition_key, number)
                 for (source, group), number in counts.items()
                 if number and source in topics
             )
 
         replicas = host.dead_letters.find_all(host.image, host.replicas)
         await asyncio.gather(*(count(default_source, replica) for default_source, replica in replicas))
-        return CountDeadLettersResponse(rows, counted, has_registered)
+        return CountDeadLettersResponse(rows, counted_partitions, has_registered)

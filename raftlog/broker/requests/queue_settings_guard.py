@@ -70,10 +70,10 @@ class SettingsGuard:
             # Only the leader of partition 0 can tell which topics are new, so check all of them.
             return all(rights.may_name(name, exists=name in existing) for name in outputs)
 
-        before = _output_topics(topic.name, queue.settings)
+        current_outputs = _output_topics(topic.name, queue.settings)
         try:
             for name in outputs:
-                if name not in before:
+                if name not in current_outputs:
                     rights.check_may_name(name, exists=name in existing)
         except PermissionDenied as error:
             # A revision above the provisional one means that another broker has stored these settings, and

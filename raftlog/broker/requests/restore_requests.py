@@ -88,21 +88,24 @@ class RestoreRequests:
 
         def decide() -> list[Command]:
             replaced = map(staged.topic_by_id, dict.fromkeys(request.replaced))
-            old = [topic for topic in replaced if topic]
-            for topic in old:
+            old_topics = [topic for topic in replaced if topic]
+            for topic in old_topics:
                 check_reserved(topic.name, internal=False)
 
-            known = staged.restores_by_name()
-            if not old and all(known.get(wanted.name) == restore for wanted, restore in request.topics):
+            existing_restores = staged.restores_by_name()
+            if not old_topics and all(
+                existing_restores.get(topic_request.name) == restore
+                for topic_request, restore in request.topics
+            ):
                 # This is a retry of a request that has already created the topics, so there is nothing to do.
                 return []
 
-            new = []
+            new_topics = []
             for wanted, origin in request.topics:
                 config = check_topic(wanted.name, wanted.partitions, wanted.config)
-                new.append((service.plan_topic(staged, wanted, config), origin))
-            deletions = tuple(DeleteTopic(topic.name, topic.topic_id) for topic in old)
-            return [BeginRestore(deletions, tuple(new))]
+                new_topics.append((service.plan_topic(staged, wanted, config), origin))
+            deletions = tuple(DeleteTopic(topic.name, topic.topic_id) for topic in old_topics)
+            return [BeginRestore(deletions, tuple(new_topics))]
 
         propose_changes(service.replica, decide, reply, self._response)
 

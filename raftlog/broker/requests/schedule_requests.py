@@ -66,9 +66,9 @@ class ScheduleRequests:
         replica.host.deleted_topics.check_current()
         scheduler.check(schedule)
 
-        known = staged.schedules.by_name.get(schedule.name)
-        if known is not None and known.schedule == schedule:
-            response = SchedulesResponse([scheduler.describe(known)])
+        existing = staged.schedules.by_name.get(schedule.name)
+        if existing is not None and existing.schedule == schedule:
+            response = SchedulesResponse([scheduler.describe(existing)])
             replica.reply_when_confirmed(None, None, _respond_when_durable(replica, reply, lambda: response))
         elif (refusal := staged.check_command(command)) is not None:
             replica.reply_when_confirmed(None, refusal, partial(respond, reply))

@@ -168,18 +168,22 @@ def describe_change(request: Change, response: Any) -> str:
         return f"the password of user {request.name!r}{removal_note}"
 
     if isinstance(request, AlterQuotaRequest):
-        names = {"user": request.user, "client id": request.client_id}
-        # In a quota, None means that the user or client id plays no part, and an empty name stands for the
-        # default of each one.
-        owner = " and ".join(
-            f"{kind} {name!r}" if name else f"each {kind}" for kind, name in names.items() if name is not None
-        )
-        limits = _join_truncated_list(f"{name}={limit}" for name, limit in request.limits.items())
-        return f"the quota of {owner}: {limits}"
+        return _describe_quota_change(request)
 
     removed = [f"removed '{describe_acl(acl)}'" for chosen in response.removed for acl in chosen]
     added = [f"added '{describe_acl(acl)}'" for acl in request.added]
     return f"ACLs: {_join_truncated_list(removed + added)}"
+
+
+def _describe_quota_change(request: AlterQuotaRequest) -> str:
+    names = {"user": request.user, "client id": request.client_id}
+    # In a quota, None means that the user or client id plays no part, and an empty name stands for the
+    # default of each one.
+    owner = " and ".join(
+        f"{kind} {name!r}" if name else f"each {kind}" for kind, name in names.items() if name is not None
+    )
+    limits = _join_truncated_list(f"{name}={limit}" for name, limit in request.limits.items())
+    return f"the quota of {owner}: {limits}"
 
 
 def _join_truncated_list(items: Iterable[str]) -> str:
@@ -224,13 +228,13 @@ def _user_change(known: User | None, request: AlterUserRequest) -> Command:
     if known is not None and request.exists is False:
         raise UserExists(f"user {name!r} already exists", user=name)
 
-    before = {} if known is None else known.verifiers
-    verifiers = {} if request.replace else dict(before)
+    stored_verifiers = {} if known is None else known.verifiers
+    verifiers = {} if request.replace else dict(stored_verifiers)
     for mechanism, verifier in request.verifiers.items():
         if verifier is not None:
             check_verifier(mechanism, verifier)
             verifiers[mechanism] = verifier
-        elif mechanism not in before:
+        elif mechanism not in stored_verifiers:
             raise UnknownUser(f"user {name!r} has no password for {mechanism}", user=name)
         else:
             verifiers.pop(mechanism, None)

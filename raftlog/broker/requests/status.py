@@ -41,8 +41,8 @@ Its coordinator should have aborted it by then.
 def broker_row(broker: Broker) -> BrokerRow:
     """Describe this broker."""
     incarnation, host, port = broker.address
-    known = broker.image.brokers.get(broker.broker_id)
-    state = "alive" if known is None else _state(known)
+    registration = broker.image.brokers.get(broker.broker_id)
+    state = "alive" if registration is None else _state(registration)
     kafka = _kafka_server(broker, broker.broker_id)
     place = broker.place
     return BrokerRow(
@@ -62,13 +62,13 @@ def broker_row(broker: Broker) -> BrokerRow:
 def broker_rows(broker: Broker) -> list[BrokerRow]:
     """Describe every broker of the cluster, as this broker sees it."""
     rows = []
-    for broker_id, known in sorted(broker.image.brokers.items()):
+    for broker_id, registration in sorted(broker.image.brokers.items()):
         if broker_id == broker.broker_id:
             rows.append(broker_row(broker))
             continue
 
         incarnation, host, port = broker.peers.addresses.get(broker_id, (0, "", 0))
-        state = _state(known) if broker.contacts.is_alive(broker_id) else "lost"
+        state = _state(registration) if broker.contacts.is_alive(broker_id) else "lost"
         kafka = _kafka_server(broker, broker_id)
         pod, group = broker.gossip.pods.get(broker_id, ("", ""))
         rows.append(
@@ -77,7 +77,7 @@ def broker_rows(broker: Broker) -> list[BrokerRow]:
                 host=host,
                 port=port,
                 incarnation=incarnation,
-                node_id=known.node_id,
+                node_id=registration.node_id,
                 state=state,
                 kafka=kafka,
                 pod=pod,
@@ -183,7 +183,7 @@ def _repair_status(broker: Broker, replica: Replica[Any]) -> _RepairStatus:
         return _RepairStatus(note, blocked, archive_faults)
 
     # Only a leader converts files, so what a follower's guard has noted is out of date.
-    if replica.staged is not None:
+    if replica.is_serving:
         guard = replica.compaction.loss_guard
         note = note or guard.note
         archive_faults = sorted(replica.archive_faults)
@@ -193,7 +193,11 @@ def _repair_status(broker: Broker, replica: Replica[Any]) -> _RepairStatus:
 
     # A repair notices only at its next attempt that records were deleted.
     log_start = replica.machine.log_start
-    blocked = [replace(part, start=max(part.start, log_start)) for part in blocked if part.end > log_start]
+    blocked = [
+        replace(blocked_range, start=max(blocked_range.start, log_start))
+        for blocked_range in blocked
+        if blocked_range.end > log_start
+    ]
 
     if replica.log.volumes.damaged:
         note = note or "a volume file is being repaired"

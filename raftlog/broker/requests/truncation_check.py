@@ -78,15 +78,15 @@ async def check(replica: PartitionReplica, wanted: FetchPartition) -> None:
         if frames and FrameHeader(frames[0]).term == term:
             return
 
-    agreed = await end_of_term(replica, term)
-    if agreed >= offset:
+    agreed_end = await end_of_term(replica, term)
+    if agreed_end >= offset:
         # The log and the consumer are known to differ at ``offset - 1``, so they can agree only below it.
-        agreed = offset - 1
+        agreed_end = offset - 1
     raise LogTruncated(
         f"the log was truncated: {replica.name} no longer holds the record before offset {offset} (term "
-        f"{term}), which the consumer has already read; records from offset {agreed} onwards were lost or "
-        "replaced",
-        offset=max(agreed, replica.machine.log_start),
+        f"{term}), which the consumer has already read; records from offset {agreed_end} onwards were "
+        "lost or replaced",
+        offset=max(agreed_end, replica.machine.log_start),
     )
 
 

@@ -255,13 +255,8 @@ class CutMaker:
         while True:
             await self._sleep_between_cuts(pause_s, min_pause_s)
             if not self._is_responsible:
-                # Another broker may take cuts in the meantime. Forget what is known, and read the newest cut
-                # again on becoming responsible (a term of 0 forces that).
-                self._term = 0
+                self._forget_leadership()
                 pause_s = min_pause_s = retry_s = _RETRY_S
-                self._silent_since = {}
-                self._leaderless_since = {}
-                self._unreadable_since = {}
                 # One reason for not being responsible is that another cluster has taken over the archive. In
                 # that case, the metadata leader notifies all brokers.
                 await self._announce_takeover()
@@ -278,21 +273,33 @@ class CutMaker:
                 pause_s = max(interval_s - took_s, 0.0)
                 min_pause_s = max(linger_s - took_s, 0.0)
             except (RaftlogError, TimeoutError) as error:
-                self.last_failure = str(error)
-                logger.info(
-                    "broker %d: could not create a restore point, will retry: %s", self._host.broker_id, error
-                )
-                if self._is_writing and isinstance(error, TimeoutError):
-                    # Double the timeout, or a large upload might time out on every attempt.
-                    self._attempt_timeout_s *= 2
-                is_costly = self._is_writing or isinstance(error, ArchiveUnavailable)
-                retry_s = min(2 * retry_s, _RETRY_S_MAX) if is_costly else _RETRY_S
+                retry_s = self._handle_failed_attempt(error, retry_s)
                 pause_s = min_pause_s = _RETRY_S
                 # The sleep at the top of the loop supplies the remaining ``_RETRY_S`` of the backoff.
                 await self._back_off(retry_s - _RETRY_S)
             # The attempt has paused the coordinators for ``_held_s``. Let them run for a multiple of that
             # time before they are paused again.
             min_pause_s = max(min_pause_s, _RUN_TO_PAUSE_RATIO * self._held_s)
+
+    def _forget_leadership(self) -> None:
+        """Forget what this broker knew while it was taking the cuts, because another may take them now."""
+        self._term = 0  # This forces the newest cut to be read again.
+        self._silent_since = {}
+        self._leaderless_since = {}
+        self._unreadable_since = {}
+
+    def _handle_failed_attempt(self, error: RaftlogError | TimeoutError, last_backoff_s: float) -> float:
+        """Record why an attempt at a cut has failed, and return the backoff before the next attempt."""
+        self.last_failure = str(error)
+        logger.info(
+            "broker %d: could not create a restore point, will retry: %s", self._host.broker_id, error
+        )
+        if self._is_writing and isinstance(error, TimeoutError):
+            # Double the timeout, or a large upload might time out on every attempt.
+            self._attempt_timeout_s *= 2
+
+        is_costly = self._is_writing or isinstance(error, ArchiveUnavailable)
+        return min(2 * last_backoff_s, _RETRY_S_MAX) if is_costly else _RETRY_S
 
     @property
     def held_bytes(self) -> int:
@@ -436,17 +443,11 @@ class CutMaker:
         brokers = self._participants()
         began_s = self._loop.time()
         wall_ms = self._host.wall_ms()
-        # Destructive requests, such as deleting a topic, wait for a restore point. This cut serves all those
-        # whose deadline has not passed.
-        self._wanted_points = {
-            point: at for point, at in self._wanted_points.items() if began_s < point.until_s
-        }
-        self._served_points = list(self._wanted_points)
+        self._select_points_to_serve(began_s)
 
         # A mark is the log position of a Raft group that the cut includes. ``pieces`` says which parts of
-        # each log are in the archive, and becomes the content of the new cut. ``needed`` has all groups of
-        # the cluster, and ``left_out`` those whose newest records the cut will lack.
-        leaders, needed, left_out = await self._mark_log_positions(brokers, term)
+        # each log are in the archive, and becomes the content of the new cut.
+        leaders, all_groups, left_out = await self._mark_log_positions(brokers, term)
         marks = {group: mark for group, (_, mark) in leaders.items()}
         pieces = self._cut_index.copy()
         # If no log has grown since the previous cut, that cut is still current, and the brokers are told so.
@@ -458,7 +459,7 @@ class CutMaker:
             if began_s < self._last_cut_s + IDLE_CUT_INTERVAL_S and not self._is_point_awaited:
                 return
         else:
-            unreadable = await self._upload_changes(brokers, term, pieces, leaders, needed)
+            unreadable = await self._upload_changes(brokers, term, pieces, leaders, all_groups)
             left_out |= unreadable
             marks = {group: mark for group, mark in marks.items() if group not in unreadable}
 
@@ -472,19 +473,32 @@ class CutMaker:
         self._tails_to_rewrite.clear()
         await self._notify(brokers, self._build_archived_request(newest, len(left_out)))
 
+        self._wake_waiting_callers(newest)
+        self._start_scan_if_due(archive, pieces)
+        await self._write_spare(archive.bucket, newest, pieces)
+
+    def _select_points_to_serve(self, now_s: float) -> None:
+        """Let the current attempt serve every requested restore point whose deadline has not passed."""
+        self._wanted_points = {
+            point: attempt for point, attempt in self._wanted_points.items() if now_s < point.until_s
+        }
+        self._served_points = list(self._wanted_points)
+
+    def _wake_waiting_callers(self, newest: Cut) -> None:
+        """Hand a new cut to the callers of :meth:`take_cut` and :meth:`take_point`."""
         # A point that an earlier cut has already served keeps that cut.
         for point in self._served_points:
             point.cut = point.cut or newest
         self._last_success = _Success(self._attempt, newest)
         self._has_new_cut.set()
 
-        # Now and then, check the archive for lost files. ``_scan_intervals`` grows with the archive's size.
+    def _start_scan_if_due(self, archive: Archive, pieces: CutIndex) -> None:
+        """Start a background check of the archive for lost files, unless the last one is recent."""
         if self._loop.time() >= self._last_scan_s + SCAN_INTERVAL_S * self._scan_intervals:
             self._last_scan_s = self._loop.time()
             self._host.spawn(self._scan_archive(archive, pieces.copy()))
             # The archive may have lost its backup copy of the metadata too, so force a rewrite.
             self._spare_metadata_index = 0
-        await self._write_spare(archive.bucket, newest, pieces)
 
     async def _upload_changes(
         self, brokers: list[int], term: int, pieces: CutIndex, leaders: _Leaders, needed: set[Group]
@@ -501,17 +515,17 @@ class CutMaker:
         # uploaded again together, so that the cut refers to fewer files.
         archived_tails = set(pieces.tails)
         self._unmerged_tails = [tail for tail in self._unmerged_tails if tail in archived_tails]
-        merged = self._unmerged_tails if len(self._unmerged_tails) >= MERGE_AFTER_TAILS else []
-        wanted = self._plan_uploads(
-            pieces, {group: leaders[group] for group in leaders.keys() & needed}, merged
+        tails_to_merge = self._unmerged_tails if len(self._unmerged_tails) >= MERGE_AFTER_TAILS else []
+        uploads_by_broker = self._plan_uploads(
+            pieces, {group: leaders[group] for group in leaders.keys() & needed}, tails_to_merge
         )
 
-        written, unreadable = await self._write(brokers, term, wanted)
+        written, unreadable = await self._write(brokers, term, uploads_by_broker)
         self._check_may_omit_partitions(unreadable, self._unreadable_since, "is damaged")
 
         for tail, tail_pieces in written:
             pieces.add(tail, tail_pieces)
-        if merged:
+        if tails_to_merge:
             self._unmerged_tails = []
         else:
             self._unmerged_tails = [*self._unmerged_tails, *(tail for tail, _ in written)]
@@ -559,43 +573,8 @@ class CutMaker:
                 the newest cut again.
             ArchiveTaken: Another cluster has created a cut with this number.
         """
-        host = self._host
-        previous_cut = self._newest_cut
-        number = 1 if previous_cut is None else previous_cut.number + 1
-
-        # An era is a series of consecutive cuts.
-        # The archive keeps the last cut of each era. Begin a new era if the previous cut has a topic that is
-        # now gone, or has to be kept as a restore point.
-        previous_pieces = self._cut_index or pieces
-        has_lost_topics = bool(previous_pieces.topics - pieces.topics)
-        if previous_cut is None or has_lost_topics or previous_cut.number == self._kept_cut:
-            era = number
-        else:
-            era = previous_cut.era or number
-
-        # The cut records which destructive requests were waiting for it (``precedes``), which topics were
-        # rejecting writes ahead of their deletion (``closed``), and from which earlier cuts topics were
-        # restored (``origins``). ``next_s`` promises the next cut within that many seconds, and ``abandoned``
-        # lists the earlier cuts that a restore has discarded.
-        actions = {point.action for point in self._served_points if point.cut is None}
-        cut = Cut(
-            number=number,
-            token=token_bytes(16),
-            cluster_id=host.identity.cluster_id,
-            level=host.feature_level,
-            kind=RUNNING,
-            wall_ms=wall_ms,
-            tails=pieces.tails,
-            next_s=int(IDLE_CUT_INTERVAL_S + host.config.archive_interval_ms / 1000),
-            left_out=left_out,
-            era=era,
-            abandoned=() if previous_cut is None else previous_cut.abandoned,
-            precedes=tuple(sorted(actions)[:_ACTIONS_PER_CUT_MAX]),
-            closed=tuple(point.closed for point in self._served_points if point.closed),
-            origins=tuple(
-                sorted({restore.cut for restore in self._image.restores.values() if not restore.undo})
-            ),
-        )
+        cut = self._build_next_cut(pieces, left_out, wall_ms)
+        number = cut.number
 
         # If this method fails or is cancelled, the cut may exist anyway. A term of 0 makes the next attempt
         # read the newest cut again.
@@ -620,6 +599,47 @@ class CutMaker:
         self._newest_cut = cut
         return cut
 
+    def _build_next_cut(self, pieces: CutIndex, left_out: tuple[Group, ...], wall_ms: int) -> Cut:
+        """Build the record of the next cut (cluster snapshot), without writing it."""
+        host = self._host
+        previous_cut = self._newest_cut
+        number = 1 if previous_cut is None else previous_cut.number + 1
+
+        waiting_actions = {point.action for point in self._served_points if point.cut is None}
+        topics_closed_for_deletion = tuple(point.closed for point in self._served_points if point.closed)
+        cuts_restored_from = {restore.cut for restore in self._image.restores.values() if not restore.undo}
+        next_cut_within_s = int(IDLE_CUT_INTERVAL_S + host.config.archive_interval_ms / 1000)
+        cuts_discarded_by_restores = () if previous_cut is None else previous_cut.abandoned
+        return Cut(
+            number=number,
+            token=token_bytes(16),
+            cluster_id=host.identity.cluster_id,
+            level=host.feature_level,
+            kind=RUNNING,
+            wall_ms=wall_ms,
+            tails=pieces.tails,
+            next_s=next_cut_within_s,
+            left_out=left_out,
+            era=self._choose_era(number, pieces),
+            abandoned=cuts_discarded_by_restores,
+            precedes=tuple(sorted(waiting_actions)[:_ACTIONS_PER_CUT_MAX]),
+            closed=topics_closed_for_deletion,
+            origins=tuple(sorted(cuts_restored_from)),
+        )
+
+    def _choose_era(self, number: int, pieces: CutIndex) -> int:
+        """Return the era of the new cut ``number``.
+
+        An era is a series of consecutive cuts, and the archive keeps the last cut of each era. A new era
+        begins if the previous cut has a topic that is now gone, or has to be kept as a restore point.
+        """
+        previous_cut = self._newest_cut
+        previous_pieces = self._cut_index or pieces
+        has_lost_topics = bool(previous_pieces.topics - pieces.topics)
+        if previous_cut is None or has_lost_topics or previous_cut.number == self._kept_cut:
+            return number
+        return previous_cut.era or number
+
     async def _write_spare(self, bucket: Bucket, cut: Cut, pieces: CutIndex) -> None:
         """Write a spare copy of the cut's metadata to the archive, if the metadata has changed."""
         index, crc = pieces.end(*METADATA_LOG)
@@ -642,14 +662,16 @@ class CutMaker:
         """
         try:
             sizes = await self.kept.look()
-            needed = pieces.sizes
+            needed_sizes = pieces.sizes
             # Listing a large archive takes many requests, so a large archive is scanned less often.
             self._scan_intervals = max(len(sizes) / TAILS_PER_SCAN_INTERVAL, 1.0)
-            self._held_tail_bytes = max(sum(sizes.values()) - sum(needed.values()), 0)
+            self._held_tail_bytes = max(sum(sizes.values()) - sum(needed_sizes.values()), 0)
             # A tail (an archived log file) is lost if the listing lacks it or shows it truncated. Other
             # damage shows only in the contents, so each scan also reads back a few tails.
-            self._lost_tails |= {tail for tail, size in needed.items() if sizes.get(tail.name, 0) < size}
-            for tail in self._scrub.next(needed):
+            self._lost_tails |= {
+                tail for tail, size in needed_sizes.items() if sizes.get(tail.name, 0) < size
+            }
+            for tail in self._scrub.next(needed_sizes):
                 if not await pieces.is_tail_intact(tail):
                     self._lost_tails.add(tail)
             with archive.tracking_faults(REMOVALS):
@@ -743,16 +765,18 @@ class CutMaker:
             # Each broker compares this index with its own, and rejects the request if the metadata has
             # changed since.
             metadata_index = self._host.metadata.replica.machine.applied_index
-            answers = await self._ask(dict.fromkeys(brokers, MarkRequest(term, attempt, metadata_index)))
-            leaders = _find_leaders({broker_id: answer for broker_id, (answer, _) in answers.items()})
+            responses = await self._ask(dict.fromkeys(brokers, MarkRequest(term, attempt, metadata_index)))
+            leaders = _find_leaders({broker_id: answer for broker_id, (answer, _) in responses.items()})
             # The metadata group is paused too, so this copy is consistent with the recorded positions.
             self._image = self._host.image.copy()
             topics = self._image.topics.values()
-            needed = {(topic.topic_id, index) for topic in topics for index in range(len(topic.partitions))}
-            needed.add(METADATA_LOG)
-            leaderless = needed - leaders.keys()
+            all_groups = {
+                (topic.topic_id, index) for topic in topics for index in range(len(topic.partitions))
+            }
+            all_groups.add(METADATA_LOG)
+            leaderless = all_groups - leaders.keys()
             left_out = self._check_may_omit_partitions(leaderless, self._leaderless_since, "has no leader")
-            return leaders, needed, left_out
+            return leaders, all_groups, left_out
         except BaseException:
             self._abort_attempt(brokers, term)
             raise
@@ -806,30 +830,30 @@ class CutMaker:
             pieces: The log pieces that the archive already has.
             merged: The archived log files (tails) whose contents are to be merged.
         """
-        wanted: dict[int, list[WantedPiece]] = {}
+        uploads_by_broker: dict[int, list[WantedPiece]] = {}
         from_scratch: set[Group] = set()
         rewritten = set(pieces.groups_in(set(merged)))
-        older = pieces.without(set(merged)) if merged else pieces
+        pieces_without_merged = pieces.without(set(merged)) if merged else pieces
         # The cut refers to too many tails. Upload the groups that have data in the older half from scratch,
         # so that those tails become unnecessary.
         if len(pieces.tails) > self._tails_max:
-            half = set(pieces.tails[: len(pieces.tails) // 2])
-            from_scratch = set(pieces.groups_in(half))
+            older_half = set(pieces.tails[: len(pieces.tails) // 2])
+            from_scratch = set(pieces.groups_in(older_half))
             # Raise the limit, so that this is repeated only if the number of tails grows further.
             self._tails_max = max(TAILS_MAX, len(pieces.tails))
 
         for group, (broker_id, mark) in leaders.items():
             # For a group with data in the tails to merge, act as if the archive lacked those tails. The
             # leader then uploads their entries again.
-            known = older if group in rewritten else pieces
-            last_index, last_crc = (0, 0) if group in from_scratch else known.end(*group)
+            archived = pieces_without_merged if group in rewritten else pieces
+            last_index, last_crc = (0, 0) if group in from_scratch else archived.end(*group)
             previous_mark = self._marks.get(group)
             # Skip a group only if the archive already reaches its mark (the log position for this cut), and
             # the group's term is the same as at the previous cut.
             if last_index != mark.index or previous_mark is None or previous_mark.term != mark.term:
-                piece = WantedPiece(*group, last_index, last_crc, known.snapshot_index(*group))
-                wanted.setdefault(broker_id, []).append(piece)
-        return wanted
+                piece = WantedPiece(*group, last_index, last_crc, archived.snapshot_index(*group))
+                uploads_by_broker.setdefault(broker_id, []).append(piece)
+        return uploads_by_broker
 
     async def _write(
         self, brokers: list[int], term: int, wanted: Mapping[int, list[WantedPiece]]
@@ -849,12 +873,12 @@ class CutMaker:
         unreadable: set[Group] = set()
         self._is_writing = True
         try:
-            answers = await self._ask(requests)
+            responses = await self._ask(requests)
         except RaftlogError:
             self._abort_attempt(brokers, term)
             raise
 
-        for answer, payload in answers.values():
+        for answer, payload in responses.values():
             written += msgspec.msgpack.decode(payload, type=list[tuple[Tail, list[Piece]]])
             unreadable.update(answer.unreadable)
         return written, unreadable

@@ -248,6 +248,16 @@ class CutParticipant:
         # inconsistent.
         await asyncio.gather(*(_confirm(mark) for mark in marks.values() if mark.replica.log.spec.internal))
 
+        return await self._upload_tails(archive, request, marks)
+
+    async def _upload_tails(
+        self, archive: Archive, request: WriteTailRequest, marks: dict[Group, _Mark]
+    ) -> tuple[list[tuple[Tail, list[Piece]]], list[Group]]:
+        """Upload the requested logs up to their recorded positions, in tails (files) of limited size.
+
+        Returns:
+            The uploaded tails, and the groups that could not be read completely.
+        """
         written: list[tuple[Tail, list[Piece]]] = []
         unreadable: list[Group] = []
         parts: list[GroupToArchive] = []
@@ -298,33 +308,39 @@ class CutParticipant:
                 self._host.archive.taken_by = request.taken_by
             return
 
-        # ``_marks`` has the log positions that this broker recorded for the attempt, one for each group that
-        # it leads. Everything up to them is in the archive now.
-        if (request.term, request.attempt) == self._current_attempt and self._marks:
-            # Resume the coordinators. The upload step normally does that, but it is skipped if nothing has
-            # changed since the previous cut (cluster snapshot).
-            self._release()
-            if self._host.archive is not None:
-                # Other brokers may have uploaded what this broker could not.
-                self._host.archive.clear_fault(CUTS)
-            # ``saved_s`` is the time up to which this broker's logs are in the archive, and ``claimed_s`` the
-            # time at which the newest cut was taken. An idle cluster only confirms its previous cut, which
-            # advances the first but not the second. ``kept`` says which cuts the archive retains.
-            self.saved_s = self._positions_recorded_s
-            self.left_out = request.left_out
-            if request.number != self.kept.newest:
-                self.claimed_s = self._positions_recorded_s
-            self.kept = KnownCuts(request.number, self._positions_recorded_s, request.oldest, request.taken)
+        if (request.term, request.attempt) != self._current_attempt:
+            return
 
-            # Release the responses that were waiting for their entries to be archived. After a change of
-            # term, other entries may be at the same indexes.
-            for mark in self._marks.values():
-                if mark.replica.archive_waiters and mark.replica.node.term == mark.term:
-                    mark.replica.archive_waiters.saved(mark.index)
-            self._has_cut.set()
-        elif (request.term, request.attempt) == self._current_attempt and self._host.archive is not None:
+        leads_any_group = bool(self._marks)
+        if leads_any_group:
+            self._finish_attempt(request)
+        elif self._host.archive is not None:
             # This broker leads nothing, so no later upload or removal would clear the errors of an outage.
             self._host.archive.clear_all_faults()
+
+    def _finish_attempt(self, request: ArchivedRequest) -> None:
+        """Record that this broker's logs are in the archive up to the positions recorded for the cut."""
+        # Resume the coordinators. The upload step normally does that, but it is skipped if nothing has
+        # changed since the previous cut (cluster snapshot).
+        self._release()
+        if self._host.archive is not None:
+            # Other brokers may have uploaded what this broker could not.
+            self._host.archive.clear_fault(CUTS)
+
+        # An idle cluster only confirms its previous cut. The logs are then known to be archived up to a
+        # later time, although the newest cut is no younger than before.
+        self.saved_s = self._positions_recorded_s
+        self.left_out = request.left_out
+        if request.number != self.kept.newest:
+            self.claimed_s = self._positions_recorded_s
+        self.kept = KnownCuts(request.number, self._positions_recorded_s, request.oldest, request.taken)
+
+        # Release the responses that were waiting for their entries to be archived. After a change of
+        # term, other entries may be at the same indexes.
+        for mark in self._marks.values():
+            if mark.replica.archive_waiters and mark.replica.node.term == mark.term:
+                mark.replica.archive_waiters.saved(mark.index)
+        self._has_cut.set()
 
     # -- holding ---------------------------------------------------------------------------------------------
 
@@ -396,7 +412,6 @@ async def _read_parts(mark: _Mark, wanted: WantedPiece) -> AsyncIterator[GroupTo
         Busy: The group cannot be uploaded yet.
         DamagedData: The log is damaged after the parts that were yielded.
     """
-    log = mark.replica.log
     replica = mark.replica
     if isinstance(replica, PartitionReplica) and not replica.archiving.upkeep.has_copies(mark.volumes):
         raise Busy(
@@ -410,15 +425,9 @@ async def _read_parts(mark: _Mark, wanted: WantedPiece) -> AsyncIterator[GroupTo
     is_in_range = 0 < wanted.last_index <= mark.index
     continues = is_in_range and await _has_entry(replica, wanted.last_index, wanted.last_crc)
     if not continues:
-        # Start the archived log again from a snapshot. A long backlog of sealed segments is left to regular
-        # archiving, or its records would be uploaded twice.
+        # Start the archived log again from a snapshot.
         start = snapshot_index + 1
-        sealed_count = sum(segment.sealed and segment.base_index >= start for segment in log.segments)
-        if sealed_count > _UNARCHIVED_SEGMENTS_MAX and _goes_to_volumes(mark.replica):
-            raise Busy(
-                f"cannot take a restore point yet: {mark.replica.name} has {sealed_count} segments "
-                "that must be archived first"
-            )
+        _check_backlog_is_short(replica, start)
     elif start > mark.index:
         return
 
@@ -429,6 +438,8 @@ async def _read_parts(mark: _Mark, wanted: WantedPiece) -> AsyncIterator[GroupTo
         snapshot = await _read_snapshot(mark.replica, snapshot_index)
         start = max(start, snapshot_index + 1)
 
+    # If the log turns out to be damaged, yield the entries before the damage, and raise afterwards.
+    spec = replica.log.spec
     entries: list[Entry] = []
     size = 0
     damage = None
@@ -443,15 +454,29 @@ async def _read_parts(mark: _Mark, wanted: WantedPiece) -> AsyncIterator[GroupTo
             size += entry.size
             start = entry.index + 1
         if size >= TAIL_BYTES:
-            yield GroupToArchive(log.spec.topic_id, log.spec.partition, snapshot, entries)
+            yield GroupToArchive(spec.topic_id, spec.partition, snapshot, entries)
             snapshot = None
             entries = []
             size = 0
 
     if entries or snapshot is not None:
-        yield GroupToArchive(log.spec.topic_id, log.spec.partition, snapshot, entries)
+        yield GroupToArchive(spec.topic_id, spec.partition, snapshot, entries)
     if damage is not None:
         raise damage
+
+
+def _check_backlog_is_short(replica: Replica[Any], start_index: int) -> None:
+    """Raise Busy if many sealed segments from ``start_index`` on are waiting for regular archiving.
+
+    If the cut included them, their records would be uploaded twice.
+    """
+    segments = replica.log.segments
+    sealed_count = sum(segment.sealed and segment.base_index >= start_index for segment in segments)
+    if sealed_count > _UNARCHIVED_SEGMENTS_MAX and _goes_to_volumes(replica):
+        raise Busy(
+            f"cannot take a restore point yet: {replica.name} has {sealed_count} segments "
+            "that must be archived first"
+        )
 
 
 def _goes_to_volumes(replica: Replica[Any]) -> bool:

@@ -54,8 +54,7 @@ async def save_groups(archive: Archive, replicas: ReplicaTable) -> Tail:
                 return None
             return GroupToArchive(replica.log.spec.topic_id, replica.log.spec.partition, snapshot)
 
-    # Only a leader has a staged state.
-    tasks = [asyncio.ensure_future(save(replica)) for replica in replicas if replica.staged is not None]
+    tasks = [asyncio.ensure_future(save(replica)) for replica in replicas if replica.is_serving]
     try:
         parts = await asyncio.gather(*tasks)
     finally:

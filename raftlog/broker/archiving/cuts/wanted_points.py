@@ -59,14 +59,15 @@ class WantedPoints:
         # leaves them out.
         wanted = WantedPoint(request.action, urgent_s=now_s + wait_s / 2, until_s=now_s + wait_s)
 
-        # ``closes`` is set for the deletion of a topic, which must reject writes first. ``is_hourly`` is set
-        # for the deletion of a topic's old records (a trim).
-        if request.closes and topic is not None:
-            wanted = await self._save_closed(maker, wanted, topic)
+        # The deletion of a topic must close the topic for writes first.
+        topic_to_close = topic if request.closes else None
+        if topic_to_close is not None:
+            wanted = await self._save_closed(maker, wanted, topic_to_close)
         else:
             # One destructive operation may arrive as several requests, one for each partition, and those
             # share a restore point. For a trim, the sleep gives the other requests time to arrive.
-            if request.is_hourly:
+            is_trim = request.is_hourly  # A trim is the deletion of a topic's old records.
+            if is_trim:
                 wanted = self._share_with_other_trims(request.topic_id, wanted, now_s)
                 await asyncio.sleep(_OTHER_PARTITIONS_S)
             else:
@@ -77,10 +78,13 @@ class WantedPoints:
             # No new restore point was saved, so keep the newest existing one as a fallback.
             maker.keep_newest_cut()
             raise NoRestorePoint(maker.last_failure or "the upload to the archive has not finished")
+        if topic is None:
+            return
+
         for topic_id, index in wanted.cut.left_out:
-            if topic is not None and topic_id == topic.topic_id:
+            if topic_id == topic.topic_id:
                 raise NoRestorePoint(f"partition {index} of topic {topic.name!r} is unavailable")
-        if request.closes and topic is not None and not wanted.closed:
+        if request.closes and not wanted.closed:
             raise NoRestorePoint(
                 f"not all brokers have confirmed that they reject records for {topic.name!r}"
             )
@@ -127,15 +131,7 @@ class WantedPoints:
     async def _save_closed(self, maker: CutMaker, wanted: WantedPoint, topic: Topic) -> WantedPoint:
         """Block writes to a topic, and take a restore point that has all its records."""
         clock = asyncio.get_running_loop().time
-        transactions_deadline_s = min(clock() + _TRANSACTION_WAIT_S, wanted.urgent_s)
-        # ``ends`` has the final end offset of each partition, or is None while some partition may still grow.
-        # Wait for the final offsets, and briefly for open transactions to end.
-        ends, has_transactions = await self._close(topic)
-        while (ends is None and clock() < wanted.urgent_s) or (
-            has_transactions and clock() < transactions_deadline_s
-        ):
-            await asyncio.sleep(_POLL_S)
-            ends, has_transactions = await self._close(topic)
+        ends = await self._close_and_wait_for_ends(topic, wanted.urgent_s)
 
         # Brokers reopen the topic after a few seconds, so wait for the point in short steps, and close the
         # topic again after each.
@@ -165,6 +161,24 @@ class WantedPoints:
         # snapshot is labelled as having them.
         wanted.until_s = clock() + CLOSED_S - _RENEWAL_S
         return wanted
+
+    async def _close_and_wait_for_ends(self, topic: Topic, deadline_s: float) -> dict[int, int] | None:
+        """Block writes to a topic, and wait until it has stopped growing and, briefly, for open
+        transactions to end.
+
+        Returns:
+            The final end offset of each partition, or None if some partition may still grow.
+        """
+        clock = asyncio.get_running_loop().time
+        transactions_deadline_s = min(clock() + _TRANSACTION_WAIT_S, deadline_s)
+        while True:
+            ends, has_transactions = await self._close(topic)
+            should_wait = (ends is None and clock() < deadline_s) or (
+                has_transactions and clock() < transactions_deadline_s
+            )
+            if not should_wait:
+                return ends
+            await asyncio.sleep(_POLL_S)
 
     async def _close(self, topic: Topic) -> tuple[dict[int, int] | None, bool]:
         """Make the brokers reject writes to a topic for the next few seconds.

@@ -128,22 +128,28 @@ class ArchiveClaim:
             await self._claim(bucket, now_ms, take_over=self._take_over)
         except (ArchiveUnavailable, ArchiveRefused) as error:
             # The cluster may start without its archive only if it already had that archive, and no other
-            # cluster is known to use it. The user must confirm this with ``take_over``.
+            # cluster is known to use it.
             if isinstance(error, ArchiveInUse) or not current_url:
                 raise
-            if self._take_over:
-                why = (
-                    "nothing is archived, and records that exist only in the archive cannot be read: "
-                    f"{error.message}"
-                )
-                return Claim(warnings=(f"the cluster runs without its archive, so {why}",))
-            hint = (
-                f"{self._start_command(take_over=True)} starts from the disks anyway; if the archive is "
-                f"permanently gone, run {self._start_command(move_archive='URL')} with another URL, or "
-                "with 'none'"
-            )
-            raise type(error)(error.message, hint=hint) from error
+            return self._start_without_archive(error)
         return Claim(warnings=warnings)
+
+    def _start_without_archive(self, error: ArchiveUnavailable | ArchiveRefused) -> Claim:
+        """Allow the start with a warning if the user has passed ``take_over``, and otherwise raise
+        ``error`` with a hint.
+        """
+        if self._take_over:
+            why = (
+                "nothing is archived, and records that exist only in the archive cannot be read: "
+                f"{error.message}"
+            )
+            return Claim(warnings=(f"the cluster runs without its archive, so {why}",))
+        hint = (
+            f"{self._start_command(take_over=True)} starts from the disks anyway; if the archive is "
+            f"permanently gone, run {self._start_command(move_archive='URL')} with another URL, or "
+            "with 'none'"
+        )
+        raise type(error)(error.message, hint=hint) from error
 
     async def move(self, url: str, now_ms: int) -> Claim:
         """Switch to the archive at ``url``, or stop using an archive if ``url`` is empty.
@@ -156,7 +162,6 @@ class ArchiveClaim:
             ArchiveUnavailable, ArchiveRefused: A request to the new archive's store failed.
         """
         current_url = self._log.archive
-        level = self._log.level
         command = MoveArchive(url)
         # There is nothing to move, because the cluster has no archive yet or already uses this one. In the
         # second case, the user may be repeating a move that was interrupted.
@@ -169,18 +174,7 @@ class ArchiveClaim:
             # because the interruption may have prevented either step.
             return self._with_repeated_move(claim) if current_url == url else claim
 
-        if level < command.needs_level:
-            upgrade = shell_command("raftlog upgrade", cluster=self._cluster_name)
-            raise NeedsUpgrade(
-                f"cannot move the archive: this needs feature level {command.needs_level}, but the "
-                f"cluster runs at level {level}",
-                level=level,
-                needed=command.needs_level,
-                hint="start the cluster without moving the archive (with take_over=True or --take-over if "
-                f"the archive is gone), and run {upgrade} first",
-            )
-        if refusal := command.refusal(self._log.archive_flush_topics):
-            raise refusal
+        self._check_may_move(command)
 
         new = self._open_folder(url) if url else None
         new_files = _Files(set(), set())
@@ -194,11 +188,8 @@ class ArchiveClaim:
 
         if new is not None:
             await self._claim(new, now_ms, take_over=False)
-        if new is not None and old is not None and (keep_ms := (await read_policy_or_default(old)).keep_ms):
-            # The cluster is moving to a new archive, which may be empty instead of being a copy of the old
-            # archive. Copy the setting that says how long restore points are kept, so that the move does not
-            # reset it.
-            await write_policy(new, replace(await read_policy_or_default(new), keep_ms=keep_ms))
+        if new is not None and old is not None:
+            await _copy_retention_of_points(old, new)
 
         # Two URLs can name the same folder, which must not be marked as abandoned then. ``left`` is the
         # folder that the cluster leaves, which the caller marks once ``move`` has been committed.
@@ -206,6 +197,22 @@ class ArchiveClaim:
         if warning:
             warnings = (*warnings, warning)
         return Claim(move=command, left=old if is_elsewhere else None, warnings=warnings)
+
+    def _check_may_move(self, command: MoveArchive) -> None:
+        """Raise if the cluster's feature level is too low for the move, or its topics need an archive."""
+        level = self._log.level
+        if level < command.needs_level:
+            upgrade = shell_command("raftlog upgrade", cluster=self._cluster_name)
+            raise NeedsUpgrade(
+                f"cannot move the archive: this needs feature level {command.needs_level}, but the "
+                f"cluster runs at level {level}",
+                level=level,
+                needed=command.needs_level,
+                hint="start the cluster without moving the archive (with take_over=True or --take-over if "
+                f"the archive is gone), and run {upgrade} first",
+            )
+        if refusal := command.refusal(self._log.archive_flush_topics):
+            raise refusal
 
     def _with_repeated_move(self, claim: Claim) -> Claim:
         """Add the last steps of the move that the disks already record, in case it was interrupted."""
@@ -251,24 +258,24 @@ class ArchiveClaim:
             The old folder (None if it is empty or unreachable), and a warning for the user (empty if there is
             none).
         """
-        lost = "records that existed only there cannot be read, unless the new archive is a copy of it"
+        consequence = "records that existed only there cannot be read, unless the new archive is a copy of it"
         try:
             if not await list_cuts(old):
-                return None, f"{old.url} is empty: {lost}"
+                return None, f"{old.url} is empty: {consequence}"
             old_files = await _list_files(old)
         except (ArchiveUnavailable, ArchiveRefused) as error:
-            return None, f"{error.message}: {lost}"
+            return None, f"{error.message}: {consequence}"
 
         lacking = []
         losses = []
-        if volumes := old_files.volumes - new_files.volumes:
-            lacking.append(f"{len(volumes):,} volume{'s' * (len(volumes) > 1)} of records")
+        if missing_volumes := old_files.volumes - new_files.volumes:
+            lacking.append(f"{len(missing_volumes):,} volume{'s' * (len(missing_volumes) > 1)} of records")
             losses.append("the records that are not on any broker's disk")
         # A cluster that stops archiving has no use for restore points, and no copy that could be incomplete.
-        # ``of_points`` has the files that restore points need.
-        if new is not None and (others := old_files.of_points - new_files.of_points):
-            example, _ = min(others)
-            lacking.append(f"{len(others):,} file{'s' * (len(others) > 1)} of restore points ({example})")
+        if new is not None and (missing_point_files := old_files.of_points - new_files.of_points):
+            example, _ = min(missing_point_files)
+            count = len(missing_point_files)
+            lacking.append(f"{count:,} file{'s' * (count > 1)} of restore points ({example})")
             losses.append("the restore points that need those files")
         if not lacking:
             return old, ""
@@ -288,6 +295,16 @@ class ArchiveClaim:
     def _start_command(self, **options: object) -> str:
         """Format the whole command for a hint, because ``raftlog archive restore`` shows these hints too."""
         return shell_command("raftlog start", cluster=self._cluster_name, **options)
+
+
+async def _copy_retention_of_points(old: Bucket, new: Bucket) -> None:
+    """Copy the setting that says how long restore points are kept.
+
+    The new archive may be empty instead of being a copy of the old one, and the move would then reset it.
+    """
+    keep_ms = (await read_policy_or_default(old)).keep_ms
+    if keep_ms:
+        await write_policy(new, replace(await read_policy_or_default(new), keep_ms=keep_ms))
 
 
 async def _list_files(bucket: Bucket) -> _Files:

@@ -80,18 +80,19 @@ async def restore_broker(
     check_level(bucket, cut)
     # Bootstrap the directory, or read the identity that an earlier attempt has written.
     identity = await found(disk, plan, broker_id, is_restored=True)
-    # An incarnation of 0 means that the broker has never run. A restore sets ``survivors`` and ``recovering``
-    # when it begins, and clears ``recovering`` when it has finished.
-    if identity.survivors and not identity.recovering and not identity.incarnation:
+    # A restore sets ``survivors`` and ``recovering`` when it begins, and clears ``recovering`` when it has
+    # finished.
+    has_ever_run = identity.incarnation != 0
+    if identity.survivors and not identity.recovering and not has_ever_run:
         return  # This broker has finished its restore. Only other brokers were interrupted.
-    if identity.incarnation or not identity.recovering:
+    if has_ever_run or not identity.recovering:
         raise DataDirError(
             f"cannot restore broker {broker_id}: its directory already has data that is not from the archive"
         )
 
     await _remove_partial_restore(disk)
     pieces = await CutIndex.read(bucket, cut)
-    # ``before`` is the previous cluster's metadata, as a log snapshot.
+    # Derive the new cluster's metadata from the previous cluster's, which is stored as a log snapshot.
     before = await read_metadata(pieces)
     metadata = restored_metadata(MetadataState.restore(before.data), plan.cluster_id, plan.metadata_members)
     if cut.abandoned:
@@ -102,15 +103,7 @@ async def restore_broker(
     is_copy = archive not in (None, metadata.archive)
     metadata.archive = archive or metadata.archive
 
-    # Check whether the data comes from a clean stop. After an interrupted restore, ``cut`` is this cluster's
-    # own takeover record, and ``follows_stop`` says whether a clean stop preceded it.
-    is_from_clean_stop = cut.kind == CLEAN_STOP or (cut.follows_stop and cut.cluster_id == plan.cluster_id)
-    # A clean stop loses no records, so the logs can continue without a jump in terms and offsets (a new
-    # timeline). A copy of the archive is the exception: the original cluster may have been restarted after
-    # the copy was made.
-    timelines = (
-        0 if is_from_clean_stop and not is_copy else await count_restores(bucket, cut, plan.cluster_id)
-    )
+    timelines = await _count_new_timelines(bucket, cut, plan.cluster_id, is_copy=is_copy)
     # The lost cluster may have added partitions that the archive does not know of. ``gaps`` makes each
     # partition that is added later skip ahead too, so that it reuses none of their offsets.
     if timelines and metadata.feature_level >= GAPS_LEVEL:
@@ -129,41 +122,74 @@ async def restore_broker(
         metadata_log, *logs = await store.create_many([spec, *partition_specs])
         await _write_contents(store, metadata_log, GroupContents(snapshot, []))
 
-        async def restore(log: ReplicaLog) -> None:
-            """Write one replica's snapshot and entries from the archive, and download its volume files (files
-            of older records).
-
-            If the restore may lose records, ``timelines`` is not 0. The log then continues at a much higher
-            term and offset, so that clients can detect the loss.
-            """
-            spec = log.spec
-            contents = GroupContents(None, [])
-            if pieces.has(spec.topic_id, spec.partition):
-                contents = await pieces.contents(spec.topic_id, spec.partition)
-            state = None
-            if not spec.internal:
-                state = restored_state(PartitionState, contents.snapshot, contents.entries)
-            if timelines:
-                offset = None if state is None else state.next_offset
-                contents = _begin_timeline(
-                    spec,
-                    contents,
-                    timelines=timelines,
-                    gaps=cut.gaps,
-                    offset=offset,
-                    now_ms=before.leader_time_ms,
-                )
-            await _write_contents(store, log, contents)
-            if state is not None:
-                await _download_volumes(disk, bucket, spec, state.volumes)
-
-        by_group = {(log.spec.topic_id, log.spec.partition): log for log in logs}
-        # A group of which the archive has nothing stays empty, unless it has to begin a new timeline.
-        groups = [group for group in by_group if timelines or pieces.has(*group)]
-        for batch in batch_groups_by_size(pieces, groups):
-            await _run_all([asyncio.create_task(restore(by_group[group])) for group in batch])
+        await _restore_partitions(
+            disk,
+            store,
+            logs,
+            bucket,
+            pieces,
+            timelines=timelines,
+            gaps=cut.gaps,
+            now_ms=before.leader_time_ms,
+        )
     finally:
         await store.close()
+
+
+async def _count_new_timelines(bucket: Bucket, cut: Cut, cluster_id: str, *, is_copy: bool) -> int:
+    """Return how many timelines (jumps in terms and offsets) the restored logs must skip.
+
+    The result is 0 after a clean stop, which loses no records. A copy of the archive (``is_copy``) is the
+    exception: the original cluster may have been restarted after the copy was made.
+    """
+    # After an interrupted restore, ``cut`` is this cluster's own takeover record, and ``follows_stop`` says
+    # whether a clean stop preceded it.
+    is_from_clean_stop = cut.kind == CLEAN_STOP or (cut.follows_stop and cut.cluster_id == cluster_id)
+    if is_from_clean_stop and not is_copy:
+        return 0
+    return await count_restores(bucket, cut, cluster_id)
+
+
+async def _restore_partitions(
+    disk: Disk,
+    store: BrokerStore,
+    logs: Sequence[ReplicaLog],
+    bucket: Bucket,
+    pieces: CutIndex,
+    *,
+    timelines: int,
+    gaps: int,
+    now_ms: int,
+) -> None:
+    """Fill the empty logs with their snapshots and entries from the archive, and download their volumes.
+
+    If the restore may lose records, ``timelines`` is not 0. Each log then continues at a much higher term
+    and offset, so that clients can detect the loss. See :func:`_begin_timeline`.
+    """
+
+    async def restore(log: ReplicaLog) -> None:
+        spec = log.spec
+        contents = GroupContents(None, [])
+        if pieces.has(spec.topic_id, spec.partition):
+            contents = await pieces.contents(spec.topic_id, spec.partition)
+        state = None
+        if not spec.internal:
+            state = restored_state(PartitionState, contents.snapshot, contents.entries)
+        if timelines:
+            offset = None if state is None else state.next_offset
+            contents = _begin_timeline(
+                spec, contents, timelines=timelines, gaps=gaps, offset=offset, now_ms=now_ms
+            )
+
+        await _write_contents(store, log, contents)
+        if state is not None:
+            await _download_volumes(disk, bucket, spec, state.volumes)
+
+    by_group = {(log.spec.topic_id, log.spec.partition): log for log in logs}
+    # A group of which the archive has nothing stays empty, unless it has to begin a new timeline.
+    groups = [group for group in by_group if timelines or pieces.has(*group)]
+    for batch in batch_groups_by_size(pieces, groups):
+        await _run_all([asyncio.create_task(restore(by_group[group])) for group in batch])
 
 
 async def _run_all(tasks: list[asyncio.Task[None]]) -> None:

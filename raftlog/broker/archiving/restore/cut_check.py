@@ -35,7 +35,12 @@ from raftlog.archive.cuts import (
 from raftlog.archive.log_salvage import LogSalvager, SpareMetadata, cut_lineage, read_spare
 from raftlog.archive.volume_listing import VolumeListing, list_volumes
 from raftlog.archive.volumes import VOLUMES, read_bundle, volumes_folder
-from raftlog.broker.archiving.restore.partition_salvage import PartitionSalvage, find_unusable, has_holes
+from raftlog.broker.archiving.restore.partition_salvage import (
+    PartitionSalvage,
+    Salvaged,
+    find_unusable,
+    has_holes,
+)
 from raftlog.broker.metadata.internal_topics import GROUPS_TOPIC
 from raftlog.config import TopicConfig
 from raftlog.errors import DamagedData, IncompatibleVersion
@@ -296,42 +301,42 @@ class _CutCheck:
         The salvaged entries are combined with the *spare*, a backup snapshot of the metadata that the archive
         stores separately. DamagedData is raised if there is neither a snapshot nor the beginning of the log.
         """
-        # ``whole`` is None if the log is damaged. Even an intact log may lack its end, which may have been in
-        # a lost file.
-        whole = await self._read(_METADATA)
-        if whole is not None and _last_index(whole) and not self._may_lack_end(_METADATA):
-            return restored_state(MetadataState, *whole)
+        # The result is None if the log is damaged. Even an intact log may lack its end, which may have been
+        # in a lost file.
+        listed_log = await self._read(_METADATA)
+        if listed_log is not None and _last_index(listed_log) and not self._may_lack_end(_METADATA):
+            return restored_state(MetadataState, *listed_log)
 
         salvaged = await self._salvage(_METADATA)
         spare = await self._read_usable_spare()
         if spare is not None:
-            index = spare.snapshot.index
-            if salvaged.snapshot is None or salvaged.snapshot.index < index:
-                later_entries = [entry for entry in salvaged.entries if entry.index > index]
-                salvaged = GroupContents(spare.snapshot, later_entries)
+            salvaged = _rebase_on_snapshot(salvaged, spare.snapshot)
         elif salvaged.snapshot is None and (not salvaged.entries or salvaged.entries[0].index != 1):
-            raise DamagedData(
-                f"cannot restore from point {self._cut.number}: the archive "
-                f"{self._bucket.url} has lost the names and settings of all topics, because of missing or "
-                f"damaged files ({', '.join(sorted(self._damaged_file_names))})",
-                path=self._bucket.url,
-                position=0,
-                hint="the archive was not taken over: start the cluster from its disks, or from a copy "
-                "of the archive",
-            )
+            raise self._lost_metadata_error()
 
         what = "changes of topics, users and permissions"
         # The archive's backup copy of the metadata is refreshed only while the cluster runs, and not at a
         # clean stop.
-        is_current = spare is not None and self._cut.kind == RUNNING
-        if not is_current or has_holes(salvaged) or self._is_truncated(_METADATA, salvaged):
+        has_current_spare = spare is not None and self._cut.kind == RUNNING
+        if not has_current_spare or has_holes(salvaged) or self._is_truncated(_METADATA, salvaged):
             self._report_loss(_METADATA, salvaged, "the metadata", what)
 
         # Replace the archived log if it is unusable, or if salvaging has found later entries.
-        if whole is None or _last_index(salvaged) > _last_index(whole):
+        if listed_log is None or _last_index(salvaged) > _last_index(listed_log):
             salvaged = _close_log_holes(MetadataState, salvaged)
             self._replace(_METADATA, salvaged)
         return restored_state(MetadataState, *salvaged)
+
+    def _lost_metadata_error(self) -> DamagedData:
+        return DamagedData(
+            f"cannot restore from point {self._cut.number}: the archive "
+            f"{self._bucket.url} has lost the names and settings of all topics, because of missing or "
+            f"damaged files ({', '.join(sorted(self._damaged_file_names))})",
+            path=self._bucket.url,
+            position=0,
+            hint="the archive was not taken over: start the cluster from its disks, or from a copy "
+            "of the archive",
+        )
 
     async def _read_usable_spare(self) -> SpareMetadata | None:
         """Return the archive's backup copy of the metadata, if it belongs to this cut's history."""
@@ -376,15 +381,17 @@ class _CutCheck:
         is_compacted = TopicConfig.model_validate(topic.config).is_compacted
         salvage = PartitionSalvage(self._bucket, group, salvaged, is_compacted=is_compacted)
         last_stable_offset = salvage.state.last_stable_offset
-        # ``damaged`` has the volume files that the partition lists but cannot use, and ``gone`` those that it
-        # needs but that the archive's listing lacks.
-        damaged = await find_unusable(self._bucket, group, salvage.state.volumes)
-        listing = await self._list(group, salvage.state, {volume for volume in damaged if volume.is_bundle})
-        gone = await self._find_gone(listing, damaged)
+        unusable_volumes = await find_unusable(self._bucket, group, salvage.state.volumes)
+        listing = await self._list(
+            group, salvage.state, {volume for volume in unusable_volumes if volume.is_bundle}
+        )
+        missing_volumes = await self._find_gone(listing, unusable_volumes)
         listed = list(listing.objects())
         # If the log may be incomplete, volume files (files of older records) that it does not list may still
         # have the missing records.
-        result = await salvage.run(damaged, listed, [] if is_log_complete else self._volumes_at_cut(listed))
+        result = await salvage.run(
+            unusable_volumes, listed, [] if is_log_complete else self._volumes_at_cut(listed)
+        )
 
         # A bundle is an index of many volume files. It is suspect if the archive has the wrong number or
         # total size of files in its range.
@@ -393,26 +400,32 @@ class _CutCheck:
                 f"{name} may lack records between offsets {bundle.base_offset} and {bundle.end_offset - 1}"
             )
 
-        # ``result.contents`` is still ``salvaged`` if nothing had to be rebuilt.
-        self._partition_end_offsets.append(
-            (*group, last_stable_offset if result.contents is salvaged else result.end)
-        )
-        for start, end in [*result.lost, *((volume.base_offset, volume.end_offset) for volume in gone)]:
+        was_rebuilt = result.contents is not salvaged
+        self._partition_end_offsets.append((*group, result.end if was_rebuilt else last_stable_offset))
+        self._report_lost_records(group, name, result, missing_volumes)
+
+        # Replace the archived log if it is damaged, had to be rebuilt, or was extended by salvaging.
+        # ``result.made`` has the volume files that were built for it.
+        if whole is None or was_rebuilt or _last_index(salvaged) > _last_index(whole):
+            if self._repair:
+                for path, content in result.made.items():
+                    await self._bucket.put(path, *content)
+            self._replace(group, result.contents)
+
+    def _report_lost_records(
+        self, group: Group, name: str, result: Salvaged, missing_volumes: Iterable[Volume]
+    ) -> None:
+        """Add a message for each range of offsets that the partition lacks, or may lack."""
+        missing_ranges = [(volume.base_offset, volume.end_offset) for volume in missing_volumes]
+        for start, end in [*result.lost, *missing_ranges]:
             self._missing_data_messages.append(f"{name} lacks the records at offsets {start} to {end - 1}")
+
         if result.may_lack_end or group in self._cut.left_out or self._is_truncated(group, result.contents):
             self._missing_data_messages.append(f"{name} may lack records from offset {result.end} on")
         # The log shows no sign of a loss, but a lost file may have continued it. Such partitions are named
         # together in one message.
         elif self._may_lack_end(group):
             self._suspect_names.append(f"{name} from offset {result.end} on")
-
-        # Replace the archived log if it is damaged, had to be rebuilt, or was extended by salvaging.
-        # ``result.made`` has the volume files that were built for it.
-        if whole is None or result.contents is not salvaged or _last_index(salvaged) > _last_index(whole):
-            if self._repair:
-                for path, content in result.made.items():
-                    await self._bucket.put(path, *content)
-            self._replace(group, result.contents)
 
     async def _list(self, group: Group, state: PartitionState, opened: set[Volume]) -> VolumeListing:
         """List the partition's files in the archive.
@@ -469,6 +482,14 @@ async def _list_small_archive(bucket: Bucket) -> dict[str, list[ListedObject]] |
             folder, _, _ = listed.name.rpartition("/")
             folders[folder].append(listed)
     return folders
+
+
+def _rebase_on_snapshot(contents: GroupContents, snapshot: LogSnapshot) -> GroupContents:
+    """Let ``contents`` start from ``snapshot``, unless its own snapshot is at least as new."""
+    if contents.snapshot is not None and contents.snapshot.index >= snapshot.index:
+        return contents
+    later_entries = [entry for entry in contents.entries if entry.index > snapshot.index]
+    return GroupContents(snapshot, later_entries)
 
 
 def _last_index(contents: GroupContents) -> int:

@@ -35,11 +35,8 @@ async def find_newer_cut(bucket: Bucket, cluster_id: str, logs: Collection[Metad
     Raises:
         ArchiveUnavailable, ArchiveRefused: A request to the object store failed.
     """
-    # A disk can lack a committed entry merely because it was lagging. The comparison therefore needs a
-    # majority of logs that are readable and cannot have lost writes (are not amnesiac).
-    complete_logs = [log for log in logs if log.conf is not None and not log.is_amnesiac]
     newest_log = newest(logs)
-    if newest_log is None or not complete_logs or not can_elect(complete_logs):
+    if newest_log is None or not _has_trustworthy_majority(logs):
         return None
 
     cut = await newest_readable_cut(bucket, cluster_id)
@@ -76,6 +73,15 @@ async def find_newer_cut(bucket: Bucket, cluster_id: str, logs: Collection[Metad
 
     # Snapshots of running brokers' disks may have all of the metadata, and lack only records.
     return cut if _has_newer_partition(cut, index, image, logs) else None
+
+
+def _has_trustworthy_majority(logs: Collection[MetadataLog]) -> bool:
+    """Return whether a majority of the logs is readable and cannot have lost writes (is not amnesiac).
+
+    With fewer logs, a committed entry could be missing merely because their disks were lagging.
+    """
+    complete_logs = [log for log in logs if log.conf is not None and not log.is_amnesiac]
+    return bool(complete_logs) and can_elect(complete_logs)
 
 
 def _has_newer_partition(

@@ -133,25 +133,16 @@ class PartitionSalvage:
         contents = self._contents
         volumes = await self._replace_damaged(damaged, listed)
 
-        at = volumes[-1].end_offset if volumes else 0
-        # For a compacted topic (not ``_is_archived``), search from offset 0, because compaction replaces
-        # older volumes.
-        newer = await self._find_volumes(candidates, at if self._is_archived else 0)
+        # Search for newer files after the listed ones. For a compacted topic, search from offset 0, because
+        # compaction replaces older volumes.
+        newer = await self._find_volumes(candidates, _end_offset(volumes) if self._is_archived else 0)
         end = max([state.next_offset, *(volume.end_offset for volume in newer)])
         # No file is damaged, the log lacks no entries, and the archive has no newer records. The contents can
         # then stay as they are.
         if not damaged and not has_holes(contents) and end == state.next_offset:
             return Salvaged(contents, end, [], {})
 
-        # Drop the listed volumes that newer files replace. Then fill the offsets up to ``end`` from the newer
-        # files, from the surviving batches, and with placeholders for lost records.
-        del volumes[_first_replaceable_index(volumes, newer, state.log_start) :]
-        if not volumes and contents.snapshot is None and newer and not self._has_beginning:
-            # Retention has removed the earlier volumes.
-            state.log_start = max(state.log_start, newer[0].base_offset)
-        at = volumes[-1].end_offset if volumes else 0
-        self._extend_volumes(volumes, deque(volume for volume in newer if volume.base_offset >= at), end)
-        state.volumes = tuple(volume for volume in volumes if volume.end_offset > state.log_start)
+        self._rebuild_volume_list(volumes, newer, end)
 
         lost = [(volume.base_offset, volume.end_offset) for volume in volumes if self._is_newly_lost(volume)]
         names = {volume_name(*self._group, volume) for volume in volumes}
@@ -163,6 +154,24 @@ class PartitionSalvage:
             made=made,
             may_lack_end=self._lacks_end(newer),
         )
+
+    def _rebuild_volume_list(self, volumes: list[Volume], newer: Sequence[Volume], end: int) -> None:
+        """Change ``volumes`` so that they cover all offsets up to ``end``, and store them in the state.
+
+        The volumes that ``newer`` files replace are dropped. The remaining offsets are filled from those
+        files, from the surviving batches, and with placeholders for lost records.
+        """
+        state = self.state
+        del volumes[_first_replaceable_index(volumes, newer, state.log_start) :]
+        if not volumes and self._contents.snapshot is None and newer and not self._has_beginning:
+            # Retention has removed the earlier volumes.
+            state.log_start = max(state.log_start, newer[0].base_offset)
+
+        covered_end = _end_offset(volumes)
+        self._extend_volumes(
+            volumes, deque(volume for volume in newer if volume.base_offset >= covered_end), end
+        )
+        state.volumes = tuple(volume for volume in volumes if volume.end_offset > state.log_start)
 
     async def _replace_damaged(
         self, damaged: Collection[Volume], listed: Sequence[ListedObject]
@@ -241,15 +250,17 @@ class PartitionSalvage:
             base_offset, _, file = item
             return base_offset, -file.modified_ms, file.name
 
-        found: list[Volume] = []
+        volumes: list[Volume] = []
         for base_offset, digest, file in sorted(named, key=by_offset_then_newest):
             if base_offset < start:
                 continue
             # Each volume file ends with a trailer that describes it. A file that is damaged or gone is
             # skipped.
-            at = max(file.size - TRAILER_BYTES, 0)
+            trailer_position = max(file.size - TRAILER_BYTES, 0)
             with suppress(DamagedData, FileNotFoundError):
-                trailer, crc = decode_trailer(await self._bucket.read(file.name, at), file.name, at)
+                trailer, crc = decode_trailer(
+                    await self._bucket.read(file.name, trailer_position), file.name, trailer_position
+                )
                 volume = self._with_archived_flag(trailer.volume(file.size, digest, crc))
                 # A search for newer records skips files that have no records. A search for the files of a
                 # bundle skips those that end after it.
@@ -259,9 +270,9 @@ class PartitionSalvage:
                     and not self._is_abandoned(volume)
                     and await _is_usable(self._bucket, self._group, volume)
                 ):
-                    found.append(volume)
+                    volumes.append(volume)
                     start = volume.end_offset
-        return found
+        return volumes
 
     def _is_abandoned(self, volume: Volume) -> bool:
         """Return whether the volume file holds records that an earlier restore discarded.
@@ -280,27 +291,29 @@ class PartitionSalvage:
         from log batches, and placeholders for lost records.
         """
         batches = deque(self._batches)
-        # ``at`` is the first offset that no volume covers yet. An existing file that covers it is preferred.
-        # Otherwise, the offsets up to the next such file (``stop``) have to be filled.
-        at = volumes[-1].end_offset if volumes else self.state.log_start
-        while at < end:
-            while batches and batches[0].header.next_offset <= at:
+        # An existing file that covers the next offset is preferred. Otherwise, the gap up to the next such
+        # file has to be filled.
+        covered_end = volumes[-1].end_offset if volumes else self.state.log_start
+        while covered_end < end:
+            while batches and batches[0].header.next_offset <= covered_end:
                 batches.popleft()
-            while found and found[0].end_offset <= at:
+            while found and found[0].end_offset <= covered_end:
                 found.popleft()
 
-            stop = found[0].base_offset if found else end
-            if stop <= at:
+            gap_end = found[0].base_offset if found else end
+            if gap_end <= covered_end:
                 volumes.append(found.popleft())
-            elif run := list(_consecutive_batches(batches, at, stop, is_first=not volumes)):
+            elif run := list(_consecutive_batches(batches, covered_end, gap_end, is_first=not volumes)):
                 volumes.append(self._volume_from_batches(run))
             else:
-                # Nothing has the records at ``at``. They are lost up to the next batch or volume file.
-                starts = (batch.header.base_offset for batch in batches if batch.header.base_offset > at)
-                stop = min(stop, next(starts, stop))
+                # Nothing has the next records. They are lost up to the next batch or volume file.
+                starts = (
+                    batch.header.base_offset for batch in batches if batch.header.base_offset > covered_end
+                )
+                gap_end = min(gap_end, next(starts, gap_end))
                 last = _last_entry_of(volumes[-1]) if volumes else _EntryId()
-                volumes.append(self._lost_volume(at, stop, last))
-            at = volumes[-1].end_offset
+                volumes.append(self._lost_volume(covered_end, gap_end, last))
+            covered_end = volumes[-1].end_offset
 
     def _volume_from_batches(self, run: Sequence[_Batch]) -> Volume:
         frames: list[tuple[Buffer, int]] = []
@@ -381,6 +394,10 @@ def _first_replaceable_index(named: Sequence[Volume], found: Sequence[Volume], l
     return next((number for number, volume in enumerate(named) if volume.base_offset in starts), len(named))
 
 
+def _end_offset(volumes: Sequence[Volume]) -> int:
+    return volumes[-1].end_offset if volumes else 0
+
+
 def _last_entry_of(volume: Volume) -> _EntryId:
     return _EntryId(volume.last_index, volume.last_term, volume.last_crc)
 
@@ -430,11 +447,11 @@ def _replay(contents: GroupContents) -> tuple[PartitionState, list[_Batch]]:
         while upcoming and upcoming[0] < entry.index:
             upcoming.popleft()
         if entry.index != state.applied_index + 1:
-            offset = headers[upcoming[0]].base_offset if upcoming else state.next_offset
+            next_batch_offset = headers[upcoming[0]].base_offset if upcoming else state.next_offset
             # Log entries are missing here. They held records or transaction markers only if the offsets jump
             # too.
-            if offset != state.next_offset:
-                state.skip(entry.index - 1, offset)
+            if next_batch_offset != state.next_offset:
+                state.skip(entry.index - 1, next_batch_offset)
                 # A missing marker may have ended any open transaction, so the outcome of their batches is
                 # unknown.
                 undecided.clear()

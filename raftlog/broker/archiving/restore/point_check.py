@@ -63,16 +63,7 @@ async def verify_point(
         for mark in marks
         if mark.cut not in numbers and mark.expires_ms > now_ms
     ]
-    try:
-        await read_policy(bucket)
-    except DamagedData as error:
-        problems.append(error.message)
-    try:
-        problems += await _find_losses(bucket, cut)
-        if all_data:
-            problems += await _check_volumes(bucket, cut, progress)
-    except DamagedData as error:
-        problems.append(error.message)
+    problems += await _find_damage(bucket, cut, all_data, progress)
 
     # The cluster may have expired the point and removed its files during the check. The missing files are
     # then no sign of damage.
@@ -84,6 +75,24 @@ async def verify_point(
                 "verify that"
             ]
     return Verification(point, tuple(dict.fromkeys(problems)))
+
+
+async def _find_damage(
+    bucket: Bucket, cut: Cut, all_data: bool, progress: Callable[[str], None]
+) -> list[str]:
+    """Return a message for each problem with the archive's policy file and with the files of ``cut``."""
+    problems: list[str] = []
+    try:
+        await read_policy(bucket)
+    except DamagedData as error:
+        problems.append(error.message)
+    try:
+        problems += await _find_losses(bucket, cut)
+        if all_data:
+            problems += await _check_volumes(bucket, cut, progress)
+    except DamagedData as error:
+        problems.append(error.message)
+    return problems
 
 
 async def _find_losses(bucket: Bucket, cut: Cut) -> tuple[str, ...]:
@@ -179,6 +188,10 @@ def _changes(now: MetadataState, then: MetadataState) -> Iterator[str]:
         for acl in sorted(has.acls.keys() - lacks.acls.keys()):
             yield f"ACL {verb}: {_describe_acl(acl)}"
 
+    yield from _changed_passwords_and_settings(now, then)
+
+
+def _changed_passwords_and_settings(now: MetadataState, then: MetadataState) -> Iterator[str]:
     for name in sorted(now.users.keys() & then.users.keys()):
         if now.users[name] != then.users[name]:
             yield f"user {name} gets the earlier password back"

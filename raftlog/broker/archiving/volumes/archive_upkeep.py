@@ -18,6 +18,7 @@ from contextlib import suppress
 from itertools import chain, islice
 from typing import Final, Protocol, TypeAlias
 
+from raftlog.archive.bucket import ListedObject
 from raftlog.archive.volume_listing import VolumeListing
 from raftlog.archive.volumes import VOLUMES, is_volume_intact, volumes_folder
 from raftlog.broker.archiving.access.archive import Archive
@@ -134,20 +135,10 @@ class ArchiveUpkeep:
             listings[folder] = upkeep.begin_listing()
             await asyncio.sleep(0)
 
-        async for part in self._archive.bucket.list(VOLUMES):
+        async for page in self._archive.bucket.list(VOLUMES):
             requests += 1
-            for listed in part:
-                object_name, number = split_marker(listed.name)
-                topic = object_name.removeprefix(f"{VOLUMES}/").partition("/")[0]
-                if _TOPIC.fullmatch(topic):  # Other names were not written by raftlog.
-                    is_stray = self._is_in_removed_partition(object_name)
-                    item = object_name if is_stray else f"{VOLUMES}/{topic}/{_ALL_FILES}"
-                    markers = items.setdefault(item, set())
-                    # ``number`` is set only if the object is a removal marker. A marker counts here only if
-                    # it is for the item itself, and not for a single file inside the item.
-                    if number and item == object_name:
-                        markers.add(number)
-                    sizes[item] += listed.size
+            for listed in page:
+                self._tally_object(listed, items, sizes)
                 if (folder := listed.name.rpartition("/")[0]) in listings:
                     listings[folder].add(listed)
 
@@ -170,6 +161,25 @@ class ArchiveUpkeep:
         )
         await self._scrub_volumes()
         return requests
+
+    def _tally_object(self, listed: ListedObject, items: dict[str, set[int]], sizes: Counter[str]) -> None:
+        """Add an archived object to the item with which it would be removed.
+
+        An item is all files of a topic, or one file of a partition that no longer exists. ``items`` gets
+        the cut numbers in the item's removal markers, and ``sizes`` its bytes.
+        """
+        object_name, marker_cut = split_marker(listed.name)
+        topic = object_name.removeprefix(f"{VOLUMES}/").partition("/")[0]
+        if not _TOPIC.fullmatch(topic):
+            return  # This object was not written by raftlog.
+
+        is_stray = self._is_in_removed_partition(object_name)
+        item = object_name if is_stray else f"{VOLUMES}/{topic}/{_ALL_FILES}"
+        markers = items.setdefault(item, set())
+        # A removal marker counts only if it is for the item itself, and not for a single file inside it.
+        if marker_cut and item == object_name:
+            markers.add(marker_cut)
+        sizes[item] += listed.size
 
     async def _scrub_volumes(self) -> None:
         """Read back a few archived volume files, and report those that are damaged.
@@ -229,15 +239,10 @@ class ArchiveUpkeep:
         """
         metadata = self._metadata
         cuts = self._find_cuts()
-        # Only the metadata leader, which alone has a staged state, removes files. It must have made the list
-        # of deleted topics in its current term. An item of that list is a whole topic, or one file of a
-        # removed partition. ``has_news`` is True if an item still lacks its removal marker, or can be removed
-        # now.
-        if (
-            metadata.staged is None
-            or metadata.node.term != self._term
-            or not self._deleted_topics.has_news(cuts)
-        ):
+        # Only the metadata leader removes files, and only from a list that it has made in its current term.
+        # An item of that list is a whole topic, or one file of a removed partition.
+        is_leader = metadata.staged is not None
+        if not is_leader or metadata.node.term != self._term or not self._deleted_topics.has_news(cuts):
             return
 
         # Write a marker for each item that names the first cut which does not need it. The item is due once
@@ -249,15 +254,16 @@ class ArchiveUpkeep:
         due = [name for name in self._deleted_topics.due(cuts) if self._is_deleted(name)]
         await self._deleted_topics.remove(name for name in due if _PARTITION.match(name))
         for name in due:
-            if _PARTITION.match(name):
-                continue
-            # The item is a whole topic. Remove everything in its folder, apart from the item's own markers,
-            # which ``remove`` deletes last.
-            folder = name.removesuffix(f"/{_ALL_FILES}")
-            objects = []
-            async for page in self._archive.bucket.list(folder):
-                for listed in page:
-                    object_name, _ = split_marker(listed.name)
-                    if object_name != name:
-                        objects.append(listed.name)
-            await self._deleted_topics.remove([name], objects)
+            if not _PARTITION.match(name):
+                await self._deleted_topics.remove([name], await self._list_topic_objects(name))
+
+    async def _list_topic_objects(self, item: str) -> list[str]:
+        """List a deleted topic's folder, without the topic's own removal markers, which are deleted last."""
+        folder = item.removesuffix(f"/{_ALL_FILES}")
+        objects = []
+        async for page in self._archive.bucket.list(folder):
+            for listed in page:
+                object_name, _ = split_marker(listed.name)
+                if object_name != item:
+                    objects.append(listed.name)
+        return objects

@@ -175,13 +175,39 @@ class PartitionArchiving:
             return
 
         partition = self._partition
-        # A segment may be dropped if it is both archived and past the topic's local retention. A negative
-        # retention setting means that there is no limit.
         last_index = volumes[-1].last_index
+        droppable_index = await self._last_index_past_local_retention(last_index)
+
+        # Drop the segments below the offset ``aborted_from``. The partition no longer remembers which
+        # transactions were aborted there, so reading those segments could return aborted records. Normally,
+        # such segments exist only if the replica was started from an old copy of its disk.
+        forgotten_aborts_index = last_index_below(self._log.segments, partition.machine.aborted_from)
+        # If the archived part of the local log has permanently lost entries, drop that whole part. Raft
+        # cannot send those entries to a new replica, and once they are dropped, it sends a snapshot instead.
+        lost_entries_index = (
+            last_index if any(part.last_index <= last_index for part in self._log.missing) else 0
+        )
+        # Segments whose finished tasks were removed by queue compaction may go too, because the rewritten
+        # volume files replace them.
+        droppable_index = max(
+            droppable_index,
+            forgotten_aborts_index,
+            lost_entries_index,
+            self._last_queue_compacted_index(volumes),
+        )
+        # Allow only as much as a recent check has really found in the archive.
+        self.archived_droppable_index = self.upkeep.confirmed(droppable_index)
+
+    async def _last_index_past_local_retention(self, archived_index: int) -> int:
+        """Return the last log index of the segments that are both archived and past the topic's local
+        retention, or 0 if there are none.
+        """
+        partition = self._partition
+        # A negative setting means that there is no limit.
         keep_ms = int(partition.settings.kafka_value("local.retention.ms"))
         keep_bytes = int(partition.settings.kafka_value("local.retention.bytes"))
         segments = self._log.segments
-        archived_count = count_up_to_index(segments, last_index)
+        archived_count = count_up_to_index(segments, archived_index)
         expired_count = max(
             count_older(segments, partition.leader_time_ago(keep_ms)) if keep_ms >= 0 else 0,
             count_beyond_size(segments, keep_bytes) if keep_bytes >= 0 else 0,
@@ -197,19 +223,7 @@ class PartitionArchiving:
             middle = segments[(archived_count - 1) // 2]
             if await self._host.store.disk_used_fraction() > DISK_FULL_FRACTION:
                 droppable_index = middle.last_index
-
-        # Drop the segments below the offset ``aborted_from``. The partition no longer remembers which
-        # transactions were aborted there, so reading those segments could return aborted records. Normally,
-        # such segments exist only if the replica was started from an old copy of its disk.
-        forgotten = last_index_below(self._log.segments, partition.machine.aborted_from)
-        # If the archived part of the local log has permanently lost entries, drop that whole part. Raft
-        # cannot send those entries to a new replica, and once they are dropped, it sends a snapshot instead.
-        broken = last_index if any(part.last_index <= last_index for part in self._log.missing) else 0
-        # Segments whose finished tasks were removed by queue compaction may go too, because the rewritten
-        # volume files replace them.
-        droppable_index = max(droppable_index, forgotten, broken, self._last_queue_compacted_index(volumes))
-        # Allow only as much as a recent check has really found in the archive.
-        self.archived_droppable_index = self.upkeep.confirmed(droppable_index)
+        return droppable_index
 
     def _last_queue_compacted_index(self, volumes: Sequence[Volume]) -> int:
         """Return the last log index in the volume files that queue compaction has rewritten, or 0 if there
@@ -239,8 +253,7 @@ class PartitionArchiving:
         """
         partition = self._partition
         archive = self._host.archive
-        # Only the leader has a staged state.
-        if archive is None or partition.staged is None or self._host.feature_level < AddVolumes.needs_level:
+        if archive is None or not partition.is_serving or self._host.feature_level < AddVolumes.needs_level:
             return
         # Without contact to the metadata leader, this broker's copy of the topic settings may be out of date.
         if not self._host.is_in_contact_with_metadata_leader or self._host.now_ms() < self._paused_until_ms:
@@ -253,25 +266,27 @@ class PartitionArchiving:
         if self._log.segments[-1].base_offset < self._compaction.wanted_volumes_end:
             partition.end_segment()
             await self._host.store.seal(self._log)
-        # ``is_wanted`` means that this topic's segments are to be archived, which excludes compacted topics.
         if self.is_wanted:
             await self._end_large_segment()
 
         if self._compaction.is_running:
             return  # waiting for the compaction would delay other partitions
-        # The number of uploads is limited, so that other partitions get their turn.
-        uploads_max = _UPLOADS_PER_PASS_MAX if self.is_wanted else 0
-        for _ in range(uploads_max):
-            if len(partition.check_leading().volumes) >= LISTED_VOLUMES_MAX:
+        if self.is_wanted:
+            await self._upload_sealed_segments(archive)
+        if self.is_wanted:  # The topic's settings may have changed during the uploads.
+            await bundle_old_volumes(partition, self._compaction, archive)
+            await self._forget_aborted()
+
+    async def _upload_sealed_segments(self, archive: Archive) -> None:
+        """Upload a limited number of volume files, so that other partitions get their turn."""
+        for _ in range(_UPLOADS_PER_PASS_MAX):
+            if len(self._partition.check_leading().volumes) >= LISTED_VOLUMES_MAX:
                 # The partition's state already lists the maximum number of volume files, so stop archiving
                 # segments. The newer records stay on the brokers' disks, and are still backed up by the
                 # periodic cluster snapshots.
                 break
             if not await self._archive_segments(archive):
                 break
-        if self.is_wanted:
-            await bundle_old_volumes(partition, self._compaction, archive)
-            await self._forget_aborted()
 
     async def _forget_aborted(self) -> None:
         """Propose a command that drops old aborted transactions from the partition's state. A transaction can
