@@ -102,22 +102,13 @@ async def find_archived(
     resolved = await resolve(_Finder(bucket), partitions, start, end, committed={})
     spans: list[Span] = []
     for span, partition in zip(resolved, partitions, strict=True):
-        # An open transaction makes the partition end early, and ``held_back`` has the offsets from there to
-        # the newest committed record. Warn if the read stops at that early end, unless the user has asked for
-        # exactly that offset.
-        if (held := partition.held_back) and span.end == partition.end and not isinstance(end, int):
-            logger.warning(
-                "this read lacks committed records, because a transaction that was open when the archive was "
-                "written holds back the offsets %d to %d of %s. Pass at= with a restore point or a time to "
-                "get all records that were committed then",
-                held[0],
-                held[-1],
-                partition,
-            )
+        # A read that stops at an offset which the user has named lacks nothing that was asked for.
+        if span.end == partition.end and not isinstance(end, int):
+            _warn_if_records_are_held_back(partition)
         spans += await split_at_gaps(span, partial(_read_from, bucket, partition))
 
     by_name = {(partition.topic, partition.index): partition for partition in partitions}
-    limit = asyncio.Semaphore(_CONCURRENT_PARTITIONS)
+    sampling_slots = asyncio.Semaphore(_CONCURRENT_PARTITIONS)
 
     async def complete(span: Span) -> Span:
         """Add to an offset range (span) the archive files that hold its records, and an estimate of its
@@ -141,7 +132,7 @@ async def find_archived(
             _check_no_lost_records(with_files, archived.accepted_losses(partition))
 
         is_compacted = settings[span.topic].is_compacted
-        async with limit:
+        async with sampling_slots:
             samples = [
                 await _sample(bucket, with_files, offset)
                 for offset in sample_offsets(with_files, is_compacted)
@@ -149,6 +140,19 @@ async def find_archived(
         return with_size_estimates(with_files, samples, is_compacted)
 
     return await asyncio.gather(*map(complete, spans))
+
+
+def _warn_if_records_are_held_back(partition: ArchivedPartition) -> None:
+    """Warn if an open transaction makes a partition end before its newest committed record."""
+    if held := partition.held_back:
+        logger.warning(
+            "this read lacks committed records, because a transaction that was open when the archive was "
+            "written holds back the offsets %d to %d of %s. Pass at= with a restore point or a time to "
+            "get all records that were committed then",
+            held[0],
+            held[-1],
+            partition,
+        )
 
 
 async def _topics_of_cluster(bucket: Bucket, root: str, cluster: str, at: PointName | None) -> ArchivedTopics:

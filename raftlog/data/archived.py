@@ -142,8 +142,8 @@ def read_newest(span: Span, isolation: str) -> Iterator[NewestFrames]:
 
     try:
         chunks = list(_prefetch(read(place) for place in newest.places))
-    # The archived log file was removed, because newer cluster snapshots no longer need it.
     except FileNotFoundError as error:
+        # The archived log file was removed, because newer cluster snapshots no longer need it.
         reloaded = io_thread().call(_reload_partition(span, isolation))
         # If the newest snapshot still names the same files, the missing file was not replaced but lost.
         if reloaded.newest == newest:

@@ -81,7 +81,8 @@ class CellEncoder:
 
         if json_values.is_tensor(column):
             column = _as_numpy(column)
-        if getattr(column, "ndim", 0) == 1 and column.dtype != object:
+        has_one_numpy_type = getattr(column, "ndim", 0) == 1 and column.dtype != object
+        if has_one_numpy_type:
             # NumPy's kind "M" is datetime64.
             if isinstance(column, np.ndarray) and column.dtype.kind == "M":
                 column = column.astype(np.promote_types(column.dtype, "M8[s]"))  # Arrow has no hours.
@@ -89,12 +90,11 @@ class CellEncoder:
                 return self._arrow(pa.array(column, from_pandas=self.is_from_frame), given)
 
         cells = list(column)
-        # In a DataFrame, NaN stands for null.
         if self.is_from_frame:
+            # In a DataFrame, NaN stands for null.
             cells = [None if isinstance(cell, float) and isnan(cell) else cell for cell in cells]
-        # Encode a column of Python datetimes in bulk too, in the coarsest unit that holds them.
-        # ``_short_times`` returns None if Arrow would change one of them.
         elif all(isinstance(cell, datetime) for cell in cells) and (times := _short_times(cells)):
+            # Python datetimes are encoded in bulk too, in the coarsest unit that holds them all unchanged.
             return self._arrow(times, given)
 
         # ``restores`` means that the function got NumPy arrays, in which integers with nulls became doubles

@@ -116,15 +116,10 @@ class DecodedBatch:
         if name not in self.naming.fields or unchanged.is_exact(self.rows[name], field):
             return encoder.encode(column, given)
 
-        # Find the original JSON of each input cell, either in the record's value or by encoding the input
-        # column.
-        if field is not None and unchanged.needs_source(field):
-            originals = [
-                source.get(field.key, source.get(field.name, unchanged.NULL)) for source in self._sources
-            ]
-        elif not (originals := unchanged.declared_texts(self.rows[name], field)):
+        input_texts = self._original_json(name, field)
+        if input_texts is None:
             return encoder.encode(column, given)
-        originals = [originals[owner] for owner in owners]
+        originals = [input_texts[owner] for owner in owners]
 
         texts = None
         with suppress(InvalidRecord):  # The error is raised below, unless every cell is unchanged.
@@ -139,14 +134,14 @@ class DecodedBatch:
         if texts is None:
             return originals if all(are_same) else encoder.encode(column, given)
 
-        for at, (text, original) in enumerate(zip(texts, originals, strict=True)):
-            if are_same[at] and not unchanged.is_same_json(text, original):
-                texts[at] = original
-            elif not are_same[at] and field is not None:
-                # The cell has changed. Remove the nulls that its column added for keys that only other
-                # records have.
-                texts[at] = unchanged.without_padding(text, original, field)
+        _keep_original_json(texts, originals, are_same, field)
         return texts
+
+    def _original_json(self, name: str, field: Field | None) -> list[msgspec.Raw] | None:
+        """Return the JSON that each cell of an input column had in its record, or None if that is unknown."""
+        if field is not None and unchanged.needs_source(field):
+            return [source.get(field.key, source.get(field.name, unchanged.NULL)) for source in self._sources]
+        return unchanged.declared_texts(self.rows[name], field) or None
 
     def _former_name(self, name: str, column: Any, owners: Sequence[int]) -> str:
         """Return the nested field that the function has renamed to ``name``, or else ``name``."""
@@ -293,16 +288,7 @@ class ColumnBatches:
                 table, records, left_out={}, batch_format=self._format, naming=_WITHOUT_SCHEMA, fields={}
             )
 
-        for name in {*typed.naming.displaced} - self._warned:
-            self._warned.add(name)
-            logger.warning(
-                "field %r of the values is in column 'value_%s', because column %r describes the record. To "
-                "give the field its own name, pass record_columns=[], or a list of the record's columns that "
-                "the function needs, which then begin with an underscore",
-                name,
-                name,
-                name,
-            )
+        self._warn_of_displaced_fields(typed.naming)
 
         tombstones: list[int] = []
         # Leave the tombstones out of the rows, unless the function gets the column ``_tombstone`` or
@@ -322,6 +308,19 @@ class ColumnBatches:
         return DecodedBatch(
             rows, passed, left_out=left_out, batch_format=self._format, naming=typed.naming, fields=described
         )
+
+    def _warn_of_displaced_fields(self, naming: Naming) -> None:
+        """Warn once of each field whose name is taken by a column that describes the record."""
+        for name in {*naming.displaced} - self._warned:
+            self._warned.add(name)
+            logger.warning(
+                "field %r of the values is in column 'value_%s', because column %r describes the record. To "
+                "give the field its own name, pass record_columns=[], or a list of the record's columns that "
+                "the function needs, which then begin with an underscore",
+                name,
+                name,
+                name,
+            )
 
     def encode(
         self, returned: Iterable[Any], batch: DecodedBatch, *, may_repeat: bool
@@ -425,8 +424,8 @@ class ColumnBatches:
         # topic. It still counts as a result if it is the only one of these columns that is not the array that
         # the function was given. That test is skipped if the function got NumPy arrays and returned a
         # DataFrame (which has ``labels``), because all of its columns are then new arrays.
-        names = () if batch.arrays and part.labels is not None else ("topic", "partition", "offset")
-        results = [name for name in names if name in own and batch.has_replaced_only(name, own)]
+        ambiguous_names = () if batch.arrays and part.labels is not None else ("topic", "partition", "offset")
+        results = [name for name in ambiguous_names if name in own and batch.has_replaced_only(name, own)]
 
         # A column that no longer equals the input also holds a result.
         for name in own:
@@ -442,6 +441,19 @@ class ColumnBatches:
                 )
             results.append(name)
         return results
+
+
+def _keep_original_json(
+    texts: list[msgspec.Raw], originals: list[msgspec.Raw], are_same: list[bool], field: Field | None
+) -> None:
+    """Undo in ``texts`` what the conversion to a column has done to each cell's original JSON."""
+    for at, (text, original) in enumerate(zip(texts, originals, strict=True)):
+        if are_same[at] and not unchanged.is_same_json(text, original):
+            texts[at] = original
+        elif not are_same[at] and field is not None:
+            # The cell has changed. Remove the nulls that its column added for keys that only other
+            # records have.
+            texts[at] = unchanged.without_padding(text, original, field)
 
 
 def _addresses(column: Any) -> list[int]:

@@ -6,7 +6,7 @@ explicit partition. The sender adds both.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from random import Random
 from time import time_ns
@@ -151,32 +151,39 @@ def _values(table: pa.Table, layout: Layout) -> pa.LargeBinaryArray:
             values if is_tombstone is None else pc.if_else(is_tombstone, pa.scalar(None, values.type), values)
         )
 
-    # Without a value column, the value is built from all columns except these.
-    others = [layout.key, layout.partition, layout.headers, layout.timestamp, TOMBSTONE_COLUMN]
+    table, non_field_columns = _prepare_fields(table, layout, origin, record_columns)
+
+    if is_tombstone is None:
+        return values_of(table, layout.schema, non_field_columns)
+    if is_tombstone.all():  # These rows need none of the schema's columns.
+        return pa.nulls(len(is_tombstone), pa.large_binary())
+    # A read marks every tombstone, so an unmarked row is not one even if all of its fields are null.
+    if not is_tombstone.any():
+        return values_of(table, layout.schema, non_field_columns, infers_tombstones=not is_mark_from_read)
+    values = values_of(
+        table.filter(~is_tombstone), layout.schema, non_field_columns, infers_tombstones=not is_mark_from_read
+    )
+    return spread(values, ~is_tombstone)
+
+
+def _prepare_fields(
+    table: pa.Table, layout: Layout, origin: Origin | None, record_columns: Mapping[str, str]
+) -> tuple[pa.Table, list[str | None]]:
+    """Return the table from which the values are built, and its columns that are not part of them."""
+    non_field_columns = [layout.key, layout.partition, layout.headers, layout.timestamp, TOMBSTONE_COLUMN]
     # A column whose name differs from its attribute's is one with an underscore, such as ``_offset``.
-    others += [column for column, name in record_columns.items() if column != name]
+    non_field_columns += [column for column, name in record_columns.items() if column != name]
     if origin is not None:
         # Undo what a conversion to NumPy has done to nulls, integers and time zones. The second argument has
         # the types to which columns will be cast. Without a schema there are none, and None means that the
         # schema determines them all.
         table = origin.restore(table, {} if layout.schema is None else None)
         if origin.naming is not None and layout.schema is None:
-            # This call drops the columns in ``others``. A field may then get one of their names back, and
+            # This call drops those columns. A field may then get one of their names back, and
             # must not be left out, so the list is reset.
-            table = _with_field_names(table, origin.naming, others)
-            others = [TOMBSTONE_COLUMN]
-
-    if is_tombstone is None:
-        return values_of(table, layout.schema, others)
-    if is_tombstone.all():  # These rows need none of the schema's columns.
-        return pa.nulls(len(is_tombstone), pa.large_binary())
-    # A read marks every tombstone, so an unmarked row is not one even if all of its fields are null.
-    if not is_tombstone.any():
-        return values_of(table, layout.schema, others, infers_tombstones=not is_mark_from_read)
-    values = values_of(
-        table.filter(~is_tombstone), layout.schema, others, infers_tombstones=not is_mark_from_read
-    )
-    return spread(values, ~is_tombstone)
+            table = _with_field_names(table, origin.naming, non_field_columns)
+            non_field_columns = [TOMBSTONE_COLUMN]
+    return table, non_field_columns
 
 
 def _with_field_names(table: pa.Table, naming: Naming, others: Sequence[str | None]) -> pa.Table:

@@ -93,13 +93,13 @@ class TombstoneCheck:
                 all_missed.append(missed)
 
         topics = {name.topic for name in starts}
-        compacted = {
+        compacted_topics = {
             topic
             for topic in topics
             if is_compacted((await cluster.topic(topic, timeout=LOOKUP_TIMEOUT_S)).config)
         }
         await asyncio.gather(
-            *(check(name, start) for name, start in starts.items() if name.topic in compacted)
+            *(check(name, start) for name, start in starts.items() if name.topic in compacted_topics)
         )
         return all_missed
 

@@ -13,7 +13,7 @@ read.
 from __future__ import annotations
 
 import logging
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
@@ -117,34 +117,32 @@ class Naming:
             kept: The columns that must not be renamed.
         """
         # A record attribute can have a plain column name (``timestamp``) or an underscore name
-        # (``_timestamp``), and the table's existing columns decide which. ``clashing`` has the fields of the
-        # value that are named like an attribute.
-        record = {
+        # (``_timestamp``), and the table's existing columns decide which. A field of the value is *clashing*
+        # if it is named like an attribute.
+        attribute_columns = {
             column: self.record[column] for column in columns if column in self.record and column not in kept
         }
-        clashing = {column: self.fields[column] for column in columns if self.fields.get(column) in _PLAIN}
-        plain_attributes = self._plain_attributes_in(table, record.values())
-
-        # A field that is named like a record attribute keeps that name, unless the table uses the name for
-        # the attribute, or already has the field under its prefixed name.
-        prefixed = {
-            field
-            for field in clashing.values()
-            if field in plain_attributes
-            or (PREFIX + field in table and PREFIX + field not in self.fields.values())
+        clashing_fields = {
+            column: self.fields[column] for column in columns if self.fields.get(column) in _PLAIN
         }
-        names = {column: PREFIX + field if field in prefixed else field for column, field in clashing.items()}
-        taken_by_fields = {*clashing.values()} - prefixed
+        plain_attributes = self._plain_attributes_in(table, attribute_columns.values())
+
+        prefixed = self._fields_needing_prefix(clashing_fields.values(), table, plain_attributes)
+        names = {
+            column: PREFIX + field if field in prefixed else field
+            for column, field in clashing_fields.items()
+        }
+        taken_by_fields = {*clashing_fields.values()} - prefixed
 
         has_underscore_names = any(
             f"_{name}" in table and f"_{name}" not in self.fields
-            for name in record.values()
+            for name in attribute_columns.values()
             if name != "value"
         )
         # Name the attributes. One gets an underscore if a field has its plain name, or if the table already
         # stores it that way. A new column is plain only if the read uses plain names and nothing else needs
         # underscores.
-        for column, name in record.items():
+        for column, name in attribute_columns.items():
             if name in taken_by_fields or (has_underscore_names and f"_{name}" in table):
                 is_plain = False
             elif name in table:
@@ -160,6 +158,21 @@ class Naming:
         if len(set(renamed)) < len(renamed):
             return list(columns)
         return renamed
+
+    def _fields_needing_prefix(
+        self, clashing_fields: Iterable[str], table: Collection[str], plain_attributes: Collection[str]
+    ) -> set[str]:
+        """Return those fields, among the ones named like a record attribute, that become ``value_<field>``.
+
+        Such a field keeps its name, unless the table uses the name for the attribute, or already has the
+        field under its prefixed name.
+        """
+        return {
+            field
+            for field in clashing_fields
+            if field in plain_attributes
+            or (PREFIX + field in table and PREFIX + field not in self.fields.values())
+        }
 
     def _plain_attributes_in(self, table: Collection[str], attributes: Collection[str]) -> set[str]:
         """Return the record attributes that a table stores without a leading underscore (``timestamp`` rather

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -39,19 +39,7 @@ class Part(NamedTuple):
             ConfigError: This is not a batch. The message describes it.
             InvalidRecord: The columns have different lengths.
         """
-        labels = None
-        if isinstance(returned, pa.Table | pa.RecordBatch):
-            pairs = list(zip(returned.column_names, returned.columns, strict=True))
-        elif isinstance(returned, Mapping):
-            pairs = list(returned.items())
-        elif is_data_frame(returned) and hasattr(returned, "index"):  # A DataFrame of Polars has no index.
-            pairs = list(returned.items())
-            labels = list(returned.index)
-        else:
-            raise ConfigError(
-                f"a value of type {type(returned).__name__}, but with batch_format it must return columns: a "
-                "dict of arrays or lists, a pandas.DataFrame or a pyarrow.Table"
-            )
+        pairs, labels = _columns_and_index(returned)
 
         columns = {str(name): column for name, column in pairs}
         if len(columns) < len(pairs):
@@ -77,6 +65,20 @@ class Part(NamedTuple):
                 column = column.combine_chunks()
             return column.cast(kind)
         return None
+
+
+def _columns_and_index(returned: Any) -> tuple[list[tuple[Any, Any]], list[Any] | None]:
+    """Return a batch's (name, column) pairs, and its index if it is a pandas DataFrame."""
+    if isinstance(returned, pa.Table | pa.RecordBatch):
+        return list(zip(returned.column_names, returned.columns, strict=True)), None
+    if isinstance(returned, Mapping):
+        return list(returned.items()), None
+    if is_data_frame(returned) and hasattr(returned, "index"):  # A DataFrame of Polars has no index.
+        return list(returned.items()), list(returned.index)
+    raise ConfigError(
+        f"a value of type {type(returned).__name__}, but with batch_format it must return columns: a "
+        "dict of arrays or lists, a pandas.DataFrame or a pyarrow.Table"
+    )
 
 
 def owners_of(
@@ -139,29 +141,18 @@ def _evidence_against_positions(parts: Sequence[Part], given: pa.Table, naming: 
     ``parts`` are the batches that the user's function has returned, with as many rows in total as its input
     ``given``. The evidence is a DataFrame's index (``labels``), and the columns that the function has kept.
     """
-    positions = list(range(len(given)))
-    labels = parts[0].labels if len(parts) == 1 else None
-    if labels is not None and labels != positions and {*labels} == {*positions}:
-        return Unclear.REORDERED
-    # explode() repeats labels. An index of only zeros instead comes from concatenating single rows.
-    has_repeated_records = False
-    if labels is not None and {*labels} != {0}:
-        has_repeated_records = {*labels} < {*positions} and labels == sorted(labels)
+    index_evidence = _evidence_in_index(parts, len(given))
+    if index_evidence is Unclear.REORDERED:
+        return index_evidence
+    has_repeated_records = index_evidence is Unclear.UNPAIRED
 
     # Two kinds of repetition are told apart. In a column that describes the record, such as its partition,
     # repeats mean that rows were duplicated (``has_repeated_records``). In a field of the value, they may
     # also be the function's real result, as with ``np.clip`` (``has_repeated_values``).
     has_repeated_values = False
     is_confirmed = False
-    for name, before in zip(given.column_names, given.columns, strict=True):
-        if pa.types.is_nested(before.type):  # Such a column cannot be sorted or counted.
-            continue
-        chunks = [part.cast(name, before.type) for part in parts]
-        if any(chunk is None for chunk in chunks):
-            continue
-
-        after = pa.chunked_array(chunks)
-        with suppress(pa.ArrowException):  # The same is true of a few other types.
+    for name, before, after in _comparable_columns(parts, given):
+        with suppress(pa.ArrowException):  # A few types cannot be sorted or counted.
             is_unique = len(before.unique()) == len(before)
             if after.equals(before):
                 # An unchanged column proves the pairing only if no two of its values are equal.
@@ -186,3 +177,30 @@ def _evidence_against_positions(parts: Sequence[Part], given: pa.Table, naming: 
     if has_repeated_records:
         return Unclear.UNPAIRED
     return Unclear.REPEATED_VALUES if has_repeated_values else None
+
+
+def _evidence_in_index(parts: Sequence[Part], row_count: int) -> Unclear | None:
+    """Return whether a DataFrame's index shows reordered or repeated rows, or None if it shows neither."""
+    labels = parts[0].labels if len(parts) == 1 else None
+    if labels is None:
+        return None
+
+    positions = list(range(row_count))
+    if labels != positions and {*labels} == {*positions}:
+        return Unclear.REORDERED
+    # explode() repeats labels. An index of only zeros instead comes from concatenating single rows.
+    if {*labels} != {0} and {*labels} < {*positions} and labels == sorted(labels):
+        return Unclear.UNPAIRED
+    return None
+
+
+def _comparable_columns(
+    parts: Sequence[Part], given: pa.Table
+) -> Iterator[tuple[str, pa.ChunkedArray, pa.ChunkedArray]]:
+    """Yield the name, the input and the result of each flat column that the function has kept."""
+    for name, before in zip(given.column_names, given.columns, strict=True):
+        if pa.types.is_nested(before.type):  # Such a column cannot be sorted or counted.
+            continue
+        chunks = [part.cast(name, before.type) for part in parts]
+        if not any(chunk is None for chunk in chunks):
+            yield name, before, pa.chunked_array(chunks)

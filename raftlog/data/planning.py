@@ -99,9 +99,9 @@ def find_spans(
         )
     except OffsetOutOfRange as error:
         # If retention has deleted records beyond the group's committed offsets, say so and explain how to
-        # recover. ``overtaken`` maps each such partition to its earliest remaining offset.
-        firsts = zip(names, runtime.io.call(finder.find_each(views, OFFSET_EARLIEST)), strict=True)
-        overtaken = {name: first for name, first in firsts if positions.get(name, first) < first}
+        # recover.
+        log_starts = zip(names, runtime.io.call(finder.find_each(views, OFFSET_EARLIEST)), strict=True)
+        overtaken = {name: first for name, first in log_starts if positions.get(name, first) < first}
         if not overtaken:
             raise
         recovery = recovery_advice(min(overtaken).topic, log.name)

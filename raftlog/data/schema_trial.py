@@ -40,27 +40,28 @@ def try_schema(log: Log, spans: Sequence[Span], isolation: Isolation, typed: Typ
     if typed.on_error == "raise":  # the Dataset fails at the first record that does not fit
         return True
 
-    tried = 0
-    first: DeserializationError | None = None
+    tried_count = 0
+    first_error: DeserializationError | None = None
     for table in _candidates(log, spans, isolation, typed.wanted):
         _, _, reasons = typed.decode(table)
         if len(reasons) < len(table):
             return True
-        tried += len(table)
-        if first is None:
-            first = unfit_error(table, *min(reasons.items()))
+        tried_count += len(table)
+        if first_error is None:
+            first_error = unfit_error(table, *min(reasons.items()))
 
     # A few records that do not fit say nothing about the schema, so they do not stop the group.
-    if first is None or tried <= LONE_RECORDS_MAX:
+    if first_error is None or tried_count <= LONE_RECORDS_MAX:
         return False
-    reset = shell_command("raftlog groups reset", group, first.topic, to="latest", cluster=log.name)
+    reset = shell_command("raftlog groups reset", group, first_error.topic, to="latest", cluster=log.name)
     raise DeserializationError(
-        f"group {group!r} has stopped, because its schema fits none of {tried} records: {first.message}",
+        f"group {group!r} has stopped, because its schema fits none of {tried_count} records: "
+        f"{first_error.message}",
         hint="no record is consumed: correct the schema and start again. If the records really are bad, "
         f"start again once a record that fits has been written to the topic, or skip them with {reset}",
-        topic=first.topic,
-        partition=first.partition,
-        offset=first.offset,
+        topic=first_error.topic,
+        partition=first_error.partition,
+        offset=first_error.offset,
     )
 
 

@@ -136,13 +136,7 @@ def write_topic(
             "values from several columns)"
         )
 
-    keys: Keys | Literal["json"] | None = None
-    if key_schema is not None:
-        if key is None:
-            raise ConfigError("key_schema= requires key=, the name of the key column")
-        # The result is None for key_schema="json", which needs no schema.
-        of_keys = schema_of(key_schema, topic, of_keys=True)
-        keys = "json" if of_keys is None else Keys(of_keys)
+    keys = _key_encoding(key_schema, key, topic)
 
     # NumPy turns nulls into NaN, and the write turns them back. Make the reads mark real NaNs, so that those
     # stay.
@@ -187,6 +181,17 @@ def write_topic(
             "possible, because Ray may run a task more than once"
         )
     return WriteResult(uncommitted_group=note_of(ds).group if commit is None else None)
+
+
+def _key_encoding(key_schema: KeySchema | None, key: str | None, topic: str) -> Keys | Literal["json"] | None:
+    """Return how the key column is encoded: by a schema, as JSON, or with None as it is."""
+    if key_schema is None:
+        return None
+    if key is None:
+        raise ConfigError("key_schema= requires key=, the name of the key column")
+    # The result is None for key_schema="json", which needs no schema.
+    of_keys = schema_of(key_schema, topic, of_keys=True)
+    return "json" if of_keys is None else Keys(of_keys)
 
 
 def _limits_of(log: Log, topic: str) -> tuple[int, int]:

@@ -243,8 +243,8 @@ def read_topic(
     """Create a Dataset that reads topics. See :func:`raftlog.read_topic`."""
     check_ray()
     names = [topics] if isinstance(topics, str) else list(topics)
-    checked = check_isolation(isolation)
-    wanted = check_columns(columns, schema is not None)
+    checked_isolation = check_isolation(isolation)
+    checked_columns = check_columns(columns, schema is not None)
     if on_error == "dead-letters":
         raise ConfigError(
             "on_error='dead-letters' works only with raftlog.stream, because a Dataset may run several "
@@ -275,38 +275,53 @@ def read_topic(
         name = cluster or Environment.read().cluster
 
         def find(start: Where = "earliest", end: Where = "latest") -> list[Span]:
-            return io_thread().call(find_archived(archive, name, names, start, end, isolation=checked, at=at))
+            return io_thread().call(
+                find_archived(archive, name, names, start, end, isolation=checked_isolation, at=at)
+            )
 
         archived = find(start, end)
-        typed = None if resolver is None else resolver.of(None, archived, checked, find)
-        return dataset_of(TopicDatasource(None, archived, wanted, isolation=checked, typed=typed), options)
+        typed = None if resolver is None else resolver.of(None, archived, checked_isolation, find)
+        return dataset_of(
+            TopicDatasource(None, archived, checked_columns, isolation=checked_isolation, typed=typed),
+            options,
+        )
 
     log = log or connect.connect(cluster)
     runtime = client_of(log)
     runtime.io.call(warn_if_half_copied(runtime.cluster, names))
-    spans = find_spans(log, names, start, end, group, checked, is_bounded=True)
+    spans = find_spans(log, names, start, end, group, checked_isolation, is_bounded=True)
 
     if group is not None:
         offsets = offsets_of_spans(spans)
         GroupTombstoneCheck(log, group, offsets).before_read(offsets)
     spans = runtime.io.call(attach_archived_volumes(runtime.cluster, spans))
-    sized = runtime.io.call(estimate_sizes(runtime.cluster, spans, checked))
+    sized_spans = runtime.io.call(estimate_sizes(runtime.cluster, spans, checked_isolation))
 
-    # Compaction may replace a key's record with a newer one beyond the end of this read, which would then
-    # lack the key. Setting ``snapshot_end`` on the compacted partitions (those with ``table_offsets``) makes
-    # the read fail in that case. A group needs no such check, because its next read gets the newer record,
-    # and an explicit end asks only for what is left.
     if group is None and end == "latest":
-        ends = offsets_of_spans(sized)
-        sized = [
-            replace(span, snapshot_end=ends[span.name]) if span.table_offsets else span for span in sized
-        ]
+        # A group needs no such check, because its next read gets the newer record, and an explicit end asks
+        # only for what compaction has left.
+        sized_spans = _requiring_every_key(sized_spans)
 
-    find_all = partial(find_spans, log, names, start="earliest", end="latest", group=None, isolation=checked)
-    typed = None if resolver is None else resolver.of(log, sized, checked, find_all)
-    return dataset_of(
-        TopicDatasource(log.bootstrap, sized, wanted, isolation=checked, typed=typed, group=group), options
+    find_all = partial(
+        find_spans, log, names, start="earliest", end="latest", group=None, isolation=checked_isolation
     )
+    typed = None if resolver is None else resolver.of(log, sized_spans, checked_isolation, find_all)
+    return dataset_of(
+        TopicDatasource(
+            log.bootstrap, sized_spans, checked_columns, isolation=checked_isolation, typed=typed, group=group
+        ),
+        options,
+    )
+
+
+def _requiring_every_key(spans: Sequence[Span]) -> list[Span]:
+    """Make the read of a compacted partition fail, instead of lacking a key.
+
+    Compaction may replace a key's record with a newer one beyond the end of the read. Only the spans of
+    compacted partitions have ``table_offsets``.
+    """
+    ends = offsets_of_spans(spans)
+    return [replace(span, snapshot_end=ends[span.name]) if span.table_offsets else span for span in spans]
 
 
 def dataset_of(source: TopicDatasource, options: dict[str, Any]) -> ray.data.Dataset:

@@ -221,44 +221,48 @@ async def resolve(
         UnknownTopic, UnknownPartition, ConfigError, ConnectionLost, RequestTimeout.
     """
     _check_partitions(views, start, end)
-    # ``firsts`` and ``lasts`` are the offsets at which the partitions begin and end. Below, ``begins`` and
-    # ``stops`` are the requested positions, such as "earliest" or a time, and ``starts`` and ``ends`` are the
-    # offsets that they resolve to.
-    firsts, lasts = await asyncio.gather(
+    log_starts, log_ends = await asyncio.gather(
         finder.find_each(views, OFFSET_EARLIEST),
         finder.find_each(views, OFFSET_LATEST) if read_ends is None else read_ends.find_stable(views),
     )
 
     names = [(view.topic, view.index) for view in views]
-    begins = [committed.get(name, _position_in(start, name, "earliest")) for name in names]
-    stops = [_position_in(end, name, "latest") for name in names]
+    requested_starts = [committed.get(name, _position_in(start, name, "earliest")) for name in names]
+    requested_ends = [_position_in(end, name, "latest") for name in names]
     # As a starting position, "latest" does not move past the transactions that the read waits for.
-    begins = [last if begin == "latest" else begin for begin, last in zip(begins, lasts, strict=True)]
-    ends = await _find_offsets(finder, views, stops, firsts, lasts)
+    requested_starts = [
+        last if begin == "latest" else begin for begin, last in zip(requested_starts, log_ends, strict=True)
+    ]
+    ends = await _find_offsets(finder, views, requested_ends, log_starts, log_ends)
 
     # In these partitions, the read runs up to the present end and not to an explicit offset, so an open
-    # transaction may be cutting it short. ``later`` gets the end offsets after waiting for such transactions.
+    # transaction may be cutting it short. Wait for such transactions.
     open_ended = [
         view
-        for view, stop, high, last in zip(views, stops, ends, lasts, strict=True)
+        for view, stop, high, last in zip(views, requested_ends, ends, log_ends, strict=True)
         if high == last and (stop == "latest" or isinstance(stop, datetime))
     ]
-    later = {} if read_ends is None else await read_ends.wait_for_committed(open_ended)
-    later_lasts = [later.get(view, last) for view, last in zip(views, lasts, strict=True)]
-    if later_lasts != lasts:  # Open transactions have ended during the wait.
-        lasts = later_lasts
-        ends = await _find_offsets(finder, views, stops, firsts, lasts)
-    starts = await _find_offsets(finder, views, begins, firsts, lasts)
+    ends_after_wait = {} if read_ends is None else await read_ends.wait_for_committed(open_ended)
+    later_lasts = [ends_after_wait.get(view, last) for view, last in zip(views, log_ends, strict=True)]
+    if later_lasts != log_ends:  # Open transactions have ended during the wait.
+        log_ends = later_lasts
+        ends = await _find_offsets(finder, views, requested_ends, log_starts, log_ends)
+    starts = await _find_offsets(finder, views, requested_starts, log_starts, log_ends)
 
     spans = []
-    # ``low`` and ``high`` are one partition's resolved start and end offsets.
-    for view, name, first, last, low, high in zip(views, names, firsts, lasts, starts, ends, strict=True):
-        _check_in_range(view, (low, high), first, last)
+    for view, name, first, last, start_offset, end_offset in zip(
+        views, names, log_starts, log_ends, starts, ends, strict=True
+    ):
+        _check_in_range(view, (start_offset, end_offset), first, last)
         # With a committed offset or a time as a bound, the end may legitimately precede the start.
         allows_empty = name in committed or isinstance(start, datetime) or isinstance(end, datetime)
-        if high < low and not allows_empty:
-            raise ConfigError(f"cannot read {view}: start offset {low} is above end offset {high}")
-        spans.append(Span(view.topic, view.topic_id, view.index, start=low, end=max(high, low)))
+        if end_offset < start_offset and not allows_empty:
+            raise ConfigError(
+                f"cannot read {view}: start offset {start_offset} is above end offset {end_offset}"
+            )
+        spans.append(
+            Span(view.topic, view.topic_id, view.index, start=start_offset, end=max(end_offset, start_offset))
+        )
     return spans
 
 
@@ -302,12 +306,11 @@ async def _find_offsets(
     """Convert each partition's start or end position (such as "earliest" or a time) to an offset. Partitions
     with the same timestamp are looked up together.
     """
-    # ``firsts`` and ``lasts`` are the offsets at which the partitions begin and end. ``since`` gets the
-    # offset that was found for each partition whose position is a time.
-    since: dict[P, int] = {}
+    # ``firsts`` and ``lasts`` are the offsets at which the partitions begin and end.
+    offsets_by_time: dict[P, int] = {}
     for when in dict.fromkeys(where for where in wheres if isinstance(where, datetime)):
         timed = [view for view, where in zip(views, wheres, strict=True) if where == when]
-        since |= zip(timed, await finder.find_each_by_time(timed, to_ms(when)), strict=True)
+        offsets_by_time |= zip(timed, await finder.find_each_by_time(timed, to_ms(when)), strict=True)
 
     offsets = []
     for view, where, first, last in zip(views, wheres, firsts, lasts, strict=True):
@@ -316,7 +319,7 @@ async def _find_offsets(
         elif where == "latest":
             offsets.append(last)
         elif isinstance(where, datetime):
-            offsets.append(min(since[view], last))
+            offsets.append(min(offsets_by_time[view], last))
         elif isinstance(where, int) and not isinstance(where, bool):
             offsets.append(where)
         else:

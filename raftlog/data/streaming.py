@@ -308,19 +308,12 @@ class DatasetStream(Iterator[ray.data.Dataset]):
             if rows:
                 first_seen_at = first_seen_at or now
                 sized = self._runtime.io.call(self._sized(spans))
-                is_full = rows >= self._rows_max or sum(span.size for span in sized) >= self._bytes_max
-                # `raftlog deploy` waits until the stream has processed its first batch, so do not wait long
-                # for that batch to fill.
-                is_awaited = self._gate is not None and not self._gate.has_succeeded
-                wait_s = min(self._seconds_max, FIRST_BATCH_S) if is_awaited else self._seconds_max
-                # A stream with ``until="end"`` has ``_ends``. No more records can join its batch, so it does
-                # not wait.
-                if is_full or self._ends is not None or now - first_seen_at >= wait_s:
+                if self._is_batch_due(sized, rows, waited_s=now - first_seen_at):
                     return sized
                 self._stopped.wait(min(POLL_S, self._seconds_max / 4))
-            # Return an empty batch now and then, because only a write reveals that an output table was rolled
-            # back.
             elif self._is_table_check_due(now):
+                # Return an empty batch now and then, because only a write reveals that an output table was
+                # rolled back.
                 return spans
             elif self._ends is not None:
                 return None
@@ -332,6 +325,16 @@ class DatasetStream(Iterator[ray.data.Dataset]):
             if self._gate is not None and (not rows or self._gate.has_succeeded):
                 self._gate.note_idle()
         return None
+
+    def _is_batch_due(self, spans: Sequence[Span], rows: int, *, waited_s: float) -> bool:
+        """Return whether these unread records should become a batch now, instead of waiting for more."""
+        is_full = rows >= self._rows_max or sum(span.size for span in spans) >= self._bytes_max
+        # `raftlog deploy` waits until the stream has processed its first batch, so do not wait long
+        # for that batch to fill.
+        is_awaited = self._gate is not None and not self._gate.has_succeeded
+        wait_s = min(self._seconds_max, FIRST_BATCH_S) if is_awaited else self._seconds_max
+        is_bounded = self._ends is not None  # With ``until="end"``, no more records can join the batch.
+        return is_full or is_bounded or waited_s >= wait_s
 
     def _is_table_check_due(self, now: float) -> bool:
         """Return whether to yield an empty batch now, so that the group's tables are checked for rollbacks.

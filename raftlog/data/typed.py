@@ -172,14 +172,8 @@ class TypedValues:
         if not self.seen:
             return self
 
-        columns = self.arrow_schema.names
         stored = dict(zip(table.names, table.types, strict=True))
-        # Find the table's type for each column. The table may store a column under an alias, if it cannot
-        # have the name.
-        table_types = {}
-        for column, name in zip(columns, self.naming.in_table(columns, stored), strict=True):
-            if (kind := stored.get(name, stored.get(alias_of(name)))) is not None:
-                table_types[column] = kind
+        table_types = self._table_types_by_column(stored)
 
         schema = self.schema
         if "value" in self.seen:
@@ -198,6 +192,15 @@ class TypedValues:
             }
             keys = Keys(schema_for(self.seen["key"], types, rules, keys.schema.kind))
         return replace(self, schema=schema, keys=keys)
+
+    def _table_types_by_column(self, stored: Mapping[str, pa.DataType]) -> dict[str, pa.DataType]:
+        """Return a table's type for each output column that it stores, under its name or under an alias."""
+        columns = self.arrow_schema.names
+        table_types = {}
+        for column, name in zip(columns, self.naming.in_table(columns, stored), strict=True):
+            if (kind := stored.get(name, stored.get(alias_of(name)))) is not None:
+                table_types[column] = kind
+        return table_types
 
     def _value_schema_for_table(
         self,
@@ -379,11 +382,10 @@ def values_of(
         left_out = {*others, ERROR, VALUE, RAW_KEY}
         plain = {name: plain_column(table, name) for name in table.column_names if name not in left_out}
         schema = JsonSchema.of_arrow(pa.schema({name: column.type for name, column in plain.items()}))
-    # ``given`` has the fields that come from the table's columns, as opposed to the schema's defaults.
-    columns, given = _fields_of_rows(table, schema)
+    columns, fields_from_table = _fields_of_rows(table, schema)
 
-    is_tombstone = np.full(len(columns), bool(infers_tombstones and schema.required and given))
-    for part in given:
+    is_tombstone = np.full(len(columns), bool(infers_tombstones and schema.required and fields_from_table))
+    for part in fields_from_table:
         is_tombstone &= part.is_null().to_numpy(zero_copy_only=False)
 
     # A value that did not match its schema when it was read is written back as its original bytes.

@@ -32,6 +32,8 @@ from raftlog.record.types import Record
 from raftlog.schemas.json_rows import Unfit
 
 if TYPE_CHECKING:
+    import ray.data
+
     from raftlog.api.extension import Log
     from raftlog.data.spans import Span
 
@@ -83,23 +85,29 @@ def write_dead_letters(
         unfit = materialize_exactly_once(unfit)
         if count := unfit.count():
             total += count
-            runtime = client_of(log)
-            name = dead_letter_topic_for(topic)
-            runtime.io.call(DeadLetterTopics(runtime.cluster, (topic,)).create(name))
-            write_topic(
-                unfit,
-                name,
-                value="value",
-                key="key",
-                headers="headers",
-                timestamp="timestamp",
-                null_timestamp="none",
-                log=log,
-            )
+            name = _write_to_dead_letter_topic(log, topic, unfit)
             logger.warning(
                 "group %r has written %d records of %s to %s as dead letters", group, count, topic, name
             )
     return total
+
+
+def _write_to_dead_letter_topic(log: Log, topic: str, dead_letters: ray.data.Dataset) -> str:
+    """Write these rows to a topic's dead-letter topic, which is created if necessary. Return its name."""
+    runtime = client_of(log)
+    name = dead_letter_topic_for(topic)
+    runtime.io.call(DeadLetterTopics(runtime.cluster, (topic,)).create(name))
+    write_topic(
+        dead_letters,
+        name,
+        value="value",
+        key="key",
+        headers="headers",
+        timestamp="timestamp",
+        null_timestamp="none",
+        log=log,
+    )
+    return name
 
 
 def dead_letter_rewound_records(log: Log, source: TopicDatasource, starts: Mapping[Any, int]) -> None:

@@ -163,12 +163,12 @@ class SchemaResolver:
 
         typed = self._build_decoder()
         self._warn_of_other_topics(typed.schema)
-        if empty := tuple(name for name, objects in self._seen.items() if objects.is_empty):
+        if without_objects := tuple(name for name, objects in self._seen.items() if objects.is_empty):
             # The resolver does not remember these fields, because old records must not determine the types
             # of a stream's later batches. If retention has just deleted the records, there are no fields.
             with suppress(OffsetOutOfRange):
-                latest = survey_latest(log, find_all(), isolation, empty)
-                return replace(typed.with_seen(latest), borrowed=empty)
+                latest = survey_latest(log, find_all(), isolation, without_objects)
+                return replace(typed.with_seen(latest), borrowed=without_objects)
         return typed
 
     def _survey(self, log: Log | None, spans: Sequence[Span], isolation: str) -> None:
@@ -223,13 +223,15 @@ class SchemaResolver:
                 other = schema_of(given, topic)
                 if not other:
                     continue
-                lost = [field.name for field in other.kind if schema.kind.get_field_index(field.name) < 0]
-                if lost and self._is_first_warning(f"{topic} {lost}"):
+                omitted_fields = [
+                    field.name for field in other.kind if schema.kind.get_field_index(field.name) < 0
+                ]
+                if omitted_fields and self._is_first_warning(f"{topic} {omitted_fields}"):
                     logger.warning(
                         "the columns come from topic %r, so the fields %s of topic %r are omitted: read "
                         "that topic separately",
                         self._topics[0],
-                        lost,
+                        omitted_fields,
                         topic,
                     )
 

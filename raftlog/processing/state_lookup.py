@@ -227,10 +227,10 @@ class _StateBuilder(RowBuilder):
             # Each transaction ends with a progress record, so the entries before it can now be applied
             # together.
             if address == layout.PROGRESS_KEY:
-                owner = self._checked_progress(record)
-                self._latest[record.partition] = owner
+                progress = self._checked_progress(record)
+                self._latest[record.partition] = progress
                 changes = self._pending.pop(record.partition, {})
-                self._format.apply(self.rows, self._in_order(record.partition, owner, changes))
+                self._format.apply(self.rows, self._in_order(record.partition, progress, changes))
             elif address.startswith(layout.KEY_PREFIX):
                 entry: bytes | int | None = record.value or None
                 # The stage has gained partitions, and this entry has moved to one of them. Keep the index of
@@ -253,41 +253,49 @@ class _StateBuilder(RowBuilder):
         When a stage has grown, a moved entry is in two partitions, which are read in any order. The new
         partition always has the higher index, so the old one must neither overwrite nor delete its entry.
         """
-        # During a move, ``homes`` has the partition that has last written each entry. Otherwise it is empty.
-        # A change is skipped if a partition with a higher index has already written its entry.
-        homes = self._homes
         applied = []
         for address, entry in changes.items():
             if isinstance(entry, int):  # the entry has moved to the partition with this index
                 self._leaving.setdefault(entry, []).append(address)
-            elif not homes or homes.get(address, index) <= index:
+            elif not self._homes or self._homes.get(address, index) <= index:
+                # No partition with a higher index has written this entry.
                 applied.append((address, entry))
 
         # The progress record mentions no move, so there is none to keep track of.
         if owner.growth is None:
             return applied
 
-        # This is the first progress record of a newer move, which no partition has finished yet.
-        if owner.partitions > self._partitions:
-            self._partitions = owner.partitions
-            self._unfinished = set(range(owner.partitions))
-        if owner.partitions == self._partitions and owner.growth.is_finished:
-            self._unfinished.discard(index)
-        homes.update((address, index) for address, _ in applied)
+        self._note_move_progress(index, owner.partitions, is_finished=owner.growth.is_finished)
+        self._homes.update((address, index) for address, _ in applied)
+        applied += self._pop_entries_deleted_after_move()
+        if not self._unfinished:
+            self._homes.clear()
+        return applied
 
-        # An entry that has left stays visible until its new partition has all its copies. If it is not among
-        # them, it was deleted there, and compaction has removed both the copy and the tombstone.
+    def _note_move_progress(self, index: int, partition_count: int, *, is_finished: bool) -> None:
+        """Note whether partition ``index`` has finished the move to ``partition_count`` partitions."""
+        if partition_count > self._partitions:
+            # This is the first progress record of a newer move, which no partition has finished yet.
+            self._partitions = partition_count
+            self._unfinished = set(range(partition_count))
+        if partition_count == self._partitions and is_finished:
+            self._unfinished.discard(index)
+
+    def _pop_entries_deleted_after_move(self) -> list[tuple[bytes, bytes | None]]:
+        """Return a deletion for each moved entry that its new partition has turned out not to have.
+
+        An entry that has left stays visible until its new partition has all its copies. If it is not among
+        them, it was deleted there, and compaction has removed both the copy and the tombstone.
+        """
+        deletions: list[tuple[bytes, bytes | None]] = []
         complete = [partition for partition in self._leaving if self._has_all_copies(partition)]
         for new_partition in complete:
-            applied += [
+            deletions += [
                 (address, None)
                 for address in self._leaving.pop(new_partition)
-                if homes.get(address, 0) < new_partition
+                if self._homes.get(address, 0) < new_partition
             ]
-
-        if not self._unfinished:
-            homes.clear()
-        return applied
+        return deletions
 
     def _has_all_copies(self, index: int) -> bool:
         growth = self._latest[index].growth if index in self._latest else None

@@ -192,33 +192,35 @@ class QueueContext:
             raise InvalidTopic(f"topic {self.topic!r} is internal and cannot be used as a task queue")
 
         # The view is a new object the first time, and after the topic was recreated.
-        is_new = view is not self._view
+        is_new_topic = view is not self._view
         partition_count = len(view.partitions)
         try:
-            first_unopened = 0 if is_new else self._opened_partitions
-            responses = []
-            if not self.has_group:
-                # The program has named no group, so its queue may be only a *placeholder*, which disappears
-                # when the workers of another group arrive. Partition 0 tells whether the default group is
-                # established. If it is, it needs a permanent queue in every partition, even where another
-                # group has arrived first.
-                responses = await self.open_in(view.partitions[:1])
-                self.has_group |= not responses[0].is_placeholder
-                first_unopened = max(first_unopened, 1)
-            self._note_opened(responses + await self.open_in(view.partitions[first_unopened:]))
-        # This user may add tasks but may not create the queue. The workers will create it instead.
+            await self._open_partitions(view, first_unopened=0 if is_new_topic else self._opened_partitions)
         except PermissionDenied:
-            pass
+            pass  # This user may add tasks but may not create the queue. The workers will create it instead.
         except UnknownTopic:  # the metadata cache held a topic that has since been deleted
             return await self._open()
 
-        if is_new:
+        if is_new_topic:
             self.ids = TaskIds(self.cluster, view)
             self.results = ResultTopic(self.cluster, view)
             self.dead_letters = _QueueDeadLetterTopics(self.cluster, self.topic, self._adopted_topics)
         self._view = view
         self._opened_partitions = partition_count
         return view
+
+    async def _open_partitions(self, view: TopicView, *, first_unopened: int) -> None:
+        """Create the queue in the topic's partitions from ``first_unopened`` on."""
+        responses = []
+        if not self.has_group:
+            # The program has named no group, so its queue may be only a *placeholder*, which disappears
+            # when the workers of another group arrive. Partition 0 tells whether the default group is
+            # established. If it is, it needs a permanent queue in every partition, even where another
+            # group has arrived first.
+            responses = await self.open_in(view.partitions[:1])
+            self.has_group |= not responses[0].is_placeholder
+            first_unopened = max(first_unopened, 1)
+        self._note_opened(responses + await self.open_in(view.partitions[first_unopened:]))
 
     async def open_in(
         self, partitions: Iterable[PartitionView], group: str | None = None, **fields: Any

@@ -69,24 +69,10 @@ async def put_once(
     batch.append(cluster.runtime.wall_ms(), key, value, (*headers, (ID_HEADER, task_id.encode())))
     partitioning_key = task_id.encode() if key is None else key
 
-    clock = asyncio.get_running_loop().time
-    began = clock()
-    while True:
-        target, responses = await _ask_all(cluster, topic, task_id, partitioning_key)
-        # A partition that already has the task responds with its offset.
-        if any(response.offset >= 0 for response in responses):
-            return
-        # Partition 0 says whether another client has reserved the id for a different partition. If not, it
-        # has now reserved the id for ``target``.
-        if not responses[0].is_reserved:
-            break
-        # Wait until the other client's task appears, or until its reservation expires.
-        if clock() - began > CALL_TIMEOUT_S:
-            raise RequestTimeout(
-                f"cannot add task {task_id!r}: another client keeps putting this id with a different key",
-                indeterminate=False,
-            )
-        await asyncio.sleep(max(_RESERVED_POLL_S, (clock() - began) / 10))
+    reservation = await _reserve_id(cluster, topic, task_id, partitioning_key)
+    if reservation is None:  # The task already exists.
+        return
+    target, responses = reservation
 
     view = topic.partitions[target]
     if responses[view.index].is_full:
@@ -101,6 +87,33 @@ async def put_once(
     # The task is that producer's only batch, so it has a fixed epoch and the sequence number 0.
     payload = batch.finish().seal(_hash_task_id(task_id), CALLER_ID_EPOCH, 0)
     await cluster.call_leader(view, request, payload, timeout=CALL_TIMEOUT_S)
+
+
+async def _reserve_id(
+    cluster: ClusterClient, topic: TopicView, task_id: str, partitioning_key: bytes
+) -> tuple[int, list[FindTaskResponse]] | None:
+    """Reserve a task's id for the partition that its key chooses, unless some partition has the task.
+
+    Return that partition and the response of each partition, or None if the task exists.
+    """
+    clock = asyncio.get_running_loop().time
+    began = clock()
+    while True:
+        target, responses = await _ask_all(cluster, topic, task_id, partitioning_key)
+        # A partition that already has the task responds with its offset.
+        if any(response.offset >= 0 for response in responses):
+            return None
+        # Partition 0 says whether another client has reserved the id for a different partition. If not, it
+        # has now reserved the id for ``target``.
+        if not responses[0].is_reserved:
+            return target, responses
+        # Wait until the other client's task appears, or until its reservation expires.
+        if clock() - began > CALL_TIMEOUT_S:
+            raise RequestTimeout(
+                f"cannot add task {task_id!r}: another client keeps putting this id with a different key",
+                indeterminate=False,
+            )
+        await asyncio.sleep(max(_RESERVED_POLL_S, (clock() - began) / 10))
 
 
 async def _ask_all(

@@ -397,8 +397,8 @@ class DeadLetterAdmin:
                 )
                 outcomes = await self._commit(producer, partition, letters, routes=routes, links=links)
             except RaftlogError as error:
-                # The user may not write the links, so the next attempt retries the dead letters without them.
                 if links and isinstance(error, PermissionDenied):
+                    # The user may not write the links, so the next attempt does without them.
                     self._links.deny(error)
                 elif not (error.retriable or error.abortable) or clock() > deadline:
                     raise
@@ -407,6 +407,7 @@ class DeadLetterAdmin:
                 # Another caller may have handled some of the dead letters meanwhile.
                 letters = [letter for letter, _ in await partition.unfinished(letters)]
                 continue
+
             if not any(outcome.refusal for outcome in outcomes):
                 return refused + outcomes
 
@@ -461,12 +462,7 @@ class DeadLetterAdmin:
                 await producer._manager.finish_tasks(owner, tasks, lambda: None)
 
                 if routes is not None:
-                    for letter in letters:
-                        try:
-                            task = await self._task_of(letter, routes[letter.offset])
-                            deliveries[letter.offset] = await _send(txn, task), task.headers
-                        except (InvalidRecord, RecordTooLarge, UnknownTask) as error:
-                            refused.append(LetterOutcome(_id_of_letter(letter), refusal=error.message))
+                    deliveries, refused = await self._send_retries(txn, letters, routes)
                 if refused:
                     await txn.abort()
                     return refused
@@ -487,6 +483,24 @@ class DeadLetterAdmin:
             )
             for letter in letters
         ]
+
+    async def _send_retries(
+        self, txn: Transaction, letters: Sequence[Record], routes: Mapping[int, Route]
+    ) -> tuple[dict[int, tuple[Delivery, Headers]], list[LetterOutcome]]:
+        """Send a new task for each dead letter.
+
+        Return each task's delivery and headers by the offset of its dead letter, and the outcomes of the dead
+        letters that cannot be turned back into tasks.
+        """
+        deliveries: dict[int, tuple[Delivery, Headers]] = {}
+        refused: list[LetterOutcome] = []
+        for letter in letters:
+            try:
+                task = await self._task_of(letter, routes[letter.offset])
+                deliveries[letter.offset] = await _send(txn, task), task.headers
+            except (InvalidRecord, RecordTooLarge, UnknownTask) as error:
+                refused.append(LetterOutcome(_id_of_letter(letter), refusal=error.message))
+        return deliveries, refused
 
     async def _task_of(self, letter: Record, route: Route) -> Output:
         """Build the record that retries a dead letter, in a processor's retry topic or in its own topic."""
@@ -522,21 +536,24 @@ class DeadLetterAdmin:
                 f"than {self._topic!r}"
             )
 
-        place = _original_location(headers)
+        record = await self._record_in_topic(_original_location(headers))
+        # A record that is newer than the dead letter belongs to a recreated topic.
+        if record is None or record.timestamp_ms > letter.timestamp_ms:
+            raise UnknownTask(
+                "cannot retry the task: it was too large to be copied into its dead letter, and its original "
+                "record no longer exists"
+            )
+        return msgspec.structs.replace(record, headers=(*record.headers, *added_headers(letter)))
+
+    async def _record_in_topic(self, place: tuple[int, int] | None) -> Record | None:
+        """Return the record at a partition and offset of the queue's topic, or None if there is none."""
         with suppress(UnknownTopic, InvalidTopic):
             views = (await current_topic(self._cluster, self._topic)).partitions
             if place is not None:
                 partition, offset = place
-                record = None
                 if partition < len(views):
-                    record = await record_at(self._cluster, views[partition], offset)
-                # A record that is newer than the dead letter belongs to a recreated topic.
-                if record is not None and record.timestamp_ms <= letter.timestamp_ms:
-                    return msgspec.structs.replace(record, headers=(*record.headers, *added_headers(letter)))
-        raise UnknownTask(
-            "cannot retry the task: it was too large to be copied into its dead letter, and its original "
-            "record no longer exists"
-        )
+                    return await record_at(self._cluster, views[partition], offset)
+        return None
 
 
 async def _send(txn: Transaction, out: Output) -> Delivery:

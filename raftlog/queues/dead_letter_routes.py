@@ -109,16 +109,15 @@ class DeadLetterRoutes:
         """
         named_group = dead_letter_headers(letter).get("group")
         original = original_record(letter)
-        # ``kind`` says what set the timer whose failure caused the dead letter. It is None for an ordinary
-        # record.
-        kind = timer_kind_of(letter)
-        if kind not in (None, "window"):
+        # This is None for an ordinary record. Otherwise it says what has set the timer that failed.
+        timer_kind = timer_kind_of(letter)
+        if timer_kind not in (None, "window"):
             raise UnknownTask(
                 f"cannot retry the timer of key {letter.key!r:.100}, because its dead letter holds state and "
-                f"not an input record. {_ADVICE_FOR_TIMERS.get(kind or '', _ADVICE_FOR_OLD_TIMERS)}"
+                f"not an input record. {_ADVICE_FOR_TIMERS.get(timer_kind or '', _ADVICE_FOR_OLD_TIMERS)}"
             )
         if original is None or original.topic != self._topic or not named_group:
-            if kind == "window":
+            if timer_kind == "window":
                 raise UnknownTask(
                     f"cannot retry the window, because it was not made of topic {self._topic!r}"
                 )
@@ -129,7 +128,7 @@ class DeadLetterRoutes:
         positions = await self._positions_of(self._topic, group)
         # A group has a *position* in the topic if it has offsets or a queue there. If it has none, the
         # pipeline may have changed, and another of its stages may read the topic now.
-        if positions == _NO_POSITION and is_of_processor and kind is None:
+        if positions == _NO_POSITION and is_of_processor and timer_kind is None:
             group = await self._successor_of(group)
             positions = await self._positions_of(self._topic, group)
 
@@ -146,17 +145,21 @@ class DeadLetterRoutes:
         if not is_of_processor:
             return None
 
+        await self._prepare_retry_partition(group, positions, original.partition)
+        return group
+
+    async def _prepare_retry_partition(
+        self, group: str, positions: _Positions | PermissionDenied, partition: int
+    ) -> None:
+        """Make sure that the group's retry topic has this partition, or raise UnknownTask."""
         # The group's position may be hidden from this user. Otherwise create its retry topic, which returns
         # the number of partitions, or the error if that is denied.
         prepared = positions if isinstance(positions, PermissionDenied) else await self._prepare(group)
         if isinstance(prepared, PermissionDenied):
             raise UnknownTask(f"cannot retry the record in group {group!r}: {prepared.message}")
         partition_count = prepared
-        if original.partition >= partition_count:
-            raise UnknownTask(
-                f"cannot retry the record: topic {self._topic!r} has no partition {original.partition}"
-            )
-        return group
+        if partition >= partition_count:
+            raise UnknownTask(f"cannot retry the record: topic {self._topic!r} has no partition {partition}")
 
     async def _successor_of(self, group: str) -> str:
         """Return the group that should process a dead letter of ``group`` when it is retried.

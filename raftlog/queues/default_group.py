@@ -26,10 +26,10 @@ def choose_group(topic: str, default: str, queues: Sequence[QueueRow]) -> str:
     Raises:
         ConfigError: several groups are equally likely.
     """
-    # Use the default group if it has had workers. Also use it below feature level 8, which NO_LIFE indicates,
-    # because results do not belong to a group there.
     for row in queues:
-        if row.life == NO_LIFE or (row.group_id == default and is_in_use(row)):
+        # Below feature level 8, a queue has no life, and results do not belong to a group.
+        predates_group_results = row.life == NO_LIFE
+        if predates_group_results or (row.group_id == default and is_in_use(row)):
             return default
 
     # The queues that only track handled dead letters are no candidates.

@@ -176,31 +176,31 @@ class TaskFetcher:
         # advance, and ``wants_tasks`` is whether a request is worthwhile now.
         room, prefetch_target, wants_tasks = self._worker.demand()
         now = self._loop.time()
-        asked = self._choose_brokers_to_ask(now) if wants_tasks and room > 0 else []
+        links_to_ask = self._choose_brokers_to_ask(now) if wants_tasks and room > 0 else []
 
         for link in list(self._links.values()):
             # A link is the state of the requests to one broker. A partition is *unclaimed* if the worker
             # holds tasks there, but has not told this broker which.
-            unclaimed = [
+            unclaimed_partitions = [
                 partition
                 for partition in link.partitions
                 if self._leases.held.get(partition) and partition not in link.claimed_partitions
             ]
             has_unwanted_request = link.is_asking_for_tasks and not wants_tasks and not prefetch_target
 
-            if link in asked:
-                if unclaimed or not link.is_asking_for_tasks:
+            if link in links_to_ask:
+                if unclaimed_partitions or not link.is_asking_for_tasks:
                     # While any broker has more tasks, do not wait at this one.
                     wait_ms = 0 if self.has_more else LONG_POLL_MS
-                    self._send(link, min(room, 2 * CHUNK_MAX), wait_ms, unclaimed)
-            elif unclaimed or has_unwanted_request:
+                    self._send(link, min(room, 2 * CHUNK_MAX), wait_ms, unclaimed_partitions)
+            elif unclaimed_partitions or has_unwanted_request:
                 # Tell the broker which tasks are held, or cancel a request for tasks that are no longer
                 # wanted.
                 wait_ms = LONG_POLL_MS if self._has_tasks_of(link) else 0
-                self._send(link, 0, wait_ms, unclaimed)
+                self._send(link, 0, wait_ms, unclaimed_partitions)
             elif not link.number and link.timer is None and self._has_tasks_of(link):
-                # No request is open (``number`` is 0), but the worker holds tasks from this broker, and must
-                # show that it is alive.
+                # No request is open, but the worker holds tasks from this broker, and must show that it is
+                # alive.
                 link.timer = self._loop.call_later(_HEARTBEAT_DELAY_S, self._send_heartbeat, link)
 
     def _find_links(self) -> None:
@@ -330,11 +330,14 @@ class TaskFetcher:
             partial(self._on_response, link, self._last_request_number, self._cluster.runtime.clock_s()),
         )
 
-        # A leader keeps the progress of tasks only in memory, so a new leader must receive it again.
         for partition in unclaimed:
-            for _, _, task_ref in self._leases.held[partition].values():
-                if task := task_ref():
-                    self._leases.reports.progress(task)
+            self._resend_progress(partition)
+
+    def _resend_progress(self, partition: int) -> None:
+        """Report the held tasks' progress again, because a leader keeps it only in memory."""
+        for _, _, task_ref in self._leases.held[partition].values():
+            if task := task_ref():
+                self._leases.reports.progress(task)
 
     def _on_response_overdue(self, link: _BrokerLink, ends_at: float) -> None:
         """Handle a broker that has not responded to a request for tasks in time.
@@ -360,7 +363,7 @@ class TaskFetcher:
         error: RaftlogError | None,
     ) -> None:
         """Handle the response to the request with this ``number``, or the error that has ended it."""
-        # Only the response to the latest request leaves the link without an open one, which 0 stands for.
+        # Only the response to the latest request leaves the link without an open one (number 0).
         if link.number == number:
             link.number = 0
             if link.timer is not None:

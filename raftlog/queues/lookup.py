@@ -363,8 +363,8 @@ class TaskLookup:
             )
         elif (result := await self._outcome_of(task, report)).successor is not None:
             return await self.follow(result.successor)
-        # The task has finished, but its result was deleted by retention, or cannot be found.
         elif result.state in (EXPIRED, UNKNOWN):
+            # The task has finished, but its result was deleted by retention, or cannot be found.
             status = TaskStatus(FINISHED)
         else:
             status = TaskStatus(result.state.decode(errors="replace"), note=result.reason)
@@ -425,7 +425,13 @@ class TaskLookup:
         if view is not await self._open():  # The topic was deleted and recreated meanwhile.
             raise unknown_task(task, context.topic)
 
-        group = queue.group_id
+        return await self._finish_as_cancelled(task, view, queue.group_id, outputs)
+
+    async def _finish_as_cancelled(
+        self, task: TaskId, view: TopicView, group: str, outputs: Sequence[Output]
+    ) -> bool:
+        """Finish a task and write ``outputs`` in one transaction. Return False if it had finished."""
+        context = self.context
         if self._cancel_finisher is None:
             name = transactional_id_of(group, f"cancel-{self._cluster.runtime.random.randbytes(12).hex()}")
             owner = TaskOwner(context.topic, view.topic_id, group, NO_WORKER)
@@ -452,7 +458,6 @@ class TaskLookup:
         error = await ended
         if error is None:
             return True
-        # TaskLost means that the task has finished in the meantime.
         if isinstance(error, TaskLost):
             return False
         raise error

@@ -71,16 +71,15 @@ class OpenTasks:
         running = sum(task._entered_by not in (0, loop) for task in tasks)
         backlog = len(tasks) - running
 
-        # ``since`` is when the loop began to wait for room, or None if it is not waiting.
-        since = self._waits_since
-        if since is not None:
-            self._adapt_limit(running, backlog, now - since, now)
+        waits_since = self._waits_since
+        if waits_since is not None:
+            self._adapt_limit(running, backlog, now - waits_since, now)
         self.limit = max(self.limit, running)
 
         if backlog < self.limit:
             self._waits_since = None
             return self.limit - backlog
-        if since is None:
+        if waits_since is None:
             self._waits_since = now
         return 0
 

@@ -267,7 +267,7 @@ class Acknowledgements:
             self._timer.cancel()
             self._timer = None
 
-        due: dict[RpcConnection, dict[int, _PendingOutcomes]] = {}
+        outcomes_by_leader: dict[RpcConnection, dict[int, _PendingOutcomes]] = {}
         # Each partition has at most one request in flight.
         ready = [partition for partition in self._outcomes_by_partition if partition not in self._in_flight]
         for partition in ready:
@@ -282,9 +282,9 @@ class Acknowledgements:
                 leader_search = self._cluster.seek_leader(view)
                 leader_search.add_done_callback(partial(self._on_leader_found, partition, pending))
             else:
-                due.setdefault(connection, {})[partition] = pending
+                outcomes_by_leader.setdefault(connection, {})[partition] = pending
 
-        for connection, outcomes in due.items():
+        for connection, outcomes in outcomes_by_leader.items():
             self._send_in_parts(connection, outcomes)
 
     def _send_in_parts(self, connection: RpcConnection, outcomes: dict[int, _PendingOutcomes]) -> None:
@@ -409,17 +409,17 @@ class Acknowledgements:
         """
         if isinstance(error, NotLeader | UnknownReplica):
             self._cluster.note_not_leader(self._topic.partitions[partition], connection, error)
-        # The error does not say which task result caused it. Write the results in a transaction instead,
-        # which reports the invalid one and the reason.
-        if not error.retriable and ended.results:
+        if not error.retriable:
+            if not ended.results:
+                self._give_up(partition, ended, error)
+                return False
+            # The error does not say which task result caused it. Write the results in a transaction instead,
+            # which reports the invalid one and the reason.
             results, ended.results = ended.results, {}
             for task, result in results.items():
                 self._queue.result_rejected(task, result)
             if not (ended.done or ended.returned):
                 return False
-        elif not error.retriable:
-            self._give_up(partition, ended, error)
-            return False
 
         later = self._outcomes_by_partition.get(partition)
         if later is None:
@@ -599,13 +599,7 @@ class TransactionalFinisher:
         Tasks that this worker no longer holds are left out. Output records that the brokers reject
         permanently are replaced, by calling ``fix_rejected``.
         """
-        producer = self._producer
-        if producer is None:
-            config = ProducerConfig(
-                transactional_id=self._name, transaction_timeout_ms=TRANSACTION_TIMEOUT_MS
-            )
-            producer = self._producer = Producer(self._cluster, config)
-            producer._core.has_owner = True
+        producer = self._open_producer()
 
         while batch:
             txn = producer.transaction()
@@ -636,6 +630,17 @@ class TransactionalFinisher:
                 return
             rejected, reason = refused
             rejected.outputs = await rejected.fix_rejected(reason)
+
+    def _open_producer(self) -> Producer:
+        """Return the transactional producer, and create it if there is none."""
+        producer = self._producer
+        if producer is None:
+            config = ProducerConfig(
+                transactional_id=self._name, transaction_timeout_ms=TRANSACTION_TIMEOUT_MS
+            )
+            producer = self._producer = Producer(self._cluster, config)
+            producer._core.has_owner = True
+        return producer
 
 
 async def wait_for_outcome(txn: Transaction, group: str) -> None:

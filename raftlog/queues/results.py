@@ -466,20 +466,7 @@ class _Reader:
                 self.fallbacks.popitem(last=False)
             return
 
-        earlier = self._cache.pop(record.key, None)
-        if earlier is not None:
-            self._bytes -= _size_of(earlier)
-        self._bytes += _size_of(result)
-        self._cache[record.key] = result
-        while self._bytes > _CACHED_BYTES_MAX:
-            _, oldest = self._cache.popitem(last=False)
-            self._bytes -= _size_of(oldest)
-
-        # Offsets are kept for longer than results, so that an evicted result can be read again.
-        self._offsets[record.key] = record.offset
-        if len(self._offsets) > _CACHED_OFFSETS_MAX:
-            self._offsets.popitem(last=False)
-            self._has_evicted_offsets = True
+        self._remember(record.key, record.offset, result)
 
         # A result with a successor names the task that retries this one. Some callers wait only for that,
         # under a prefixed key.
@@ -487,6 +474,23 @@ class _Reader:
         for key in keys:
             for future in self._waiters_by_key.pop(key, ()):
                 resolve(future, result)
+
+    def _remember(self, key: bytes, offset: int, result: Result) -> None:
+        """Cache a result and its offset, and evict the oldest ones beyond the limits."""
+        earlier = self._cache.pop(key, None)
+        if earlier is not None:
+            self._bytes -= _size_of(earlier)
+        self._bytes += _size_of(result)
+        self._cache[key] = result
+        while self._bytes > _CACHED_BYTES_MAX:
+            _, oldest = self._cache.popitem(last=False)
+            self._bytes -= _size_of(oldest)
+
+        # Offsets are kept for longer than results, so that an evicted result can be read again.
+        self._offsets[key] = offset
+        if len(self._offsets) > _CACHED_OFFSETS_MAX:
+            self._offsets.popitem(last=False)
+            self._has_evicted_offsets = True
 
     async def close(self) -> None:
         if self._run_task is not None:
@@ -572,8 +576,8 @@ class Results:
         try:
             while not await _completes_within(found, max(min(pause, deadline - clock()), 0.0)):
                 asked_at_ms = self._cluster.runtime.wall_ms()
-                row, current = (ended, scope) if ended else await self._state_of(task)
-                if current != scope:
+                row, current_scope = (ended, scope) if ended else await self._state_of(task)
+                if current_scope != scope:
                     return None
 
                 if row.state == FINISHED:
@@ -586,11 +590,9 @@ class Results:
                     if found.done():  # The result may also have arrived during has_moved.
                         break
                     self._queries_state_first = True
-                    # The task has finished without a result. Either retention has deleted it, or it never had
-                    # one in this queue.
-                    if await reader.may_have_expired(max(unfinished_at_ms, row.ended_after_ms)):
-                        return Result(EXPIRED, None, "")
-                    return reader.fallbacks.get(key_of(task)) or outcome_without_result(row)
+                    return await _outcome_without_record(
+                        reader, task, row, max(unfinished_at_ms, row.ended_after_ms)
+                    )
 
                 if clock() >= deadline and not found.done():
                     raise TimeoutError
@@ -620,6 +622,13 @@ def outcome_without_result(row: TaskRow) -> Result:
         'its outcome was not recorded, because of results="none", or because the queue has skipped it after '
         "a reset or the removal of its record",
     )
+
+
+async def _outcome_without_record(reader: _Reader, task: TaskId, row: TaskRow, ended_after_ms: int) -> Result:
+    """Return the outcome of a finished task whose result retention has deleted, or that never had one."""
+    if await reader.may_have_expired(ended_after_ms):
+        return Result(EXPIRED, None, "")
+    return reader.fallbacks.get(key_of(task)) or outcome_without_result(row)
 
 
 async def _completes_within(future: asyncio.Future[Any], seconds: float) -> bool:

@@ -246,29 +246,34 @@ class RunningTasks:
             running_s = loop.time() - self._first_seen.setdefault(task, loop.time())
             # The task may have begun up to one interval before this method first saw it.
             self.longest_running_s = max(self.longest_running_s, running_s + LOST_CHECK_INTERVAL_S)
-            # A task is *lost* if this worker no longer holds it. A thread cannot be ended, so one that still
-            # runs such a task after the time limit is *abandoned*, and another takes its place.
-            if not task.is_lost:
-                continue
-            # The margin leaves time to cancel an ``async`` function, whose thread is then free again.
-            is_overdue = limit is not None and running_s >= limit + LOST_CHECK_INTERVAL_S
-
-            with self._lock:
-                # The function may have returned since the list of tasks was copied.
-                is_abandoned = is_overdue and task in self._tasks
-                if is_abandoned:
-                    self._tasks.remove(task)
-                    self._abandoned.add(task)
-                # A lost task must no longer keep the other tasks from running.
-                if task is self._task_running_alone:
-                    self._task_running_alone = None
-            self._changed.wake()
-            if is_abandoned:
-                log.warning("%r is still running after its time limit, so its thread is replaced", task)
-                self._core.context.counts.note_failure("a task has exceeded time_limit")
-                replace()
+            # A task is *lost* if this worker no longer holds it.
+            if task.is_lost:
+                # The margin leaves time to cancel an ``async`` function, whose thread is then free again.
+                is_overdue = limit is not None and running_s >= limit + LOST_CHECK_INTERVAL_S
+                self._handle_lost(task, replace, is_overdue=is_overdue)
 
         loop.call_later(LOST_CHECK_INTERVAL_S, self.supervise, replace)
+
+    def _handle_lost(self, task: Task, replace: Callable[[], None], *, is_overdue: bool) -> None:
+        """Let other tasks run in spite of a lost one.
+
+        A thread cannot be ended, so one that still runs the task after the time limit is *abandoned*, and
+        ``replace`` starts another.
+        """
+        with self._lock:
+            # The function may have returned since the list of tasks was copied.
+            is_abandoned = is_overdue and task in self._tasks
+            if is_abandoned:
+                self._tasks.remove(task)
+                self._abandoned.add(task)
+            # A lost task must no longer keep the other tasks from running.
+            if task is self._task_running_alone:
+                self._task_running_alone = None
+        self._changed.wake()
+        if is_abandoned:
+            log.warning("%r is still running after its time limit, so its thread is replaced", task)
+            self._core.context.counts.note_failure("a task has exceeded time_limit")
+            replace()
 
     def too_many_abandoned(self, threads: int) -> RaftlogError | None:
         """Return an error if so many abandoned threads are hanging that the process should be restarted."""

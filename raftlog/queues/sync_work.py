@@ -305,7 +305,7 @@ class WorkThreads:
         Only the first thread logs the start and the outages.
         """
         running = self._running
-        pause = _FIRST_PAUSE_S
+        backoff_s = _FIRST_PAUSE_S
         is_abandoned = False
         try:
             while not (is_abandoned or running.is_stopped()):
@@ -321,13 +321,16 @@ class WorkThreads:
                         raise
                     if monotonic() - began > PAUSE_S_MAX:
                         # The iteration has worked for a while, so this is a new outage.
-                        pause = _FIRST_PAUSE_S
+                        backoff_s = _FIRST_PAUSE_S
                     if is_first:
                         log.warning(
-                            "cannot receive tasks from %s, retrying in %.0f s: %s", self._queue, pause, error
+                            "cannot receive tasks from %s, retrying in %.0f s: %s",
+                            self._queue,
+                            backoff_s,
+                            error,
                         )
-                    self._wait(running.is_stopped, pause)
-                    pause = min(2 * pause, PAUSE_S_MAX)
+                    self._wait(running.is_stopped, backoff_s)
+                    backoff_s = min(2 * backoff_s, PAUSE_S_MAX)
         except Exception as error:  # noqa: BLE001  run() raises it
             self._error = self._error or error
         finally:

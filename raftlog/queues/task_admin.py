@@ -212,10 +212,14 @@ class TaskAdmin:
                 raise UnknownTask(f"cannot retry failed task {task_id!r}: {outcome.refusal}")
             return outcome.task
 
-        # The task has ended without a dead letter, so add a copy of its record. ``revived`` drops the old
-        # delay and id, and does not use the partition and offset given here.
+        return await self._add_copy_of(task, task_id)
+
+    async def _add_copy_of(self, task: TaskDetails, task_id: str) -> str:
+        """Add a copy of the record of a task that has ended without a dead letter, and return the new id."""
         if task.timestamp_ms is None:
             raise UnknownTask(f"cannot retry task {task_id!r}, because its record has been deleted")
+
+        # ``revived`` drops the old delay and id, and does not use the partition and offset given here.
         new_task = revived(
             Record(
                 self._topic,

@@ -204,10 +204,10 @@ class TaskJudge:
         kind = refusal_of(error) or Refusal.NO_CONNECTION
         with self._lock:
             now = self._clock_s()
-            since = self._note_failure(task, error, kind, now)
+            failing_since = self._note_failure(task, error, kind, now)
             self._last_failure = format_error(error), is_network
             # A grace period starts again whenever another task has succeeded after a long wait.
-            grace_since = max(since, self._long_wait_ended_at[kind])
+            grace_since = max(failing_since, self._long_wait_ended_at[kind])
             stalled_at = -math.inf if self.stalled_at is None else self.stalled_at
             if is_network and self.stalled_at is not None:
                 self._explain_wait(now - stalled_at, now)
@@ -217,20 +217,23 @@ class TaskJudge:
             # and any failure of code that has never worked. Otherwise excuse a refusal only during its grace
             # period.
             if now < stalled_at + STALL_S and (is_refused or not self._has_succeeded):
-                waited_s = now - min(since, stalled_at)
-                ends_at = stalled_at + STALL_S
+                waited_s = now - min(failing_since, stalled_at)
+                excuse_ends_at = stalled_at + STALL_S
             elif is_refused and self._graces[kind].covers(key, repr(task), grace_since, now):
-                waited_s = now - since
-                ends_at = grace_since + NETWORK_WAIT_S
+                waited_s = now - failing_since
+                excuse_ends_at = grace_since + NETWORK_WAIT_S
                 self._explain_wait(waited_s, now)
             else:
                 return None
 
-        # The delay grows with the time for which the task has already been failing. Without the
-        # jitter, the tasks of a backlog would all return at once, and few would get past a rate limit.
+        return min(self._delay_s(waited_s, retry_after_s, retry_delay_s), excuse_ends_at - now)
+
+    def _delay_s(self, waited_s: float, retry_after_s: float | None, retry_delay_s: float) -> float:
+        """Return the delay of an excused task, which grows with the time for which it has been failing."""
+        # Without the jitter, the tasks of a backlog would all return at once, and few would get past a rate
+        # limit.
         backoff_s = min(waited_s, DELAY_MAX_S) * self._random.uniform(0.3, 1.0)
-        delay_s = max(retry_after_s or 0.0, retry_delay_s, _PACE_MIN_S, backoff_s)
-        return min(delay_s, ends_at - now)
+        return max(retry_after_s or 0.0, retry_delay_s, _PACE_MIN_S, backoff_s)
 
     def _note_failed_call(self) -> None:
         with self._lock:

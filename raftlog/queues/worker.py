@@ -274,22 +274,25 @@ class Worker:
             if not tasks:
                 continue
 
-            # These tasks have waited so long that their leader may have redelivered them. Report them as
-            # started, and hand them out only once the leader has confirmed that.
             if self._needs_confirmation(tasks):
+                # These tasks have waited so long that their leader may have redelivered them.
                 if self._unconfirmed_tasks:  # Wait for the confirmation that is already in flight.
                     ready.extendleft(reversed(tasks))
                     return
-                # Tasks that are already reported as started need no confirmation, and go back to the front.
-                self._requeue_front([task for task in tasks if task._state is STARTED])
-                self._unconfirmed_tasks.update(task for task in tasks if task._state is FETCHED)
-                self.leases.reports.begin(tasks, self._on_leases_confirmed)
+                self._request_confirmation(tasks)
             else:
                 del self._waiting[receiver]
                 self._hand_to_receiver(receiver, tasks)
                 # Tasks are now queued behind others, so check later whether they are stuck behind a slow one.
                 if self._stuck_timer is None and (len(tasks) > 1 or ready):
                     self._stuck_timer = self._loop.call_later(STUCK_CHECK_INTERVAL_S, self._check_for_stuck)
+
+    def _request_confirmation(self, tasks: list[Task]) -> None:
+        """Report these tasks as started, and withhold them until their leaders have confirmed that."""
+        # Tasks that are already reported as started need no confirmation, and go back to the front.
+        self._requeue_front([task for task in tasks if task._state is STARTED])
+        self._unconfirmed_tasks.update(task for task in tasks if task._state is FETCHED)
+        self.leases.reports.begin(tasks, self._on_leases_confirmed)
 
     def _pop_ready_tasks(self, count: int) -> list[Task]:
         """Remove and return up to ``count`` fetched tasks that may start. Dispose of the others on the
@@ -530,12 +533,13 @@ class Worker:
         if len(received_offsets) < leased.size:
             self._owner.records_removed(row.partition, leased.without(Runs.of(received_offsets)), term)
         if len(held) > _UNSETTLED_TASKS_WARNING_THRESHOLD and not self._has_warned:
-            self._has_warned = True
-            log.warning(
-                "%d tasks of %s have not been settled: wrap the work in `with task:`",
-                len(held),
-                self._topic.name,
-            )
+            self._warn_of_unsettled_tasks(len(held))
+
+    def _warn_of_unsettled_tasks(self, count: int) -> None:
+        self._has_warned = True
+        log.warning(
+            "%d tasks of %s have not been settled: wrap the work in `with task:`", count, self._topic.name
+        )
 
     def _read_headers(self, task: Task) -> int:
         """Return the time at which the task is due, according to its headers.

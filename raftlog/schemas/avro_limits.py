@@ -90,15 +90,8 @@ class _ValueScanner:
         """Move past one value of the given Avro type. Raise ValueError if it is malformed or too expensive to
         decode.
         """
-        # A list is a union, whose value begins with the index of its branch.
         if isinstance(schema, list):
-            index = self._read_long()
-            if not 0 <= index < len(schema):
-                raise ValueError(
-                    f"the value is malformed: union index {index} is out of range: the Avro union has "
-                    f"{len(schema)} branches"
-                )
-            self.skip(schema[index])
+            self._skip_union(schema)
             return
 
         definition = schema if isinstance(schema, Mapping) else {"type": schema}
@@ -119,6 +112,16 @@ class _ValueScanner:
             self._skip_bytes(_WIDTHS[kind])
         else:  # The types int, long and enum are all encoded as one varint.
             self._read_long()
+
+    def _skip_union(self, branches: list[Avro]) -> None:
+        """Move past a union's value, which begins with the index of its branch."""
+        index = self._read_long()
+        if not 0 <= index < len(branches):
+            raise ValueError(
+                f"the value is malformed: union index {index} is out of range: the Avro union has "
+                f"{len(branches)} branches"
+            )
+        self.skip(branches[index])
 
     def _skip_blocks(self, schema: Mapping[str, Any]) -> None:
         """Move past an array or a map. Avro encodes both as blocks that each begin with their number of

@@ -757,8 +757,8 @@ class GroupsState:
         that speak the classic protocol, and is None if the command does not allow for any.
         """
         # A new group starts at the highest epoch of any deleted group, so that no epoch is reused.
-        known = self.groups.get(change.group_id) or Group(change.group_id, self.epoch_floor)
-        _check_epochs_advance(known, change)
+        old_group = self.groups.get(change.group_id) or Group(change.group_id, self.epoch_floor)
+        _check_epochs_advance(old_group, change)
         classic = self.classic.get(change.group_id)
         if classic is not None and classic.members and classic_members is None:
             raise ApplyMismatch(
@@ -767,24 +767,29 @@ class GroupsState:
             )
 
         self.classic.pop(change.group_id, None)
-        group = self.groups[change.group_id] = known.changed(change, time_ms)
+        group = self.groups[change.group_id] = old_group.changed(change, time_ms)
 
-        # Keep only the entries of members that are still in the group.
-        all_static = {**self.static.pop(change.group_id, {}), **static}
+        self._update_member_details(group, static, classic_members or {})
+
+    def _update_member_details(
+        self, group: Group, static: Mapping[str, StaticMember], classic_members: Mapping[str, Protocols]
+    ) -> None:
+        """Store these static and classic members, and drop the entries of members that have left."""
+        all_static = {**self.static.pop(group.group_id, {}), **static}
         remaining_static = {
             instance_id: member
             for instance_id, member in all_static.items()
             if member.member_id in group.members
         }
         if remaining_static:
-            self.static[change.group_id] = remaining_static
+            self.static[group.group_id] = remaining_static
 
-        all_classic = {**self.classic_members.pop(change.group_id, {}), **(classic_members or {})}
+        all_classic = {**self.classic_members.pop(group.group_id, {}), **classic_members}
         remaining_classic = {
             member_id: protocols for member_id, protocols in all_classic.items() if member_id in group.members
         }
         if remaining_classic:
-            self.classic_members[change.group_id] = remaining_classic
+            self.classic_members[group.group_id] = remaining_classic
 
     def _put_classic(self, command: PutClassicGroup, time_ms: int) -> None:
         """Replace the state of a group that uses Kafka's classic protocol. Its generation is stored as the
@@ -792,21 +797,21 @@ class GroupsState:
         """
         group_id = command.group_id
         group = command.group
-        known = self.groups.get(group_id) or Group(group_id, self.epoch_floor)
-        # ``known.members`` has the members of a KIP-848 group, which only an explicit conversion may replace.
-        if known.members and not isinstance(command, BecomeClassicGroup):
+        old_group = self.groups.get(group_id) or Group(group_id, self.epoch_floor)
+        # Only an explicit conversion may replace the members of a KIP-848 group.
+        if old_group.members and not isinstance(command, BecomeClassicGroup):
             raise ApplyMismatch(
                 f"cannot apply a change for Kafka's classic protocol: group {group_id!r} has members "
                 "that are not classic"
             )
-        if command.generation < known.epoch:
+        if command.generation < old_group.epoch:
             raise ApplyMismatch(
                 f"cannot apply a change with an older generation: group {group_id!r} is at epoch "
-                f"{known.epoch}, not {command.generation}"
+                f"{old_group.epoch}, not {command.generation}"
             )
 
         # The value is 0 while the group has members. A group that was already empty keeps its time.
-        empty_since_ms = 0 if group.members else known.empty_since_ms or time_ms
+        empty_since_ms = 0 if group.members else old_group.empty_since_ms or time_ms
         self.groups[group_id] = Group(group_id, command.generation, empty_since_ms=empty_since_ms)
         self.classic[group_id] = group
         self.static.pop(group_id, None)
@@ -893,16 +898,11 @@ class GroupsState:
         holders: dict[Key, str] = {}
         for name, member in group.members.items():
             assert name == member.member_id, (name, member)
-            assert member.previous_epoch <= member.epoch <= group.epoch, (member, group.epoch)
-            assert bool(member.revoking) == (member.state == MemberState.UNREVOKED), member
-            assert not member.target.keys() - {topic_id for topic_id, _ in group.topics.values()}, member
+            _check_invariants_of_member(member, group)
             for assignment in (member.assigned, member.revoking):
                 for key in keys_of(assignment):
                     other = holders.setdefault(key, name)
                     assert other == name, f"{key} of {group.group_id!r} is owned by {other} and {name}"
-            assert not set(keys_of(member.assigned)).intersection(keys_of(member.revoking)), member
-            if member.state == MemberState.STABLE and member.epoch == group.epoch:
-                assert member.assigned == member.target, member
 
         targets = [key for member in group.members.values() for key in keys_of(member.target)]
         assert len(targets) == len(set(targets)), f"targets of {group.group_id!r} overlap"
@@ -1042,6 +1042,15 @@ class GroupsState:
         return isinstance(other, GroupsState) and self.snapshot() == other.snapshot()
 
 
+def _check_invariants_of_member(member: Member, group: Group) -> None:
+    assert member.previous_epoch <= member.epoch <= group.epoch, (member, group.epoch)
+    assert bool(member.revoking) == (member.state == MemberState.UNREVOKED), member
+    assert not member.target.keys() - {topic_id for topic_id, _ in group.topics.values()}, member
+    assert not set(keys_of(member.assigned)).intersection(keys_of(member.revoking)), member
+    if member.state == MemberState.STABLE and member.epoch == group.epoch:
+        assert member.assigned == member.target, member
+
+
 def _check_epochs_advance(known: Group, change: ChangeGroup) -> None:
     """Raise ApplyMismatch if a change lowers an epoch or revision, or puts a member ahead of its group."""
     if change.epoch < known.epoch:
@@ -1051,8 +1060,10 @@ def _check_epochs_advance(known: Group, change: ChangeGroup) -> None:
         )
 
     for member in change.members:
-        before = known.members.get(member.member_id)
-        if before is not None and (member.epoch < before.epoch or member.revision < before.revision):
+        old_member = known.members.get(member.member_id)
+        if old_member is not None and (
+            member.epoch < old_member.epoch or member.revision < old_member.revision
+        ):
             raise ApplyMismatch(
                 f"cannot apply a change in which member {member.member_id} of {change.group_id!r} "
                 "goes back to an earlier epoch or revision"

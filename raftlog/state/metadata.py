@@ -406,11 +406,11 @@ class MetadataState:
         """Return an error if a starting broker's id, disk or release does not fit the cluster's metadata, or
         else None.
         """
-        known = self.brokers.get(command.broker_id)
-        if known is not None and known.disk_id != command.disk_id:
+        registered = self.brokers.get(command.broker_id)
+        if registered is not None and registered.disk_id != command.disk_id:
             return ForeignDataDir(
-                f"broker {known.broker_id} has disk {known.disk_id.hex()}, not {command.disk_id.hex()}: "
-                "a new data directory needs a new broker id"
+                f"broker {registered.broker_id} has disk {registered.disk_id.hex()}, not "
+                f"{command.disk_id.hex()}: a new data directory needs a new broker id"
             )
 
         for broker in self.brokers.values():
@@ -427,10 +427,10 @@ class MetadataState:
             )
 
         # A broker that registers for the first time must be one of the cluster's initial members.
-        if known is None:
+        if registered is None:
             replica_id = dict(self.initial_members).get(command.broker_id)
         else:
-            replica_id = known.metadata_replica
+            replica_id = registered.metadata_replica
         if command.metadata_replica != replica_id:
             return ForeignDataDir(
                 f"the cluster has no broker {command.broker_id} with metadata replica "
@@ -611,12 +611,12 @@ class MetadataState:
         partition = self._find_partition(command.topic_id, command.partition)
         if isinstance(partition, RaftlogError):
             return partition
-        holders = [broker_id for broker_id, _ in command.replicas]
-        unknown = [broker_id for broker_id in holders if broker_id not in self.brokers]
-        if not holders or unknown or len(set(holders)) != len(holders):
+        broker_ids = [broker_id for broker_id, _ in command.replicas]
+        unknown = [broker_id for broker_id in broker_ids if broker_id not in self.brokers]
+        if not broker_ids or unknown or len(set(broker_ids)) != len(broker_ids):
             return ConfigError(
                 "a partition's replicas must be on one or more distinct, known brokers, got brokers "
-                f"{holders}"
+                f"{broker_ids}"
             )
 
         for broker_id, replica_id in command.replicas:

@@ -648,16 +648,17 @@ class PartitionState:
                 "cannot finish tasks in another transaction until that one has ended"
             )
 
-        known = self.producers.get(command.producer_id)
-        if known is None or known.epoch < command.epoch:
+        producer = self.producers.get(command.producer_id)
+        if producer is None or producer.epoch < command.epoch:
             return None
-        if known.epoch > command.epoch:
+        if producer.epoch > command.epoch:
             return ProducerFenced(
-                f"producer {command.producer_id} with epoch {command.epoch} is fenced by epoch {known.epoch}",
-                epoch=known.epoch,
+                f"producer {command.producer_id} with epoch {command.epoch} is fenced by epoch "
+                f"{producer.epoch}",
+                epoch=producer.epoch,
             )
         # ``outcome`` is set once a marker has ended the transaction of this epoch.
-        if known.outcome:
+        if producer.outcome:
             return TransactionAborted(
                 f"cannot finish tasks: the transaction of producer {command.producer_id} with epoch "
                 f"{command.epoch} has ended in this partition"

@@ -67,12 +67,12 @@ def restored_metadata(
     for topic in before.topics.values():
         partitions = []
         for partition in topic.partitions:
-            # Keep at least as many replicas as the partition had, if there are enough brokers. The first
-            # chosen broker is the preferred leader.
-            wanted = max(topic.replication or REPLICATION_AUTO, len(partition.replicas))
-            chosen = _choose_brokers(brokers, wanted, replica_counts, leader_counts)
+            # Keep at least as many replicas as the partition had, if there are enough brokers.
+            replica_count = max(topic.replication or REPLICATION_AUTO, len(partition.replicas))
+            chosen = _choose_brokers(brokers, replica_count, replica_counts, leader_counts)
+            preferred_leader = chosen[0]
             replica_counts.update(chosen)
-            leader_counts[chosen[0]] += 1
+            leader_counts[preferred_leader] += 1
 
             replicas: tuple[Member, ...] = tuple(enumerate(chosen, state.next_replica_id))
             state.next_replica_id += len(chosen)

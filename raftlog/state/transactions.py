@@ -405,11 +405,11 @@ class TransactionsState:
             return InvalidTransaction(f"cannot change {name!r}: it has committed, and is final")
 
         old = self.transactions.get(name)
-        before = Phase.DEAD if old is None else old.phase
-        after = Phase.DEAD if new is None else new.phase
-        if after not in TRANSITIONS[before]:
+        old_phase = Phase.DEAD if old is None else old.phase
+        new_phase = Phase.DEAD if new is None else new.phase
+        if new_phase not in TRANSITIONS[old_phase]:
             return InvalidTransaction(
-                f"invalid change of a transaction's phase: {before.name} cannot become {after.name}"
+                f"invalid change of a transaction's phase: {old_phase.name} cannot become {new_phase.name}"
             )
         if new is None:
             return None
@@ -419,9 +419,9 @@ class TransactionsState:
                 f"producer id and epoch {tuple(new.identity)} cannot follow {tuple(old.identity)}"
             )
         if not _is_consistent(new):
-            return InvalidTransaction(f"phase {after.name} contradicts the other fields: {new}")
+            return InvalidTransaction(f"phase {new_phase.name} contradicts the other fields: {new}")
         # ``attempts`` has the ids of ``log.once`` that a producer currently holds.
-        if name in self.attempts and after is Phase.ONGOING and new.is_ending:
+        if name in self.attempts and new_phase is Phase.ONGOING and new.is_ending:
             return InvalidTransaction(f"the commit of {name!r} cannot begin a second transaction")
         return None
 

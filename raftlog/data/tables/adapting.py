@@ -266,11 +266,7 @@ def _with_fitting_column(
 
     family = [other for other in rows.column_names if name in (other, base_of(other))]
     # The table's own column may be able to hold the values that the stream has put into a sibling.
-    stored = set(field_paths(pa.struct({member: present[member] for member in family if member in present})))
-    has_new_sibling = column.type != pa.string() and any(
-        base_of(path[-1]) is not None and path not in stored
-        for path in field_paths(pa.struct(rows.select(family).schema))
-    )
+    has_new_sibling = column.type != pa.string() and _has_sibling_missing_in_table(rows, family, present)
 
     # A cast to integers turns NaN into null. That is right only if NumPy may have turned null into NaN.
     # Normally ``Origin.restore`` has undone that already, so any NaN is real. It cannot do so for a
@@ -293,6 +289,17 @@ def _with_fitting_column(
             if _may_be_rounded_integers(column, present[name]):
                 raise
     return _decoded_again(rows, name, family, present, rules)
+
+
+def _has_sibling_missing_in_table(
+    rows: pa.Table, family: list[str], present: Mapping[str, pa.DataType]
+) -> bool:
+    """Return whether a column and its siblings (``family``) include a sibling that the table lacks."""
+    stored = set(field_paths(pa.struct({member: present[member] for member in family if member in present})))
+    return any(
+        base_of(path[-1]) is not None and path not in stored
+        for path in field_paths(pa.struct(rows.select(family).schema))
+    )
 
 
 def _decoded_again(

@@ -61,14 +61,8 @@ def changed_rows(events: Block, key: Sequence[str], has_table: bool) -> Block:
 
     deletes = _is_one_of(operations, "d")
     after = fields_of(columns.get("after"))
-    # A delete has no ``after`` row. Put its key there, taken from ``before`` or else from the record's key.
     if deletes.any():
-        before = fields_of(columns.get("before"))
-        record_key = fields_of(record_columns.get("_key"))
-        record_key = fields_of(record_key.get("payload")) or record_key
-        for name in key:
-            if sources := [fields[name] for fields in (before, record_key) if name in fields]:
-                after[name] = _with_deleted_keys(after.get(name), sources, deletes, name)
+        _fill_in_deleted_keys(after, columns, record_columns, key, deletes)
 
     is_change = deletes | _is_one_of(operations, *_UPSERTS)
     if is_change.any() and not after and not may_reject_strays:
@@ -88,6 +82,18 @@ def changed_rows(events: Block, key: Sequence[str], has_table: bool) -> Block:
     error = InvalidRecord("the record is not a Debezium event: its 'op' must be 'c', 'r', 'u', 'd' or 'm'")
     # ``reject`` removes the unknown rows, so the mask for ``filter`` must lose them too.
     return block.reject(is_unknown, error).filter(is_change[~is_unknown])
+
+
+def _fill_in_deleted_keys(
+    after: Columns, event: Columns, record: Columns, key: Sequence[str], deletes: np.ndarray
+) -> None:
+    """Put the key of each delete into ``after``, taking it from ``before`` or else from the record's key."""
+    before = fields_of(event.get("before"))
+    record_key = fields_of(record.get("_key"))
+    record_key = fields_of(record_key.get("payload")) or record_key
+    for name in key:
+        if sources := [fields[name] for fields in (before, record_key) if name in fields]:
+            after[name] = _with_deleted_keys(after.get(name), sources, deletes, name)
 
 
 def _is_one_of(operations: pa.ChunkedArray, *codes: str) -> np.ndarray:

@@ -205,8 +205,10 @@ class DeltaLog:
                 "deltalake.DeltaTable.create(…, schema=…)"
             ) from error
 
-        rules = [name for name in table.metadata().configuration if name.startswith("delta.constraints.")]
-        rules += [
+        writer_rules = [
+            name for name in table.metadata().configuration if name.startswith("delta.constraints.")
+        ]
+        writer_rules += [
             f"{name} of {field.name}"
             for field in table.schema().fields
             for name in _WRITER_RULE_KEYS & {*field.metadata}
@@ -219,10 +221,10 @@ class DeltaLog:
                 f"{mode!r}), which raftlog does not support",
                 hint="write to a table without column mapping",
             )
-        if rules:
+        if writer_rules:
             raise ConfigError(
                 f"cannot write to {self}, because it has rules that raftlog does not enforce: "
-                f"{', '.join(rules)}"
+                f"{', '.join(writer_rules)}"
             )
         return table
 
@@ -282,18 +284,25 @@ class DeltaLog:
                 last_commit = restored.transaction_version(_pipeline_app_id(step))
                 restore = restore or commit["version"]
         else:
-            # The log no longer has the pipeline's last commit, so a later RESTORE may have expired from it
-            # too. A write that notices a RESTORE stores its version under ``_RESTORE_APP_ID``, which shows
-            # whether a known one lies between that commit and the oldest version in the log.
-            seen_restore = table.transaction_version(_RESTORE_APP_ID)
-            if stored.offsets and seen_restore is not None and (last_commit or 0) < seen_restore < oldest:
-                raise ConfigError(
-                    f"cannot determine where to resume: {self} was restored in version {seen_restore}, "
-                    f"after the last rows of group {step.pipeline!r}, and its log no longer says to which "
-                    "version",
-                    hint=_NEW_GROUP_HINT,
-                )
+            self._check_for_expired_restore(table, step, stored, last_commit, oldest)
         return stored, restore
+
+    def _check_for_expired_restore(
+        self, table: DeltaTable, step: Step, stored: Positions, last_commit: int | None, oldest: int
+    ) -> None:
+        """Raise ConfigError if a RESTORE has followed the pipeline's last commit, and both have left the log.
+
+        A write that notices a RESTORE stores its version under ``_RESTORE_APP_ID``, which shows whether a
+        known one lies between that commit and ``oldest``, the oldest version in the log.
+        """
+        seen_restore = table.transaction_version(_RESTORE_APP_ID)
+        if stored.offsets and seen_restore is not None and (last_commit or 0) < seen_restore < oldest:
+            raise ConfigError(
+                f"cannot determine where to resume: {self} was restored in version {seen_restore}, "
+                f"after the last rows of group {step.pipeline!r}, and its log no longer says to which "
+                "version",
+                hint=_NEW_GROUP_HINT,
+            )
 
     def _restored_by(self, commit: Mapping[str, Any], step: Step) -> DeltaTable:
         """Load the table version that a RESTORE commit went back to."""
@@ -336,15 +345,14 @@ class DeltaLog:
             Busy: For minutes, every attempt lost the race to another writer.
         """
         write_id = uuid4().hex
-        tried: list[int] = []
-        """The table version that each attempt tried to create."""
+        tried_versions: list[int] = []
         in_doubt = is_upkeep_due = False
 
         def attempt() -> None:
             nonlocal in_doubt, is_upkeep_due
             table = self._load()
             # An earlier attempt may have committed although its response was lost.
-            if tried and _has_write_id(table, tried[0], write_id):
+            if tried_versions and _has_write_id(table, tried_versions[0], write_id):
                 return
 
             if str(table.metadata().id) != written.table_id:
@@ -353,18 +361,10 @@ class DeltaLog:
                     hint="run the pipeline again",
                 )
 
-            transactions: list[Transaction] = []
             number = table.version() + 1
-            if step is not None:
-                # Check the offsets in every attempt, because another writer may have advanced them. The new
-                # offsets are stored as Delta's application transactions, along with this version's number and
-                # that of any RESTORE.
-                stored, restore = self._positions(table, step)
-                step.check(stored, str(self), in_doubt)
-                transactions = [Transaction(_app_id(step, place), end) for place, end in step.ends.items()]
-                transactions.append(Transaction(_pipeline_app_id(step), number))
-                if restore is not None:
-                    transactions.append(Transaction(_RESTORE_APP_ID, restore))
+            transactions = (
+                [] if step is None else self._offset_transactions(table, step, number, in_doubt=in_doubt)
+            )
             # Upkeep merges small files and removes old versions. Record the version at which it runs.
             if is_upkeep_due := self._is_upkeep_due(table):
                 transactions.append(Transaction(_UPKEEP_APP_ID, number))
@@ -374,13 +374,13 @@ class DeltaLog:
             properties = CommitProperties(
                 custom_metadata=metadata, max_commit_retries=0, app_transactions=transactions
             )
-            tried.append(number)
+            tried_versions.append(number)
             try:
                 _commit(table, written, properties, self._hooks_for(number))
             except CommitFailedError as error:
                 # If no other writer has created this version, the failure is not a conflict, and retrying
                 # would not help.
-                if self._load().version() < tried[-1]:
+                if self._load().version() < tried_versions[-1]:
                     raise ConfigError(f"{self} rejected the commit: {redact_error(error)}") from error
                 raise  # Another writer committed first, so retry.
             except Exception as error:
@@ -398,20 +398,40 @@ class DeltaLog:
             raise gave_up.commit_error(self, "table", "store", in_doubt) from gave_up
 
         if is_upkeep_due and self._keep_history_s is not None:
-            try:
-                maintain(self._load(), self._keep_history_s)
-            except Exception as error:  # noqa: BLE001 - the rows are committed, so the write must not fail
-                logger.warning(
-                    "cannot remove the old versions of %s; a later write tries again: %s",
-                    self,
-                    redact_error(error),
-                )
+            self._maintain(self._keep_history_s)
 
     def _is_upkeep_due(self, table: DeltaTable) -> bool:
         if self._keep_history_s is None:
             return False
         last = table.transaction_version(_UPKEEP_APP_ID)
         return last is None or table.version() + 1 - last >= UPKEEP_INTERVAL_VERSIONS
+
+    def _offset_transactions(
+        self, table: DeltaTable, step: Step, number: int, *, in_doubt: bool
+    ) -> list[Transaction]:
+        """Check the table's offsets, and return the application transactions that store the new ones.
+
+        They also store ``number``, the version to be committed, and the version of any RESTORE. Every attempt
+        must check the offsets, because another writer may have advanced them.
+        """
+        stored, restore = self._positions(table, step)
+        step.check(stored, str(self), in_doubt)
+        transactions = [Transaction(_app_id(step, place), end) for place, end in step.ends.items()]
+        transactions.append(Transaction(_pipeline_app_id(step), number))
+        if restore is not None:
+            transactions.append(Transaction(_RESTORE_APP_ID, restore))
+        return transactions
+
+    def _maintain(self, keep_history_s: float) -> None:
+        """Merge small files and remove old versions. A failure is only logged."""
+        try:
+            maintain(self._load(), keep_history_s)
+        except Exception as error:  # noqa: BLE001 - the rows are committed, so the write must not fail
+            logger.warning(
+                "cannot remove the old versions of %s; a later write tries again: %s",
+                self,
+                redact_error(error),
+            )
 
     def _hooks_for(self, number: int) -> PostCommitHookProperties | None:
         """Return deltalake's post-commit hooks for table version ``number``, or None to use its defaults."""

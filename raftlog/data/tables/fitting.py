@@ -135,7 +135,7 @@ def _check_rounding(given: pa.ChunkedArray, cast: pa.ChunkedArray) -> None:
     """Raise ArrowInvalid if a cast has lost a time of day or digits, at any depth of the column.
 
     ``given`` is the original column, and ``cast`` is the same column after the conversion to the table's
-    type. ``cast.cast(...)`` calls Arrow's method on that result, to convert it back for the comparison.
+    type.
     """
     if given.type == cast.type:
         return
@@ -148,19 +148,29 @@ def _check_rounding(given: pa.ChunkedArray, cast: pa.ChunkedArray) -> None:
         _check_rounding(pc.list_flatten(given), pc.list_flatten(cast))
     elif kinds.is_map(given.type) and kinds.is_map(cast.type):
         _check_rounding(_as_pairs(given), _as_pairs(cast))
-    elif kinds.is_timestamp(given.type) and kinds.is_date(cast.type):
-        if not cast.cast(given.type).equals(given):
+    else:
+        _check_rounding_of_values(given, cast)
+
+
+def _check_rounding_of_values(given: pa.ChunkedArray, converted: pa.ChunkedArray) -> None:
+    """Raise ArrowInvalid if converting a flat column back does not give its original values."""
+    if kinds.is_timestamp(given.type) and kinds.is_date(converted.type):
+        if not converted.cast(given.type).equals(given):
             raise pa.ArrowInvalid(
                 "a timestamp has a time of day, which a date cannot hold; cast the column to a date yourself"
             )
-    elif kinds.is_decimal(given.type) and kinds.is_floating(cast.type):
+    elif kinds.is_decimal(given.type) and kinds.is_floating(converted.type):
         # Convert between floats and decimals through strings, here and in the next branch, because Arrow's
         # direct casts would report losses that are not real. The float 0.1 would become the decimal
         # 0.10000000000000000555, and a decimal does not always become the nearest float.
-        if not cast.cast(pa.string()).cast(given.type).equals(given):
+        if not converted.cast(pa.string()).cast(given.type).equals(given):
             raise pa.ArrowInvalid("a number would lose digits in the table's type; round the column yourself")
-    elif kinds.is_floating(given.type) and (kinds.is_decimal(cast.type) or kinds.is_floating(cast.type)):
-        back = (cast.cast(pa.string()) if kinds.is_decimal(cast.type) else cast).cast(given.type)
+    elif kinds.is_floating(given.type) and (
+        kinds.is_decimal(converted.type) or kinds.is_floating(converted.type)
+    ):
+        back = (converted.cast(pa.string()) if kinds.is_decimal(converted.type) else converted).cast(
+            given.type
+        )
         rounded = given.filter(pc.and_not(pc.not_equal(back, given), pc.is_nan(given)))
         if len(rounded):
             raise pa.ArrowInvalid(
@@ -370,6 +380,10 @@ def _cast_changes_meaning(given: Kind, wanted: Kind) -> bool:
         return _cast_changes_meaning(given.value_type, wanted.value_type)
     if kinds.is_map(given) and kinds.is_map(wanted):
         return _cast_changes_meaning(given.item_type, wanted.item_type)
+    return _scalar_cast_changes_meaning(given, wanted)
+
+
+def _scalar_cast_changes_meaning(given: Kind, wanted: Kind) -> bool:
     if kinds.is_dictionary(given):
         given = given.value_type
     if kinds.is_null(given):

@@ -271,15 +271,14 @@ class IcebergTable:
             CommitInDoubt: For minutes, the catalog gave no clear response, so the outcome is unknown.
             Busy: For minutes, every attempt lost the race to another writer.
         """
-        tried: list[int] = []
-        """The snapshot ids of the attempts so far, any of which may have been committed."""
+        tried_snapshot_ids: list[int] = []
         in_doubt = False
 
         def attempt() -> None:
             nonlocal in_doubt
             table = self._load()
             # An earlier attempt may have committed although its response was lost.
-            if self._was_any_attempt_committed(table.metadata, tried, step):
+            if self._was_any_attempt_committed(table.metadata, tried_snapshot_ids, step):
                 return None
             self._check_table_unchanged(table.metadata, written)
 
@@ -293,12 +292,14 @@ class IcebergTable:
             # ``_commit`` wraps the catalog's errors, so that pyiceberg does not recognize them and retry by
             # itself. Unwrap the error here, to decide whether the commit may have taken effect.
             try:
-                return self._commit(table, written, positions, tried)
+                return self._commit(table, written, positions, tried_snapshot_ids)
             except _CatalogError as unanswered:
                 error = unanswered.error
 
             is_permanent = isinstance(error, PERMANENT_ERRORS)
-            if is_permanent and self._was_any_attempt_committed(self._load().metadata, tried, step):
+            if is_permanent and self._was_any_attempt_committed(
+                self._load().metadata, tried_snapshot_ids, step
+            ):
                 return None  # The commit succeeded although the catalog reported an error.
             # After any other error, such as a timeout, the commit may still take effect.
             is_definite = is_permanent or isinstance(error, exceptions.CommitFailedException)
@@ -359,11 +360,11 @@ class IcebergTable:
         if positions is not None:
             store, offsets = positions
             summary = store.summary(offsets)
-        unset = {
+        missing_defaults = {
             name: value for name, value in METADATA_CLEANUP_PROPERTIES.items() if name not in table.properties
         }
-        if unset:
-            txn.set_properties(unset)
+        if missing_defaults:
+            txn.set_properties(missing_defaults)
 
         update = txn.update_snapshot(snapshot_properties=summary, branch=self.branch)
         with _merging_overwrite(update) if removed else update.merge_append() as snapshot:

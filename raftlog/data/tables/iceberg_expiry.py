@@ -42,33 +42,55 @@ def expire_snapshots(table: Table, branch: str, before_ms: int) -> None:
     history = list(_ancestors(by_id, metadata.refs[branch].snapshot_id))
     # List the snapshots that are older than ``before_ms``. The newest of them will not be expired, because a
     # time-travel query as of ``before_ms`` needs it.
-    due = [snapshot for snapshot in history if snapshot.timestamp_ms < before_ms]
+    old_snapshots = [snapshot for snapshot in history if snapshot.timestamp_ms < before_ms]
     # Each expiry costs an extra commit, so wait until enough snapshots are due.
-    if len(due) <= EXPIRED_AT_ONCE_MIN:
+    if len(old_snapshots) <= EXPIRED_AT_ONCE_MIN:
         return
 
-    # ``due`` is ordered newest first, and the snapshots after ``oldest_kept`` in it expire. Those are all but
-    # the first, or only the oldest EXPIRED_AT_ONCE_MAX, so that no write takes very long.
-    oldest_kept = due[max(len(due) - EXPIRED_AT_ONCE_MAX - 1, 0)]
-    newer = {snapshot.snapshot_id for snapshot in history[: history.index(oldest_kept) + 1]}
+    # The list is ordered newest first. All but the first expire, or only the oldest EXPIRED_AT_ONCE_MAX, so
+    # that no write takes very long.
+    oldest_kept = old_snapshots[max(len(old_snapshots) - EXPIRED_AT_ONCE_MAX - 1, 0)]
+    kept_in_branch = {snapshot.snapshot_id for snapshot in history[: history.index(oldest_kept) + 1]}
     pinned = _pinned_snapshots(metadata, by_id, branch)
     # Also expire old snapshots that are not ancestors of the branch, such as those that were rolled back or
     # whose tag was removed.
     expired = {
         snapshot_id: snapshot
         for snapshot_id, snapshot in by_id.items()
-        if snapshot_id not in newer
+        if snapshot_id not in kept_in_branch
         and snapshot_id not in pinned
         and snapshot.timestamp_ms <= oldest_kept.timestamp_ms
     }
     if len(expired) < EXPIRED_AT_ONCE_MIN:
         return
 
+    _commit_expiry(table, branch, by_id, expired, oldest_kept)
+
+    # Delete no files if the table sets gc.enabled=false, which means that other tables may share them.
+    if table.properties.get("gc.enabled", "true").lower() == "true":
+        # Delete the files that no remaining snapshot uses. To save reads, skip the snapshots between
+        # ``oldest_kept`` and ``history[0]``: if one of them shares a file with an expired ancestor,
+        # ``oldest_kept`` has that file too. ``others`` holds the rest of the table's snapshots, including any
+        # that were committed just now.
+        others = [
+            snapshot for snapshot in table.metadata.snapshots if snapshot.snapshot_id not in kept_in_branch
+        ]
+        for path in _unused_files(table.io, list(expired.values()), [oldest_kept, history[0], *others]):
+            with suppress(FileNotFoundError):
+                table.io.delete(path)
+
+
+def _commit_expiry(
+    table: Table, branch: str, by_id: Mapping[int, Snapshot], expired: Iterable[int], oldest_kept: Snapshot
+) -> None:
+    """Remove the snapshots with the ids ``expired`` from the table's metadata."""
+    metadata = table.metadata
     # Pipelines keep their offsets in snapshots. Save each pipeline's offsets as of the oldest remaining
     # snapshot in a table property, so that they do not expire too.
     properties: dict[str, str] = {}
     for store in offset_stores_of(metadata, branch, ".".join(table.name())):
         properties |= store.base_property(table, _ancestors(by_id, oldest_kept.snapshot_id), oldest_kept)
+
     # Make the commit conditional on no branch or tag having moved. Without the condition, the commit could
     # expire a snapshot to which someone has just rolled the table back.
     unmoved = [{"ref": name, "snapshot-id": ref.snapshot_id} for name, ref in metadata.refs.items()]
@@ -77,17 +99,6 @@ def expire_snapshots(table: Table, branch: str, before_ms: int) -> None:
         (removal, SetPropertiesUpdate(updates=properties)),
         tuple(map(AssertRefSnapshotId.model_validate, unmoved)),
     )
-
-    # Delete no files if the table sets gc.enabled=false, which means that other tables may share them.
-    if table.properties.get("gc.enabled", "true").lower() == "true":
-        # Delete the files that no remaining snapshot uses. To save reads, skip the snapshots between
-        # ``oldest_kept`` and ``history[0]``: if one of them shares a file with an expired ancestor,
-        # ``oldest_kept`` has that file too. ``others`` holds the rest of the table's snapshots, including any
-        # that were committed just now.
-        others = [snapshot for snapshot in table.metadata.snapshots if snapshot.snapshot_id not in newer]
-        for path in _unused_files(table.io, list(expired.values()), [oldest_kept, history[0], *others]):
-            with suppress(FileNotFoundError):
-                table.io.delete(path)
 
 
 def _pinned_snapshots(metadata: TableMetadata, by_id: Mapping[int, Snapshot], branch: str) -> set[int]:
@@ -110,27 +121,29 @@ def _ancestors(by_id: Mapping[int, Snapshot], snapshot_id: int | None) -> Iterat
 
 def _unused_files(io: FileIO, expired: Sequence[Snapshot], remaining: Sequence[Snapshot]) -> list[str]:
     """Return the data files, manifests and manifest lists that only the expired snapshots use."""
-    old = _manifests_of(io, expired)
-    used = _manifests_of(io, remaining)
-    ids = {snapshot.snapshot_id for snapshot in expired}
+    expired_manifests = _manifests_of(io, expired)
+    remaining_manifests = _manifests_of(io, remaining)
+    expired_ids = {snapshot.snapshot_id for snapshot in expired}
 
     # Find the data files that the expired snapshots removed from the table. Only those are candidates for
     # deletion, because any other data file is still in use. Manifests without removals are not read, which
     # makes this cheap for an append-only table.
-    data = {
+    data_files = {
         entry.data_file.file_path
-        for manifest in old.values()
-        if manifest.added_snapshot_id in ids and manifest.deleted_files_count != 0
+        for manifest in expired_manifests.values()
+        if manifest.added_snapshot_id in expired_ids and manifest.deleted_files_count != 0
         for entry in manifest.fetch_manifest_entry(io, discard_deleted=False)
         if entry.status == ManifestEntryStatus.DELETED
     }
-    if data:
-        for manifest in used.values():
-            data.difference_update(entry.data_file.file_path for entry in manifest.fetch_manifest_entry(io))
+    if data_files:
+        for manifest in remaining_manifests.values():
+            data_files.difference_update(
+                entry.data_file.file_path for entry in manifest.fetch_manifest_entry(io)
+            )
 
     lists = {snapshot.manifest_list for snapshot in expired}
     lists -= {snapshot.manifest_list for snapshot in remaining}
-    return [*data, *(old.keys() - used.keys()), *lists]
+    return [*data_files, *(expired_manifests.keys() - remaining_manifests.keys()), *lists]
 
 
 def _manifests_of(io: FileIO, snapshots: Iterable[Snapshot]) -> dict[str, ManifestFile]:

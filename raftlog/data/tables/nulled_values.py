@@ -61,12 +61,11 @@ def count_possibly_erased(events: pa.Table, table: pa.Schema) -> Counter[str]:
         return Counter()
 
     after = fields_of(columns.get("after"))
-    # ``safe`` has the array columns for which Debezium does send a placeholder, so that their nulls are real.
-    # They are found in the schema that is embedded in the first of these updates.
-    safe = _arrays_with_placeholder(events, pc.index(is_partial, True).as_py())
+    # The nulls of these columns are real. They are found in the schema that is embedded in the first update.
+    arrays_with_placeholder = _arrays_with_placeholder(events, pc.index(is_partial, True).as_py())
     counts = Counter[str]()
     for name in suspects:
-        if name in safe:
+        if name in arrays_with_placeholder:
             continue
         # A value of an unexpected type is in a sibling column such as ``tags__text``, so check those too.
         is_null = is_partial

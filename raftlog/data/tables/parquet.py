@@ -224,15 +224,22 @@ class ParquetFolder:
         except GaveUp as gave_up:
             raise gave_up.commit_error(self, "folder", "store", in_doubt) from gave_up
 
-        # ``_committed`` remembers this process's last manifest number in each folder, which saves listing the
-        # folder at the next commit. Remove and reinsert the entry, so that the folders that were written
-        # longest ago are forgotten first.
-        is_first = _committed.pop((self.url, folder), None) is None
-        _committed[self.url, folder] = tried[-1]
-        for key in list(_committed)[:-_KNOWN_FOLDERS_MAX]:
-            _committed.pop(key, None)
+        is_first = self._remember_commit(folder, tried[-1])
         if written.prefix:
             self._remove_other_attempts(folder, written, is_first)
+
+    def _remember_commit(self, folder: str, number: int) -> bool:
+        """Remember this process's last manifest, which saves listing the folder at the next commit.
+
+        Return whether this was the process's first commit there.
+        """
+        # Remove and reinsert the entry, so that the folders that were written longest ago are forgotten
+        # first.
+        is_first = _committed.pop((self.url, folder), None) is None
+        _committed[self.url, folder] = number
+        for key in list(_committed)[:-_KNOWN_FOLDERS_MAX]:
+            _committed.pop(key, None)
+        return is_first
 
     def _remove_other_attempts(self, folder: str, written: Written, is_first: bool) -> None:
         """Remove the files that other attempts wrote for the batch that has just been committed.

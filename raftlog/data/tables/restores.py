@@ -62,14 +62,13 @@ class RestoreCheck:
         Raises:
             StaleOffsets: An offset is invalid, and the user has not reset the group yet.
         """
-        # ``firsts`` maps each partition with an invalidated offset to its earliest available offset.
-        firsts = self._find_abandoned(stored)
+        log_starts_of_abandoned = self._find_abandoned(stored)
         # A reset erases the list of tables from the group's offset. The user has therefore not reset a
         # partition if the group still lists this table (``_known``), or has no offset at all. The values are
         # the offsets that the hint suggests.
         undecided = {
             name: max(self._known[name].position, first) if name in self._known else first
-            for name, first in firsts.items()
+            for name, first in log_starts_of_abandoned.items()
             if name in self._known or name not in self._progress
         }
         if undecided:
@@ -83,14 +82,14 @@ class RestoreCheck:
                 f"{format_reset_calls(self._group, undecided)}",
             )
 
-        if firsts:
+        if log_starts_of_abandoned:
             logger.warning(
                 "a restore of the cluster has abandoned the offsets of %s, so it continues at the offsets to "
                 "which group %r was reset. The table keeps its abandoned rows",
                 self._table,
                 self._group,
             )
-        return {name: self._progress[name].offset for name in firsts}
+        return {name: self._progress[name].offset for name in log_starts_of_abandoned}
 
     def _find_abandoned(self, stored: Mapping[TopicPartition, int]) -> dict[TopicPartition, int]:
         """Find the partitions in which a restore of the cluster has invalidated the table's offset.
@@ -205,23 +204,23 @@ class RestoreCheck:
         translated: dict[TopicPartition, int] = {}
         untranslated: dict[TopicPartition, tuple[str, int]] = {}
         for name, ids in former_ids.items():
-            known = self._known[name]
-            if name.topic in unrelated and known.before_restore:
+            table_range = self._known[name]
+            if name.topic in unrelated and table_range.before_restore:
                 # Between the topic's deletion and its restore, a producer created another topic with the same
                 # name. The offsets in the table belong to that unrelated topic, so ignore them. Continue at
                 # the position that the restore recorded in the consumer group.
-                translated[name] = known.position
+                translated[name] = table_range.position
                 continue
 
             candidates = (*ids, unrelated.get(name.topic, "")) if ids else ()
             # ``former`` is the (topic id, offset) that the table stores under the first of these ids that it
             # knows, or None.
             former = _first_stored_offset(positions, candidates, name.partition)
-            if former is not None and former == known.before_restore:
-                translated[name] = known.position
+            if former is not None and former == table_range.before_restore:
+                translated[name] = table_range.position
             elif former is not None:
                 # Restoring the topic renumbered its records. The consumer group has the new number for only
-                # one old offset, ``known.before_restore``. The table is not at that offset, perhaps because
+                # one old offset, ``before_restore``. The table is not at that offset, perhaps because
                 # it was rolled back, so look up the new number for ``former`` in the archive.
                 untranslated[name] = former
 

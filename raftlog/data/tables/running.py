@@ -205,12 +205,10 @@ class _Sink(Datasink[_Result]):
             # ``deletes`` has one item per row, so this skips a block that has no rows left.
             if not len(block.deletes):
                 continue
-            if (
-                self._keyed is not None
-                and not len(upserts)
-                and not set(self._keyed.key) <= set(columns.names)
-            ):
-                continue  # The block has only deletes, which cannot match a row of the table.
+            if self._keyed is not None and not len(upserts):
+                table_has_key = set(self._keyed.key) <= set(columns.names)
+                if not table_has_key:
+                    continue  # The block has only deletes, which cannot match a row of the table.
 
             result.has_rows = True
             missing = lacking(upserts, columns, bool(self._rules.widenings)) if len(upserts) else []
@@ -294,13 +292,13 @@ class TasksTarget(Generic[W]):
         """
         # The schemas that were added so far are remembered, so that a column that cannot be added does not
         # cause an endless loop.
-        added: list[pa.Schema] = []
+        added_schemas: list[pa.Schema] = []
         while True:
             # The result is None if the table does not exist yet.
             files = self._files_of(self._table)
             # Create the table before reading the rows, because its schema determines their types.
             if files is None and self._creation.schema:
-                self._add(pa.schema([]), added)
+                self._add(pa.schema([]), added_schemas)
                 continue
 
             rules = replace(self._table.rules, taken_names=(files or self._creation).partition_names)
@@ -314,7 +312,7 @@ class TasksTarget(Generic[W]):
             new = schema_for(missing)
             present = pa.schema([]) if files is None else files.columns
             self._check_maps(new, present)
-            self._add(new, added)
+            self._add(new, added_schemas)
             warn_of_extra_columns(str(self), new, present, note_of(ds).columns)
 
     def _finish(self, ds: ray.data.Dataset, files: Files[W] | None, result: _Result) -> W | Unmade:

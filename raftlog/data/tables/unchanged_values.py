@@ -136,17 +136,7 @@ def _find_sources(
         For each field, the index of the row in ``history`` from which each row takes its value; and for each
         field, a mask of the block's rows that must be rejected because that value is unknown.
     """
-    # For each field, mark the rows that have a placeholder in any of its columns (``groups``), and the rows
-    # that have a real value.
-    has_placeholder = {}
-    has_value = {}
-    for field, names in groups.items():
-        columns = [history.column(name) for name in names]
-        has_placeholder[field] = np.logical_or.reduce([_placeholders(column) for column in columns])
-        has_value[field] = (
-            np.logical_or.reduce([column.is_valid().to_numpy() for column in columns])
-            & ~has_placeholder[field]
-        )
+    has_placeholder, has_value = _placeholder_and_value_masks(history, groups)
 
     sources = {field: np.arange(len(history)) for field in groups}
     latest: dict[tuple[Any, ...], int] = {}
@@ -186,6 +176,22 @@ def _find_sources(
     return sources, unknown
 
 
+def _placeholder_and_value_masks(
+    history: pa.Table, groups: dict[str, list[str]]
+) -> tuple[dict[str, np.ndarray], dict[str, np.ndarray]]:
+    """Mark for each field the rows with a placeholder in any of its columns, and those with a real value."""
+    has_placeholder = {}
+    has_value = {}
+    for field, names in groups.items():
+        columns = [history.column(name) for name in names]
+        has_placeholder[field] = np.logical_or.reduce([_placeholders(column) for column in columns])
+        has_value[field] = (
+            np.logical_or.reduce([column.is_valid().to_numpy() for column in columns])
+            & ~has_placeholder[field]
+        )
+    return has_placeholder, has_value
+
+
 def _placeholders(column: pa.ChunkedArray | pa.Array) -> np.ndarray:
     """Return a mask of the values that are the placeholder, in the form that it has for the column's type."""
     kind = column.type
@@ -202,17 +208,20 @@ def _placeholders(column: pa.ChunkedArray | pa.Array) -> np.ndarray:
             pc.map_lookup(column, pa.scalar(PLACEHOLDER, kind.key_type), "first").is_valid()
         )
     elif is_list(kind):
-        # In an array column, the placeholder is either the only item, or is spelled out with one number per
-        # byte.
-        lengths = pc.list_value_length(column)
-        single = _mask(pc.equal(lengths, 1))
-        spelled = _mask(pc.equal(lengths, len(_BYTES)))
-        if single.any():
-            is_placeholder[single] = _placeholders(pc.list_flatten(column.filter(single)))
-        if spelled.any():
-            is_placeholder[spelled] = [
-                _spells_placeholder(items) for items in column.filter(spelled).to_pylist()
-            ]
+        is_placeholder = _placeholders_in_arrays(column)
+    return is_placeholder
+
+
+def _placeholders_in_arrays(column: pa.ChunkedArray | pa.Array) -> np.ndarray:
+    """Return a mask of the arrays that have the placeholder as their only item, or as one number a byte."""
+    is_placeholder = np.zeros(len(column), bool)
+    lengths = pc.list_value_length(column)
+    single = _mask(pc.equal(lengths, 1))
+    spelled = _mask(pc.equal(lengths, len(_BYTES)))
+    if single.any():
+        is_placeholder[single] = _placeholders(pc.list_flatten(column.filter(single)))
+    if spelled.any():
+        is_placeholder[spelled] = [_spells_placeholder(items) for items in column.filter(spelled).to_pylist()]
     return is_placeholder
 
 

@@ -229,27 +229,7 @@ class _Write:
         )
 
         self._group_progress = read_group_tables(log, group, list(offsets))
-        stored_offsets = target.positions(self._step_of(offsets)).offsets
-        self._table_offsets = {
-            name: stored_offsets[place] for name in offsets if (place := self._place(name)) in stored_offsets
-        }
-
-        # A restore of the cluster or of a topic may have invalidated the offsets stored in the table. Check
-        # the offsets before committing anything, or an invalid offset would be copied to the consumer group.
-        restores = RestoreCheck(log, str(target), group, self._group_progress)
-        replacements = restores.replace_abandoned(self._table_offsets)
-        self._abandoned_offsets = {self._place(name): self._table_offsets[name] for name in replacements}
-        # A restored topic has a new id, so the table has no offset for it yet. For such partitions, translate
-        # the offsets that the table stores under the topic's former ids.
-        lacking = offsets.keys() - self._table_offsets.keys()
-        self._translated_offsets = restores.translate_former(lacking, target.positions)
-        self._table_offsets |= replacements | self._translated_offsets
-        # Where the table has no offset, it starts where the group's metadata says that its first write
-        # started. If neither is known for any partition, it follows the other tables.
-        self._required_starts = (self._origins() | self._table_offsets) or self._starts_from_siblings()
-        """For each partition, the offset of the next record that the table needs. Partitions for which it is
-        unknown are omitted.
-        """
+        self._find_required_starts()
 
         self._tombstones = TombstoneCheck(log)
         for name, progress in self._group_progress.items():
@@ -265,19 +245,45 @@ class _Write:
             if offsets.starts.get(name, position) < position
         }
 
+    def _find_required_starts(self) -> None:
+        """Read the table's offsets, correct them for restores, and decide where this write must begin."""
+        offsets = self._dataset_offsets
+        target = self._target
+        stored_offsets = target.positions(self._step_of(offsets)).offsets
+        self._table_offsets = {
+            name: stored_offsets[place] for name in offsets if (place := self._place(name)) in stored_offsets
+        }
+
+        # A restore of the cluster or of a topic may have invalidated the offsets stored in the table. Check
+        # the offsets before committing anything, or an invalid offset would be copied to the consumer group.
+        restores = RestoreCheck(self._log, str(target), self._group, self._group_progress)
+        replacements = restores.replace_abandoned(self._table_offsets)
+        self._abandoned_offsets = {self._place(name): self._table_offsets[name] for name in replacements}
+        # A restored topic has a new id, so the table has no offset for it yet. For such partitions, translate
+        # the offsets that the table stores under the topic's former ids.
+        lacking = offsets.keys() - self._table_offsets.keys()
+        self._translated_offsets = restores.translate_former(lacking, target.positions)
+        self._table_offsets |= replacements | self._translated_offsets
+
+        # Where the table has no offset, it starts where the group's metadata says that its first write
+        # started. If neither is known for any partition, it follows the other tables.
+        self._required_starts = (self._origins() | self._table_offsets) or self._starts_from_siblings()
+        """For each partition, the offset of the next record that the table needs. Partitions for which it is
+        unknown are omitted.
+        """
+
     def run(self, ds: ray.data.Dataset) -> None:
         """Write the Dataset from the offsets that the table needs, and then update the consumer group's
         offsets. See :func:`write_table`.
         """
-        # ``given`` has the ranges that the Dataset was created with, and ``required`` the offsets at which
-        # the table needs to continue. ``offsets``, below, has the ranges that are finally read.
-        given = self._dataset_offsets
-        required = self._required_starts
+
+        dataset_offsets = self._dataset_offsets
+        required_starts = self._required_starts
         self._warn_of_ignored_reset()
         # ``_batches`` is not empty if the Dataset is a stream's micro-batch. The table may be past that batch
         # already.
         if self._batches and self._has_nothing_for_table():
-            self._report_to_streams(required)
+            self._report_to_streams(required_starts)
             return
 
         offsets = self._move_start_to_table_offsets()
@@ -293,17 +299,17 @@ class _Write:
 
         self._report_to_streams(offsets)
         # Remember where this table started, so that a new table that gets the same Dataset starts there too.
-        self._sibling_table_starts[self._table] = given.starts | self._origins()
+        self._sibling_table_starts[self._table] = dataset_offsets.starts | self._origins()
 
         # In a stream, another table may still need this batch. The stream then advances the group itself.
         may_need_batch_again = bool(self._batches) and not self._is_only_table()
-        self._commit_group(given.starts if may_need_batch_again else offsets, offsets)
+        self._commit_group(dataset_offsets.starts if may_need_batch_again else offsets, offsets)
 
     def _check_starts_at_table_offsets(self, step: Step) -> None:
         """Raise StaleOffsets, after correcting the group's offsets, unless the rows start where the table
         needs.
         """
-        given = self._dataset_offsets
+        dataset_offsets = self._dataset_offsets
         required = self._required_starts
         try:
             step.check(Positions({self._place(name): at for name, at in required.items()}), str(self._target))
@@ -312,7 +318,7 @@ class _Write:
             # or the pipeline would fail in the same way when it is run again.
             # In a stream (``_batches``), another table may still need this batch, so the group is never moved
             # forward.
-            behind = {name: min(at, given.starts.get(name, at)) for name, at in required.items()}
+            behind = {name: min(at, dataset_offsets.starts.get(name, at)) for name, at in required.items()}
             self._report_to_streams(required)
             self._commit_group(behind if self._batches else required, required)
 
@@ -422,15 +428,7 @@ class _Write:
                 progress is not None and self._table not in progress.tables and starts[name] == first
             )
             if not was_reset_to_first:
-                reset = shell_command(
-                    "raftlog groups reset", self._group, name.topic, to="earliest", cluster=self._log.name
-                )
-                raise OffsetOutOfRange(
-                    f"cannot resume writing: {gone}, which the topic no longer has",
-                    start=first,
-                    hint=f"{self._recovery_advice(name, firsts)}. To skip them without "
-                    f"writing any record twice, run {reset} and keep using the same group",
-                )
+                raise self._records_gone_error(name, gone, firsts)
 
             logger.warning(
                 "%s, which are gone. Resuming from the offsets to which group %r was reset", gone, self._group
@@ -439,6 +437,19 @@ class _Write:
             offsets_before_skip[self._place(name)] = at
             self.skipped[name] = range(at, first)
         return offsets_before_skip
+
+    def _records_gone_error(
+        self, name: TopicPartition, problem: str, log_starts: Mapping[TopicPartition, int]
+    ) -> OffsetOutOfRange:
+        reset = shell_command(
+            "raftlog groups reset", self._group, name.topic, to="earliest", cluster=self._log.name
+        )
+        return OffsetOutOfRange(
+            f"cannot resume writing: {problem}, which the topic no longer has",
+            start=log_starts[name],
+            hint=f"{self._recovery_advice(name, log_starts)}. To skip them without "
+            f"writing any record twice, run {reset} and keep using the same group",
+        )
 
     def _recovery_advice(self, name: TopicPartition, firsts: Mapping[TopicPartition, int]) -> str:
         """Return how the table can get the deleted records of a topic, which now begins at ``firsts``."""
@@ -482,8 +493,10 @@ class _Write:
         """
         offsets = self._dataset_offsets
         for source in self._movable_sources:
-            read = source.offsets.starts
-            if starts := {name: at for name, at in self._required_starts.items() if read.get(name, at) != at}:
+            dataset_starts = source.offsets.starts
+            if starts := {
+                name: at for name, at in self._required_starts.items() if dataset_starts.get(name, at) != at
+            }:
                 logger.info(
                     "group %r resumes from the offsets of %s instead of its own: %s",
                     self._group,
@@ -497,21 +510,25 @@ class _Write:
                 _, spans, isolation = source.place
                 try_schema(self._log, spans, isolation, source.declared, self._group)
             if starts:
-                dead_letter_rewound_records(self._log, source, read)
+                dead_letter_rewound_records(self._log, source, dataset_starts)
                 offsets = offsets | source.offsets
 
-            for name, lost in source.lost.items():
-                logger.warning(
-                    "%s has records %d to %d of %s[%d], which the topic no longer has after a restore or "
-                    "the loss of disks. The table continues after them and misses nothing. If they must not "
-                    "be visible, delete them from the table too",
-                    self._target,
-                    lost.start,
-                    lost.stop - 1,
-                    name.topic,
-                    name.partition,
-                )
+            self._warn_of_lost_records(source)
         return offsets
+
+    def _warn_of_lost_records(self, source: TopicDatasource) -> None:
+        """Warn if the table has records that the source's topic has since lost."""
+        for name, lost in source.lost.items():
+            logger.warning(
+                "%s has records %d to %d of %s[%d], which the topic no longer has after a restore or "
+                "the loss of disks. The table continues after them and misses nothing. If they must not "
+                "be visible, delete them from the table too",
+                self._target,
+                lost.start,
+                lost.stop - 1,
+                name.topic,
+                name.partition,
+            )
 
     def _warn_of_ignored_reset(self) -> None:
         """Warn if the group was reset to records that the table already has."""

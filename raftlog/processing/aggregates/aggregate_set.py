@@ -28,11 +28,7 @@ class AggregateSet:
         # A single aggregate that was given without a name is *bare*. It is listed under the empty name, and
         # its accumulator is stored without a dict around it.
         self._is_bare = isinstance(given, Aggregate)
-        named = {"": given} if isinstance(given, Aggregate) else dict(given)
-        if not named or not all(type(name) is str and isinstance(named[name], Aggregate) for name in named):
-            raise ConfigError(
-                f'the aggregates must be a dict such as {{"revenue": agg.sum("amount")}}, got {given!r}'
-            )
+        named = _aggregates_by_name(given)
 
         fields = list(
             dict.fromkeys(aggregate._field for aggregate in named.values() if aggregate._field is not None)
@@ -57,10 +53,8 @@ class AggregateSet:
         empty = {name: aggregate._empty for name, aggregate in named.items()}
         self.empty: Final[Any] = empty[""] if self._is_bare else empty
 
-        # The identity is stored with the state, to detect changed aggregates. Sorting makes it independent of
-        # their order.
-        pairs = (f"{json.dumps(name, ensure_ascii=False)}: {named[name]!r}" for name in sorted(named))
-        self.identity: Final = repr(given) if self._is_bare else "{" + ", ".join(pairs) + "}"
+        # The identity is stored with the state, to detect changed aggregates.
+        self.identity: Final = repr(given) if self._is_bare else _identity_of(named)
 
     def __len__(self) -> int:
         return len(self._members)
@@ -139,8 +133,8 @@ class AggregateSet:
         Raises:
             OverflowError: :meth:`add` would raise InvalidField for one of the records.
         """
-        present = [_without_nulls(keys, column, times) for column in columns]
-        folded = []
+        non_null_inputs = [_without_nulls(keys, column, times) for column in columns]
+        accumulators_by_aggregate = []
         for name, aggregate, position in self._members:
             by_key = (
                 stored if self._is_bare else {key: accumulators[name] for key, accumulators in stored.items()}
@@ -148,22 +142,40 @@ class AggregateSet:
             # An accumulator is UNKNOWN if its aggregate was added after the window had opened. It must stay
             # UNKNOWN, because it has missed records. Fold into an empty one instead, and discard that
             # afterwards.
-            unknown = [key for key in by_key if by_key[key] == UNKNOWN] if UNKNOWN in by_key.values() else ()
-            by_key.update(dict.fromkeys(unknown, aggregate._empty))
+            unknown_keys = (
+                [key for key in by_key if by_key[key] == UNKNOWN] if UNKNOWN in by_key.values() else ()
+            )
+            by_key.update(dict.fromkeys(unknown_keys, aggregate._empty))
             # An aggregate without a field, such as a count, takes every record. The keys stand in for its
             # values.
-            inputs = (keys, keys, times) if position is None else present[position]
+            inputs = (keys, keys, times) if position is None else non_null_inputs[position]
             aggregate._fold(by_key, *inputs)
-            by_key.update(dict.fromkeys(unknown, UNKNOWN))
-            folded.append(by_key.values())
+            by_key.update(dict.fromkeys(unknown_keys, UNKNOWN))
+            accumulators_by_aggregate.append(by_key.values())
 
         # A *bare* aggregate is a single one without a name. The loop has updated ``stored`` in place for it.
         if self._is_bare:
             return stored
         # Turn one list for each aggregate into one dict for each key, without a slow loop in Python.
         # Iterating over ``self.empty`` yields the names.
-        rows = map(zip, repeat(self.empty), zip(*folded, strict=True))
+        rows = map(zip, repeat(self.empty), zip(*accumulators_by_aggregate, strict=True))
         return dict(zip(stored, map(dict, rows), strict=True))
+
+
+def _aggregates_by_name(given: Aggregate | Mapping[str, Aggregate]) -> dict[str, Aggregate]:
+    """Return the user's aggregates as a dict, in which a single unnamed one has the empty name."""
+    named = {"": given} if isinstance(given, Aggregate) else dict(given)
+    if not named or not all(type(name) is str and isinstance(named[name], Aggregate) for name in named):
+        raise ConfigError(
+            f'the aggregates must be a dict such as {{"revenue": agg.sum("amount")}}, got {given!r}'
+        )
+    return named
+
+
+def _identity_of(named: Mapping[str, Aggregate]) -> str:
+    """Describe named aggregates in a way that does not depend on their order."""
+    pairs = (f"{json.dumps(name, ensure_ascii=False)}: {named[name]!r}" for name in sorted(named))
+    return "{" + ", ".join(pairs) + "}"
 
 
 def _without_nulls(

@@ -145,17 +145,21 @@ class CallOutcomes:
         elif isinstance(error, RetryLater):
             self._postpone(items, error)
         elif not self._may_repeat:
-            # The batch cannot be halved, because no record may be passed twice. All its records fail.
-            cause, failure = _failure_of(items[0], error)
-            self._note_failure(items[0], cause, failure, ticket)
-            for item in items[1:]:
-                self._report.make_dead_letter(item, error, attempts=1)
+            # The batch cannot be halved, because no record may be passed twice.
+            self._fail_whole_batch(items, error, ticket)
         else:
             # The call may have exceeded its time limit. Stop the worker if too many such calls still hang.
             self._check_threads(items[0].record)
-            if alive := [item for item in items if not item.is_discarded]:
-                self._repeat_batch(alive, error, ticket)
+            if still_wanted := [item for item in items if not item.is_discarded]:
+                self._repeat_batch(still_wanted, error, ticket)
             release_frames(error)
+
+    def _fail_whole_batch(self, items: list[Item[Any]], error: BaseException, ticket: Ticket) -> None:
+        """Pass the first item's failure to the policy, and dead-letter the others with the same error."""
+        cause, failure = _failure_of(items[0], error)
+        self._note_failure(items[0], cause, failure, ticket)
+        for item in items[1:]:
+            self._report.make_dead_letter(item, error, attempts=1)
 
     def _repeat_batch(self, items: list[Item[Any]], error: BaseException, ticket: Ticket) -> None:
         now = asyncio.get_running_loop().time()
@@ -224,8 +228,8 @@ class CallOutcomes:
         A result is either the item's outputs, or a ``Raised`` that holds an exception. ``ticket`` says when
         the call began.
         """
-        good: list[Item[Any]] = []
-        accepted: list[Any] = []
+        succeeded: list[Item[Any]] = []
+        their_outputs: list[Any] = []
         failed: list[tuple[Item[Any], BaseException]] = []
         for item, result in zip(items, results, strict=True):
             # The outputs could not be checked on the function's thread, because a topic must be looked up
@@ -237,8 +241,8 @@ class CallOutcomes:
                     result = Raised(error)
 
             if not isinstance(result, Raised):
-                good.append(item)
-                accepted.append(result)
+                succeeded.append(item)
+                their_outputs.append(result)
             elif isinstance(result.error, InvalidReturnValue):
                 raise self._report.invalid_return_error(item.record, result.error)
             elif isinstance(result.error, Inconclusive):
@@ -248,13 +252,11 @@ class CallOutcomes:
             else:
                 failed.append((item, result.error))
 
-        if good:
-            # ``has_overtaken`` notes that these records have succeeded while others of the same call have
-            # failed.
-            self.accept(good, accepted, ticket, has_overtaken=bool(failed))
+        if succeeded:
+            self.accept(succeeded, their_outputs, ticket, has_overtaken=bool(failed))
 
         are_few = len(failed) <= max(1, _FEW_FAILED_SHARE * len(items))
-        self._conclude_failures(failed, ticket, good=good, good_results=accepted, are_few=are_few)
+        self._conclude_failures(failed, ticket, good=succeeded, good_results=their_outputs, are_few=are_few)
 
     def _conclude_failures(
         self,
@@ -273,7 +275,7 @@ class CallOutcomes:
         """
         now = asyncio.get_running_loop().time()
         postponed: list[Item[Any]] = []
-        longest_signal: RetryLater | None = None
+        longest_retry_later: RetryLater | None = None
         refused: list[FailedItem] = []
         for item, raised in failed:
             cause, failure = _failure_of(item, raised)
@@ -281,10 +283,10 @@ class CallOutcomes:
                 continue
             if isinstance(cause, RetryLater):
                 postponed.append(item)
-                if longest_signal is None or cause.delay > longest_signal.delay:
-                    longest_signal = cause
-            # A service has refused the call, as with HTTP 429. That uses up none of the record's attempts.
+                if longest_retry_later is None or cause.delay > longest_retry_later.delay:
+                    longest_retry_later = cause
             elif self._policy.excuses(item, cause, failure, now):
+                # A service has refused the call, as with HTTP 429, which does not count as an attempt.
                 refused.append((item, cause, failure))
             elif good and not failure.is_retried and self._is_decided(failure, good, good_results, are_few):
                 # The failure gets no retries, and needs none to rule out an outage.
@@ -296,8 +298,8 @@ class CallOutcomes:
             _, first_cause, _ = refused[0]
             self._report.note_error(reason_of(first_cause), now)
             self._policy.refused(refused, ticket, now, is_partial=bool(good))
-        if longest_signal is not None:
-            self._postpone(postponed, longest_signal)
+        if longest_retry_later is not None:
+            self._postpone(postponed, longest_retry_later)
 
         for _, raised in failed:
             release_frames(raised)

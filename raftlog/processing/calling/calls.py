@@ -130,7 +130,10 @@ class Calls:
             argument, since = self.running.stuck
             records = argument if isinstance(argument, list) else [argument]
             self.report.note_stuck(records[0], len(records), since, now)
-        elif (waiting_since := self.policy.waiting_since(now)) is not None and self.is_waiting:
+            return True
+
+        waiting_since = self.policy.waiting_since(now)
+        if waiting_since is not None and self.is_waiting:
             # Name the oldest failing record or, if none is failing, the one for which the function has last
             # raised RetryLater.
             oldest = next((item.record for item in self.policy.failing), self.outcomes.postponed)
@@ -141,11 +144,13 @@ class Calls:
                 has_tried_all=self.policy.pacer.has_tried_all(now),
                 is_network=self.policy.deadline.has_network_failed,
             )
-        elif (down_at := self.report.mirror_failing_since) is not None and now - down_at >= WAITING_AFTER_S:
-            self.report.note_waiting(None, down_at, now)
-        else:
-            return False
-        return True
+            return True
+
+        mirror_down_since = self.report.mirror_failing_since
+        if mirror_down_since is not None and now - mirror_down_since >= WAITING_AFTER_S:
+            self.report.note_waiting(None, mirror_down_since, now)
+            return True
+        return False
 
     def submit(self, items: Sequence[Item[Any]], *, may_wait: bool = True) -> None:
         """Queue these items. With ``may_wait``, they wait up to ``batch_ms`` for their batch to fill."""
@@ -214,10 +219,8 @@ class Calls:
         now = max(now, loop.time())
         wake_at = math.inf
 
-        # A worker that is stopping drops the calls that have not started. ``_finishes_sequence`` exempts
-        # at-most-once mode, and a worker that makes its calls one after another without failures or a rate
-        # limit.
         if self.is_winding_down and not self._finishes_sequence:
+            # The worker is stopping, so it drops the calls that have not started.
             queue.clear()
             policy.drop_retries(has_running_calls=bool(self.running))
 
@@ -242,7 +245,10 @@ class Calls:
             call = self._call_in_sequence if self._config.batch_size is None else self._call_as_batch
             self.running.start(partial(call, items, policy.ticket(now)))
 
-        # Keep one timer, for the time at which the next call may begin.
+        self._set_timer(loop, wake_at)
+
+    def _set_timer(self, loop: asyncio.AbstractEventLoop, wake_at: float) -> None:
+        """Keep a single timer, which starts further calls at ``wake_at``. Infinity cancels it."""
         if self._timer is not None and self._timer_due_at != wake_at:
             self._timer.cancel()
             self._timer = None
@@ -348,9 +354,8 @@ class Calls:
     async def _call_as_batch(self, items: list[Item[Any]], ticket: Ticket, watch: CallWatch) -> None:
         """Make one call for these items. If it raises, halve them, to isolate the failing records."""
         plan = None
-        # With inferred columns, the sampler first makes a *plan*, which says which columns the function
-        # receives.
         if self.sampler is not None:
+            # The columns are inferred. The sampler's *plan* says which of them the function receives.
             plan = await self.sampler.plan([item.record for item in items], lambda: self.is_winding_down)
             # The plan may cover only the first items. The others wait for a later call.
             size = 0 if plan is None else plan.size
@@ -368,7 +373,10 @@ class Calls:
 
         if not watch.results:  # the function has cancelled all tasks of its event loop, including this one
             self._queue.put_back(items, len(items))
-        elif type(results := watch.results.popleft()) is not Raised:
-            await self.outcomes.conclude(items, results, ticket)
+            return
+
+        outcome = watch.results.popleft()
+        if type(outcome) is Raised:
+            await self.outcomes.conclude_failed_batch(items, outcome, ticket)
         else:
-            await self.outcomes.conclude_failed_batch(items, results, ticket)
+            await self.outcomes.conclude(items, outcome, ticket)

@@ -98,6 +98,15 @@ def _reject_list_of_outputs(values: Sequence[Any], serializer: Callable[[Any], b
         )
 
 
+def _serialization_error(value: Any, cause: Exception) -> SerializationError:
+    """Return the error for a value on which the user's serializer has raised ``cause``."""
+    problem = f"cannot serialise a value of type {type(value).__name__}: {cause!r}"
+    error = SerializationError(problem, hint="")
+    # Chain the original error, so that the failure policy can recognize a network error in the serializer.
+    error.__cause__ = cause
+    return error
+
+
 class Converter:
     """Applies the serializers of one worker, and checks its results. It runs on the function's threads.
 
@@ -114,8 +123,9 @@ class Converter:
         # The worker may hold several deserialized values at once: in a batch, on several threads, or in a
         # join. If the deserializer reuses one object, they would all be the same. ``FreshValues`` detects
         # that, and then replaces itself with the deserializer to use.
-        holds_several = config.batch_size or config.threads > 1 or (config.is_stateful and work.source[1:])
-        if self._deserializer is not None and holds_several:
+        is_join = config.is_stateful and len(work.source) > 1
+        holds_several_values = config.batch_size or config.threads > 1 or is_join
+        if self._deserializer is not None and holds_several_values:
             self._deserializer = FreshValues(self._deserializer, partial(setattr, self, "_deserializer"))
 
         # With any other ``order``, the records are the tasks of a queue.
@@ -232,20 +242,21 @@ class Converter:
             outputs = self._serialized(returned, record, self._serializer)
         else:
             outputs = self._encoded(returned, record)
-            if (
-                type(returned) is tuple
-                and not self._has_seen_pair
-                and [*map(type, returned)] == [bytes, bytes]
-            ):
-                self._has_seen_pair = True
-                log.warning(
-                    "group %s: the function returned a tuple of two values, which becomes two records: "
-                    "return raftlog.Output(value, key) for one record with a key, or a list if you do want "
-                    "two records",
-                    self._group,
-                )
+            if type(returned) is tuple and not self._has_seen_pair:
+                self._warn_if_key_value_pair(returned)
 
         return [_inheriting(output, record) for output in outputs] if self._inherits else outputs
+
+    def _warn_if_key_value_pair(self, returned: tuple[Any, ...]) -> None:
+        """Warn of a tuple of two byte strings, which the user has probably meant as a key and a value."""
+        if [*map(type, returned)] == [bytes, bytes]:
+            self._has_seen_pair = True
+            log.warning(
+                "group %s: the function returned a tuple of two values, which becomes two records: "
+                "return raftlog.Output(value, key) for one record with a key, or a list if you do want "
+                "two records",
+                self._group,
+            )
 
     def _warn_of_bare_value(self, returned: object) -> None:
         self._may_mean_keys = False
@@ -271,22 +282,22 @@ class Converter:
             return []
         if isinstance(returned, Output):
             # An output that holds only immutable objects needs no copy.
-            is_fixed = (
+            is_immutable = (
                 type(returned.value) in _FIXED
                 and type(returned.key) in _FIXED
                 and returned.headers is _NO_HEADERS
             )
-            return [returned if is_fixed else _copy_of(returned, encoded(returned.value, encode_value))]
+            return [returned if is_immutable else _copy_of(returned, encoded(returned.value, encode_value))]
         if isinstance(returned, _BYTES):
             return [Output(bytes(returned), record.key)]
 
         if isinstance(returned, list | tuple | Iterator):
             # A tuple could be meant as a key and a value, so it must not silently become two records.
-            inner = takes_objects and not isinstance(returned, tuple)
+            elements_may_be_objects = takes_objects and not isinstance(returned, tuple)
             return [
                 output
                 for element in returned
-                for output in self._encoded(element, record, takes_objects=inner)
+                for output in self._encoded(element, record, takes_objects=elements_may_be_objects)
             ]
 
         if takes_objects and isinstance(returned, Record):
@@ -355,31 +366,26 @@ class Converter:
                 continue
 
             if isinstance(element, Record):
-                given = Output(element.value, element.key)
+                unserialized = Output(element.value, element.key)
                 # Bytes that a deserializer has returned, for example by decompressing, are serialized again.
-                if self._deserializer is None and isinstance(given.value, _BYTES):
-                    outputs.append(_copy_of(given, given.value))
+                if self._deserializer is None and isinstance(unserialized.value, _BYTES):
+                    outputs.append(_copy_of(unserialized, unserialized.value))
                     continue
             else:
-                given = element if isinstance(element, Output) else Output(element, record.key)
+                unserialized = element if isinstance(element, Output) else Output(element, record.key)
 
             try:
-                value = None if given.value is None else serializer(given.value)
+                value = None if unserialized.value is None else serializer(unserialized.value)
             except RetryLater:
                 raise
             except Exception as error:  # the serializer is user code, and may raise anything
-                problem = f"cannot serialise a value of type {type(given.value).__name__}: {error!r}"
-                failed = SerializationError(problem, hint="")
-                # Chain the original error, so that the failure policy can recognize a network error in the
-                # serializer.
-                failed.__cause__ = error
-                raise FailedResult(failed) from error
+                raise FailedResult(_serialization_error(unserialized.value, error)) from error
 
             # Copy the output if the user's code could still change a part of it: the function has built the
             # Output itself, the serializer has returned something other than bytes, or the key is not the
             # input record's.
-            if given is element or type(value) is not bytes or given.key is not record.key:
-                outputs.append(_copy_of(given, value))
+            if unserialized is element or type(value) is not bytes or unserialized.key is not record.key:
+                outputs.append(_copy_of(unserialized, value))
             else:
                 outputs.append(Output(value, record.key))
         return outputs

@@ -53,15 +53,15 @@ class CopyRecord:
         ``deserialized`` is a function that applies the user's ``value_deserializer`` to a record.
         """
         key = record.key
-        given = deserialized(record) if self._reads_value else record
-        if self._where is not None and not _call(self._where, given):
+        decoded = deserialized(record) if self._reads_value else record
+        if self._where is not None and not _call(self._where, decoded):
             return None
 
         try:
             if self._reader is not None:
-                key = encode_group_key(self._reader.read(given.value))
+                key = encode_group_key(self._reader.read(decoded.value))
             elif self._key_of is not None:
-                key = encode_group_key(_call(self._key_of, given))
+                key = encode_group_key(_call(self._key_of, decoded))
         except Exception as error:
             # The default hint suggests ``optional=True``, which ``regroup`` does not have, so replace it.
             if isinstance(error, InvalidField) and error.hint == OPTIONAL_HINT:

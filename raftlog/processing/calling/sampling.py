@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final
@@ -70,29 +70,34 @@ class Sampler:
         offsets: dict[tuple[str, int], list[int]] = {}
         for record in records:
             offsets.setdefault((record.topic, record.partition), []).append(record.offset)
-        # ``_has_history`` is False only until the first sample has been used. ``_OFFSETS`` is how many
-        # offsets are read before the batch, and how many after it.
-        places = list(offsets)[-_PARTITIONS_MAX:]
+        sampled_partitions = list(offsets)[-_PARTITIONS_MAX:]
 
         # The partitions share one budget of offsets to read in each direction.
-        count = _OFFSETS // len(places)
+        count = _OFFSETS // len(sampled_partitions)
         before: list[Record] = []
         after: list[Record] = []
-        for place in places:
-            after += await self._read(*place, max(offsets[place]) + 1, count)
+        for partition in sampled_partitions:
+            after += await self._read(*partition, max(offsets[partition]) + 1, count)
             if not self._has_history:  # Later, the worker remembers the earlier records itself.
-                before += await self._read(*place, min(offsets[place]), -count)
+                before += await self._read(*partition, min(offsets[partition]), -count)
 
-        if not self._has_history and len(before) + len(records) + len(after) < _OFFSETS // 4:
-            # These partitions say too little, so add the latest records of the topic's others.
-            topic = await self._cluster.topic(records[0].topic, timeout=LOOKUP_TIMEOUT_S)
-            others = [view for view in topic.partitions if (view.topic, view.index) not in offsets]
-            others = others[:_PARTITIONS_MAX]
-            ends = await OffsetFinder(self._cluster).find_each(others, OFFSET_LATEST)
-            for view, end in zip(others, ends, strict=True):
-                latest = await self._read(view.topic, view.index, end, -(_OFFSETS // len(others)))
-                before = latest + before
+        is_too_small = len(before) + len(records) + len(after) < _OFFSETS // 4
+        if is_too_small and not self._has_history:
+            before = await self._read_latest(records[0].topic, except_in=offsets) + before
         return before, after
+
+    async def _read_latest(self, name: str, *, except_in: Container[tuple[str, int]]) -> list[Record]:
+        """Return the latest records of a topic's other partitions, to enlarge a sample that is too small."""
+        topic = await self._cluster.topic(name, timeout=LOOKUP_TIMEOUT_S)
+        others = [view for view in topic.partitions if (view.topic, view.index) not in except_in]
+        others = others[:_PARTITIONS_MAX]
+        ends = await OffsetFinder(self._cluster).find_each(others, OFFSET_LATEST)
+
+        records: list[Record] = []
+        for view, end in zip(others, ends, strict=True):
+            latest = await self._read(view.topic, view.index, end, -(_OFFSETS // len(others)))
+            records = latest + records
+        return records
 
     async def _read(self, topic: str, partition: int, offset: int, count: int) -> list[Record]:
         """Read ``count`` offsets from ``offset``, or before it if ``count`` is negative."""

@@ -94,11 +94,13 @@ class StateCall:
         self.operator = operator_for(work, function)
         self.fires_runs = sink_accepts is not None
         """Whether to try ``Operator.fire_run``, whose outputs only ``sink_accepts`` checks."""
-        self.consumes_runs = type(self.operator).consume_run is not Operator.consume_run
+        has_record_shortcut = type(self.operator).consume_run is not Operator.consume_run
+        # A shortcut's early results are checked only by ``sink_accepts`` too, and inherit no headers.
+        allows_early_results = self.fires_runs and converter.keeps_bytes
+        self.consumes_runs = has_record_shortcut and (
+            allows_early_results or not self.operator.batches_results
+        )
         """Whether to try ``Operator.consume_run``."""
-        if self.operator.batches_results and not (self.fires_runs and converter.keeps_bytes):
-            # A shortcut's early results are checked only by ``sink_accepts`` too, and inherit no headers.
-            self.consumes_runs = False
 
         self.parser: Final = ColumnParser.of(self.operator.run_fields, work)
         """Parses records for ``Operator.consume_run``, or is None if they cannot be parsed in bulk."""
@@ -152,11 +154,11 @@ class StateCall:
         try:
             at = index(extract(deserialized))
         except InvalidField as error:
-            if record.timestamp_ms == 0 and self._is_table(record.topic):
-                # In a join's table, the timestamp 0 marks a row that is valid for all times, so that row
-                # needs no time field.
-                return 0
             if self._is_table(record.topic):
+                if record.timestamp_ms == 0:
+                    # In a join's table, the timestamp 0 marks a row that is valid for all times, so that row
+                    # needs no time field.
+                    return 0
                 error.hint = (
                     "load a table without times with "
                     f"{shell_command('raftlog produce --timestamp 0', cluster=UNKNOWN_CLUSTER)} or "
@@ -170,8 +172,8 @@ class StateCall:
         except Exception as error:  # noqa: BLE001  the timestamp function is user code, and may raise anything
             at = self._extract_again(extract, record, error)
 
-        # Check the unit only for the first result, so that the warning appears once.
-        if self._last_timed is None and (warning := timestamp_unit_warning(at)):
+        is_first_result = self._last_timed is None
+        if is_first_result and (warning := timestamp_unit_warning(at)):
             log.warning("group %s: the timestamp function's result %s", self.work.group, warning)
         self._last_timed = record
         return at

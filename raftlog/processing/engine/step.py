@@ -376,16 +376,10 @@ class Step:
         Return False if it must wait for timers or for later records. ``item`` holds the record, and receives
         its outputs.
         """
-        # This runs for every record, so it is not divided into helper methods.
+        # This runs for every record, so only the rare cases are in helper methods.
         at = self.time_of(source) if self.extracts_time else item.record.timestamp_ms
         if not isinstance(at, int):
-            # Extracting the time has failed. The record becomes a dead letter at once if it was judged bad
-            # while the step was paused, or if a later record with valid fields shows that this one is at
-            # fault. Otherwise ``pause`` raises, so that the failure policy decides.
-            if not (self._adopt_verdict(part, item) or self._reject_if_witnessed(part, item, at)):
-                source.first_time = None
-                self.current = item
-                self.pause(at)
+            self._handle_time_failure(part, source, item, at)
             return True
 
         if at == NEVER and self.extracts_time:
@@ -402,8 +396,8 @@ class Step:
         # An *outlier* is a record whose time is far ahead of those around it. It must not advance the
         # watermark. Retried dead letters are not in time order, so none of them is an outlier.
         may_be_outlier = at > source.clock.ordinary_time_max and not source.retried
-        is_ahead = may_be_outlier and is_outlier(source, at, self._peek_time)
-        if is_ahead is None:
+        is_far_ahead = may_be_outlier and is_outlier(source, at, self._peek_time)
+        if is_far_ahead is None:
             # Only the times of later records can show whether this one is an outlier.
             source.needs_successors = True
             return False
@@ -411,7 +405,7 @@ class Step:
         if self._operator.advances_first:
             # The record advances the watermark before its own call, and the timers that become due fire
             # first.
-            part.note_time(source, at, is_ahead)
+            part.note_time(source, at, is_far_ahead)
             if part.store.first_timer(part.watermark) is not None:
                 return False
             self._call(part, item, at)
@@ -430,14 +424,35 @@ class Step:
             self._cache.hold(part.store, key, at)
         self._call(part, item, at)
 
-        # The record is behind the watermark. Count it, and copy it to the topic for late records if the
-        # operator says that it has come too late, although it was applied.
         if at < part.watermark and not item.is_dead:
-            if self._operator.was_missed(part, source, at):
-                self.set_aside(part, item)
-            self._operator.note_behind(part, at, is_late=item.kind == "late")
-        part.note_time(source, at, is_ahead)
+            self._note_behind_watermark(part, source, item, at)
+        part.note_time(source, at, is_far_ahead)
         return True
+
+    def _handle_time_failure(
+        self, part: PartitionState, source: Input, item: Item[Record], failure: Raised
+    ) -> None:
+        """Dead-letter a record whose time could not be extracted, or else pause the step by raising.
+
+        The record becomes a dead letter at once if it was judged bad while the step was paused, or if a later
+        record with valid fields shows that this one is at fault. Otherwise the failure policy decides.
+        """
+        if self._adopt_verdict(part, item) or self._reject_if_witnessed(part, item, failure):
+            return
+        source.first_time = None
+        self.current = item
+        self.pause(failure)
+
+    def _note_behind_watermark(
+        self, part: PartitionState, source: Input, item: Item[Record], at: int
+    ) -> None:
+        """Count a record that was applied although it is behind the watermark.
+
+        If the operator says that results have missed the record, also copy it to the topic for late records.
+        """
+        if self._operator.was_missed(part, source, at):
+            self.set_aside(part, item)
+        self._operator.note_behind(part, at, is_late=item.kind == "late")
 
     def _reject_if_witnessed(self, part: PartitionState, item: Item[Record], failure: Raised) -> bool:
         """Dead-letter a record with an invalid field at once, if a later record in the batch has valid
@@ -505,25 +520,33 @@ class Step:
         item: Item[Record] = Item(timer, kind="timer")
         self._call_timer(part, item)
 
-        # A timer becomes a dead letter in two ways. If its call failed, the dead letter was copied from a
-        # record that had the key's state and TIMER_HEADER as its only header, so that header comes first. If
-        # its output was rejected, the dead letter has neither and begins with another header, so both are
-        # added here.
         if item.is_dead:
-            if item.outputs and (dead_letter := item.outputs[0]).headers[0][0] != TIMER_HEADER:
-                # The timer fired and deleted its state, but the producer then rejected its output, which
-                # became this dead letter. Retrying the dead letter needs that state, so copy it from the
-                # partition, to which the deletion has not been applied.
-                timer_with_state = self.call.with_value(part, timer)
-                item.outputs = [
-                    replace(
-                        dead_letter,
-                        value=timer_with_state.value,
-                        headers=(*timer_with_state.headers, *dead_letter.headers),
-                    )
-                ]
+            self._add_state_to_dead_letter(part, item, timer)
             self._apply(part, timer.key or b"", self.call.after_failed_timer(part, timer))
         return item
+
+    def _add_state_to_dead_letter(self, part: PartitionState, item: Item[Record], timer: TimerRecord) -> None:
+        """Make sure that a timer's dead letter holds the key's state, which is needed to retry it.
+
+        If the timer's call has failed, the dead letter already has that state, and begins with TIMER_HEADER.
+        If the call's output was rejected, the dead letter has neither. The state is then still in the
+        partition, because the call's changes have not been applied.
+        """
+        if not item.outputs:
+            return
+        dead_letter = item.outputs[0]
+        first_header_name, _ = dead_letter.headers[0]
+        if first_header_name == TIMER_HEADER:
+            return
+
+        timer_with_state = self.call.with_value(part, timer)
+        item.outputs = [
+            replace(
+                dead_letter,
+                value=timer_with_state.value,
+                headers=(*timer_with_state.headers, *dead_letter.headers),
+            )
+        ]
 
     def _call_timer(self, part: PartitionState, item: Item[Record]) -> None:
         successes_before = self.successes
@@ -549,11 +572,11 @@ class Step:
         """
         # This runs for every record and timer, so it is not divided into helper methods.
         call = self.call
-        if not self._verdicts.is_empty and (known := self._verdicts.take(part, item.record)) is not None:
-            if known.is_dead:
-                item.adopt_verdict(known)
+        if not self._verdicts.is_empty and (verdict := self._verdicts.take(part, item.record)) is not None:
+            if verdict.is_dead:
+                item.adopt_verdict(verdict)
                 return
-            effect = known.outputs
+            effect = verdict.outputs
             assert isinstance(effect, Effect), "every call with state returns an Effect"
         else:
             self.current = item

@@ -340,19 +340,24 @@ class InputClock:
         self._idle_limit = FOREVER
         self.checked_ms = lookup.wall_ms
         if NEVER < self.watermark < FOREVER:
-            # While an input is idle, its watermark advances with the clock. ``owed_ms`` is how far it still
-            # has to move: the time since the input went quiet, minus ``_idle_ms``, by which it has already
-            # been advanced. Time in which no worker checked the input counts too, because producers have
-            # since had the whole ``idle`` timeout to send any buffered records.
-            owed_ms = lookup.steady_ms - self.quiet_since_ms - self._idle_ms
-            limit = lookup.wall_ms - (self.lateness_ms or 0)
-            # Before a tumbling window, silence may close the window of the newest record, but no later one.
-            if self._bound is not None:
-                limit = min(limit, self._bound(self.newest))
-            step_ms = max(0, min(owed_ms, limit - self.watermark))
-            self.watermark += step_ms
-            self._idle_ms += step_ms
+            self._advance_with_clock(lookup, quiet_ms=lookup.steady_ms - self.quiet_since_ms)
         return is_newly_quiet
+
+    def _advance_with_clock(self, lookup: Lookup, *, quiet_ms: int) -> None:
+        """Advance the watermark of an idle input, so that in total it has moved by up to ``quiet_ms``.
+
+        That period includes time in which no worker checked the input, because producers have since had the
+        whole ``idle`` timeout to send any buffered records.
+        """
+        remaining_ms = quiet_ms - self._idle_ms
+        limit = lookup.wall_ms - (self.lateness_ms or 0)
+        # Before a tumbling window, silence may close the window of the newest record, but no later one.
+        if self._bound is not None:
+            limit = min(limit, self._bound(self.newest))
+
+        step_ms = max(0, min(remaining_ms, limit - self.watermark))
+        self.watermark += step_ms
+        self._idle_ms += step_ms
 
     # -- breaks ----------------------------------------------------------------------------------------------
 

@@ -101,14 +101,10 @@ class Forwarder:
         """
         entries = {part.index: promise for part, promise in promises.items()}
         summaries = {}
-        # To keep the message small, send one entry with the lowest values of all these partitions. Its
-        # summary lists them as a bit mask.
         if feature_level >= SUMMARY_LEVEL and len(entries) > 1:
+            # To keep the message small, send one entry with the lowest values of all these partitions.
             index, lowest = _lowest_of(entries)
-            mask = sum(1 << member for member in entries)
-            summaries[index] = Summary(
-                f"{mask:x}", highest(promise.watermark for promise in entries.values())
-            )
+            summaries[index] = _summary_of(entries)
             entries = {index: lowest}
 
         return Forwarded(
@@ -147,6 +143,12 @@ def _have_one_watermark(promises: Mapping[PartitionState, Promise]) -> bool:
     """
     both = [*promises.values(), *(part.forwarded for part in promises)]
     return len({promise and (promise.watermark, promise.has_ended) for promise in both}) == 1
+
+
+def _summary_of(promises: Mapping[int, Promise]) -> Summary:
+    """Return the summary that lists these partitions as a bit mask, and has their highest watermark."""
+    mask = sum(1 << index for index in promises)
+    return Summary(f"{mask:x}", highest(promise.watermark for promise in promises.values()))
 
 
 def _lowest_of(promises: Mapping[int, Promise]) -> tuple[int, Promise]:

@@ -170,18 +170,19 @@ class _Watch:
             break_ms = self._overdue_ms = lookup.steady_ms - self._due_ms
 
         if break_ms > self._observation.patience_ms:
-            # The mirror has had an outage. Freeze the watermark for a while, so that the delayed records do
-            # not count as late when they arrive.
-            #
-            # ``has_new_note`` means that the mirror has reported that it is back. Its records can arrive
-            # before that report, so freeze without the report too, unless this worker has a backlog. A mirror
-            # that stays down must not keep the backlog's windows open for ever. ``_has_grace`` is False in
-            # a run with ``until``, which never freezes.
-            has_grace = self._has_grace and (has_new_note or source.has_caught_up)
-            grace_ms = self._observation.grace_ms(break_ms) if has_grace else 0
-            source.clock.note_break(lookup.steady_ms, lookup.steady_ms + grace_ms, lookup)
+            self._note_outage(source, lookup, break_ms, is_mirror_back=has_new_note)
+
         # ``complete_ms`` is when the mirror last had all of Kafka's records, or 0 if it never has.
         return _dated_back(lookup, note.complete_ms) if note.complete_ms else None
+
+    def _note_outage(self, source: Input, lookup: Lookup, break_ms: int, *, is_mirror_back: bool) -> None:
+        """Freeze the input's watermark for a while, so that the mirror's delayed records are not late."""
+        # The records can arrive before the mirror reports that it is back, so freeze without that report too,
+        # unless this worker has a backlog. A mirror that stays down must not keep the backlog's windows open
+        # for ever. A run with ``until`` has no grace period, and so never freezes.
+        has_grace = self._has_grace and (is_mirror_back or source.has_caught_up)
+        grace_ms = self._observation.grace_ms(break_ms) if has_grace else 0
+        source.clock.note_break(lookup.steady_ms, lookup.steady_ms + grace_ms, lookup)
 
 
 def _dated_back(lookup: Lookup, wall_ms: int) -> Lookup:

@@ -403,12 +403,12 @@ class PartitionState:
 
         Without event time, the watermark only follows the clock, so its current value is not stored.
         """
-        time = self._event_time
+        event_time = self._event_time
         inputs = {
             source.place.topic: source.clock.progress(source.topic_id, source.offset)
             for source in self.inputs
         }
-        watermark = self.saved.watermark if time is None else self.watermark
+        watermark = self.saved.watermark if event_time is None else self.watermark
         is_rewritten = self.needs_rewrite
         # State that was converted only in memory keeps its stored identity until it is rewritten.
         identity = self.saved.identity if self.is_converted and not is_rewritten else self._identity
@@ -428,7 +428,7 @@ class PartitionState:
             former=UNSET if self.has_succeeded or is_rewritten else self.saved.former,
             is_drained=self.is_drained,
             has_timers=self.store.first_timer(FOREVER) is not None,
-            is_idle=time is not None and time.forward and self.is_idle,
+            is_idle=event_time is not None and event_time.forward and self.is_idle,
             has_backlog=self.has_backlog or UNSET,
             late=late,
         )

@@ -160,17 +160,13 @@ class Deadline:
             return Ending.OUTAGE
 
         # A field's name may be *misspelt* in the program if the field is invalid, and no record has had valid
-        # fields yet. ``failure.code`` names the part of the user's code that has failed.
+        # fields yet.
         is_misspelt = self._history.may_be_misspelt(oldest.failure, oldest.item.record)
         has_ever_worked = oldest.failure.code in self._history.working | self.peers.working
-        # The failing code has never succeeded in any worker, so it is probably broken. Once all workers have
-        # looked in vain for a record that succeeds, stop if more than a few records have failed.
         if not (is_misspelt or has_ever_worked):
-            self.most_failing = max(self.most_failing, self._suspects.streak + self.peers.failing)
-            if not self._have_all_workers_searched(lone_at, now):
-                return Ending.UNDECIDED
-            if self.most_failing > LONE_RECORDS_MAX:
-                return Ending.NEVER_WORKED
+            ending = self._check_unproven_code(lone_at, now)
+            if ending is not Ending.NONE:
+                return ending
 
         # Waiting helps during an outage, but it cannot repair a missing or invalid field. Give up early if
         # the program seems to have misspelt a field's name, or if many records have invalid fields.
@@ -189,6 +185,19 @@ class Deadline:
 
         self.given_up_on = failure
         return Ending.GIVE_UP
+
+    def _check_unproven_code(self, lone_at: float, now: float) -> Ending:
+        """Return what it means for the run that the failing code has never succeeded in any worker.
+
+        Such code is probably broken. Once all workers have looked in vain for a record that succeeds, the run
+        stops if more than a few records have failed.
+        """
+        self.most_failing = max(self.most_failing, self._suspects.streak + self.peers.failing)
+        if not self._have_all_workers_searched(lone_at, now):
+            return Ending.UNDECIDED
+        if self.most_failing > LONE_RECORDS_MAX:
+            return Ending.NEVER_WORKED
+        return Ending.NONE
 
     def _have_all_workers_searched(self, lone_at: float, now: float) -> bool:
         """Return whether this worker and its peers have ended their search for a witness."""

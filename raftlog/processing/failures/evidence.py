@@ -215,15 +215,17 @@ class History:
                 if not success.is_witness_for(Failure(code))
             }
 
-        # The loop below handles functions that never have outputs, by accepting their successful calls as
-        # evidence that there is no outage. Skip it for the first NETWORK_WAIT_S if the worker has a sink.
-        # Such a worker should have outputs, and may lack them only because it started during an outage.
-        if not is_failing or (self._has_sink and now < self._began_at + NETWORK_WAIT_S):
+        # A worker with a sink should have outputs, and may lack them only because it started during an
+        # outage. Its calls without an output therefore prove nothing for the first NETWORK_WAIT_S.
+        expects_outputs = self._has_sink and now < self._began_at + NETWORK_WAIT_S
+        if not is_failing or expects_outputs:
             return success
+        return self._credit_calls_without_output(success)
+
+    def _credit_calls_without_output(self, success: Success) -> Success:
+        """Count successes of code that has never had an output, and claim one once there are enough."""
         for code in success.ran:
             if code in ("function", "timer") and code not in self.with_outputs:
-                # ``_silent_lead`` is the number of successes without an output, minus a penalty for each
-                # network error.
                 self._silent_lead[code] += success.size
                 if self._silent_lead[code] >= _SILENT_LEAD:
                     self._silent_lead[code] = 0

@@ -168,12 +168,10 @@ class FailurePolicy:
         deadline = self.deadline
         success = self.history.weigh(success, now, is_failing=bool(self.failing or deadline.given_up_on))
         deadline.note_success(success)
-        # ``given_up_on`` is set while a run with ``until`` has stopped waiting out an outage, and counts
-        # retries instead.
         if deadline.given_up_on is None:
             self._counter.note_success()
-            # Return from counting retries to waiting for witnesses, if the settings allow that. A success can
-            # end the counting, but never begin it.
+            # The run is not past its deadline, so return from counting retries to waiting for witnesses, if
+            # the settings allow that. A success can end the counting, but never begin it.
             if self.pacer.is_counting:
                 self._choose_judge()
 
@@ -190,18 +188,26 @@ class FailurePolicy:
             # to keep the order of a key.
             ruling.again = self._note_recovery(recovered, now)
 
-        for suspect in list(suspects):
+        ruling.bad = self._judge_suspects_after_success(items, success, ticket, now)
+
+        has_progressed = bool(ruling.bad) or not suspects or self._can_commit_any(items)
+        self._update_streak(has_progressed=has_progressed)
+        return ruling
+
+    def _judge_suspects_after_success(
+        self, items: Sequence[Item[Any]], success: Success, ticket: Ticket, now: float
+    ) -> list[Suspect]:
+        """Note the witness of each suspect that now has one. Remove and return those that are proven bad."""
+        bad = []
+        for suspect in list(self._suspects):
             # The *streak* is the current series of consecutive failures. If outages are not waited out, every
             # success ends it, whichever code has run.
             if not self.rules.waits_out_outages or suspect.has_witness_in(items, success):
                 suspect.is_in_streak = False
                 suspect.failing_since = None
                 if not self.is_counting and self._note_witness(suspect, ticket, now):
-                    ruling.bad.append(suspects.by_item.pop(suspect.item))
-
-        has_progressed = bool(ruling.bad) or not suspects or self._can_commit_any(items)
-        self._update_streak(has_progressed=has_progressed)
-        return ruling
+                    bad.append(self._suspects.by_item.pop(suspect.item))
+        return bad
 
     def _can_commit_any(self, items: Sequence[Item[Any]]) -> bool:
         """Return whether any of these results is final, because it is neither a trial's nor may be taken
@@ -290,24 +296,11 @@ class FailurePolicy:
         has ruled out an outage.
         """
         suspect = self._note_failure(item, error, failure, ticket, now)
-        # A service has refused the record's previous call, which was excused. The wait for a witness
-        # therefore begins only now.
-        if suspect.refused_at is not None:
-            suspect.refused_at = None
-            self._suspects.newest_at = now
-        suspect.is_running = False
-        # ``tried`` identifies the record's latest call, by a number that orders all calls. ``tries`` is how
-        # many of its calls have failed.
-        suspect.tried = ticket.number
-        suspect.tries += 1
+        self._count_failed_try(suspect, ticket, now)
         self.pacer.note_cost(failure, ticket, now)
 
-        # An outage need not be ruled out here, so the record is bad once it has used up its tries.
         if self._witnesses.needs_no_witness(item, failure):
-            if failure.is_proven or item.attempts >= suspect.needed_tries:
-                return self._condemn([suspect])
-            suspect.due_at = now + self.pacer.backoff_s(suspect.tries)
-            return Ruling()
+            return self._judge_without_witness(suspect, failure, now)
 
         self._suspects.note_failure(suspect, now)
         if failure.is_invalid_field:
@@ -333,6 +326,24 @@ class FailurePolicy:
         if ending is Ending.UNDECIDED or self.pacer.has_new:
             return Ruling()
         return self._condemn(self._witnesses.judge_lone(now))
+
+    def _count_failed_try(self, suspect: Suspect, ticket: Ticket, now: float) -> None:
+        """Note that the suspect's running call, which began with ``ticket``, has failed."""
+        if suspect.refused_at is not None:
+            # A service has refused the record's previous call, which was excused. The wait for a witness
+            # therefore begins only now.
+            suspect.refused_at = None
+            self._suspects.newest_at = now
+        suspect.is_running = False
+        suspect.tried = ticket.number
+        suspect.tries += 1
+
+    def _judge_without_witness(self, suspect: Suspect, failure: Failure, now: float) -> Ruling:
+        """Dead-letter or retry a record for which no outage needs to be ruled out."""
+        if failure.is_proven or suspect.item.attempts >= suspect.needed_tries:
+            return self._condemn([suspect])
+        suspect.due_at = now + self.pacer.backoff_s(suspect.tries)
+        return Ruling()
 
     def _judge_by_counting(self, suspect: Suspect) -> Ruling:
         is_bad = self._counter.judge(suspect)

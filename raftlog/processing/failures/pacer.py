@@ -200,11 +200,7 @@ class Pacer:
         if not self._suspects.by_item:
             return Next.NEW if has_new else Next.NOTHING
 
-        # Track since when there has been no new record to try, for :meth:`has_tried_all`.
-        if not (has_new or running):
-            self._out_of_records_at = min(self._out_of_records_at, now)
-        elif has_new and not self.has_tried_all(now):
-            self._out_of_records_at = math.inf
+        self._note_supply_of_records(now, running, has_new=has_new)
 
         if has_new and prefers_new:
             return Next.NEW
@@ -212,20 +208,21 @@ class Pacer:
             return self._next_probe(now, running)
         return self._next_retry(now, running)
 
+    def _note_supply_of_records(self, now: float, running: int, *, has_new: bool) -> None:
+        """Track since when there has been no new record to try, for :meth:`has_tried_all`."""
+        if not (has_new or running):
+            self._out_of_records_at = min(self._out_of_records_at, now)
+        elif has_new and not self.has_tried_all(now):
+            self._out_of_records_at = math.inf
+
     def _next_retry(self, now: float, running: int) -> Suspect | Next:
         """Choose the next call while failures are too few to suggest an outage.
 
         Prefer a *suspect*, a failed record that is not judged yet, whose retry is due. A suspect may be
         waiting for a *witness*, which is another record whose success rules out an outage.
         """
-        # ``_due`` caches the suspects that have a witness, and are due for the retry that decides whether
-        # they are bad.
-        while self._due:
-            suspect = self._due.popleft()
-            # The record may have succeeded, been judged or lost its witness since it entered the cache.
-            is_still_suspect = self._suspects.by_item.get(suspect.item) is suspect
-            if is_still_suspect and suspect.is_ready_to_confirm(now):
-                return suspect
+        if (cached := self._pop_due_for_confirmation(now)) is not None:
+            return cached
 
         # Count the suspects that only wait for their backoff to end, because they may keep their threads from
         # new records.
@@ -252,6 +249,16 @@ class Pacer:
 
         return self._new_if_thread_is_free(running, backing_off)
 
+    def _pop_due_for_confirmation(self, now: float) -> Suspect | None:
+        """Return a cached suspect that has a witness, and is due for the retry that decides about it."""
+        while self._due:
+            suspect = self._due.popleft()
+            # The record may have succeeded, been judged or lost its witness since it entered the cache.
+            is_still_suspect = self._suspects.by_item.get(suspect.item) is suspect
+            if is_still_suspect and suspect.is_ready_to_confirm(now):
+                return suspect
+        return None
+
     def _new_if_thread_is_free(self, running: int, backing_off: int) -> Next:
         """Choose new records if there are any, and if the suspects that back off leave a thread free."""
         busy = running + len(self.refusals.waiting)
@@ -274,43 +281,47 @@ class Pacer:
         self._has_probed = True
 
         current = self._round
-        if current.backoff_s is None:
-            current.backoff_s = self.backoff_s(_QUICK_RETRIES + 1 + current.number)
-        if current.idle_since is None:
-            current.idle_since = now
-            # ``is_charged`` means that the latest call was deducted from ``probes_left``, the round's limit.
-            # The backoff starts at the end of such a call.
-            if current.is_charged:
-                current.backs_off_since = now
+        backoff_s, idle_since = self._start_backoff(current, now)
 
         # During a suspected outage, failed records are retried in rounds. The next round begins one backoff
         # after the last call that put load on the failing service. Other calls do not restart the backoff, or
         # a steady flow of new records could postpone the retries for ever.
-        backoff_ends_at = current.backs_off_since + current.backoff_s
+        backoff_ends_at = current.backs_off_since + backoff_s
         next_round_at = min(backoff_ends_at, self._next_deadline(current.backs_off_since))
 
-        may_probe = current.probes_left > 0 and now < min(current.idle_since + _LINGER_S, next_round_at)
+        may_probe = current.probes_left > 0 and now < min(idle_since + _LINGER_S, next_round_at)
         if may_probe and self.has_new:
             return current.spend(Next.NEW)
 
         idle = [suspect for suspect in self._suspects if not suspect.is_running]
-        # The oldest suspect may be a bad record, and would then never show that the outage is over. For lack
-        # of new records, probe with the other suspects that this round has not tried yet.
         if may_probe and not current.has_tried_new:
-            # ``tried`` and ``began`` are the sequence numbers of a suspect's latest call and of the round's
-            # first call.
-            stalest = min(idle, key=lambda suspect: suspect.tried, default=None)
-            if stalest is not None and stalest.tried < current.began:
-                return current.spend(stalest)
+            # The oldest suspect may be a bad record, and would then never show that the outage is over. For
+            # lack of new records, probe with the other suspects that this round has not tried yet.
+            least_recently_tried = min(idle, key=lambda suspect: suspect.tried, default=None)
+            if least_recently_tried is not None and least_recently_tried.tried < current.began:
+                return current.spend(least_recently_tried)
 
         if now < next_round_at:
             self.wake_at = min(self.wake_at, next_round_at)
             return Next.NOTHING
 
         # After a long backoff, earlier successes no longer show that the service is up.
-        if current.backoff_s >= _STALE_S:
+        if backoff_s >= _STALE_S:
             self._suspects.forget_witnesses()
         return self._begin_next_round(idle)
+
+    def _start_backoff(self, current: _Round, now: float) -> tuple[float, float]:
+        """Choose the round's backoff, and restart it after each call that counts towards the limit.
+
+        Return the backoff, and the time since which the worker could have made another call.
+        """
+        if current.backoff_s is None:
+            current.backoff_s = self.backoff_s(_QUICK_RETRIES + 1 + current.number)
+        if current.idle_since is None:
+            current.idle_since = now
+            if current.is_charged:
+                current.backs_off_since = now
+        return current.backoff_s, current.idle_since
 
     def _begin_next_round(self, idle: list[Suspect]) -> Suspect | Next:
         """Begin a round of probing, and return its first call, which is for the oldest idle suspect."""
@@ -439,11 +450,7 @@ class Pacer:
                 self._reduce_concurrency()
             return []
 
-        # For a while, a failed record must keep failing for several times as long as this one took to
-        # recover, before it can be judged bad. Under a rate limit, good records also fail between successes.
-        patience_s = min(_PATIENCE_FACTOR * (now - recovered.opened.time), _PATIENCE_MAX_S)
-        if patience_s >= self._patience_s(now):
-            self._patience = _Patience(patience_s, until=now + _PATIENCE_LASTS_S)
+        self._extend_patience(recovery_s=now - recovered.opened.time, now=now)
 
         # The worker has *probed* if so many calls have failed in a row that it has suspected an outage.
         has_probed = self._has_probed
@@ -464,6 +471,15 @@ class Pacer:
             for suspect in self._suspects
             if suspect.opened.number > opened_after and not suspect.is_running
         ]
+
+    def _extend_patience(self, *, recovery_s: float, now: float) -> None:
+        """Require for a while that a suspect keeps failing several times as long as a recovery has taken.
+
+        Under a rate limit, good records also fail between successes, and must not be judged bad.
+        """
+        patience_s = min(_PATIENCE_FACTOR * recovery_s, _PATIENCE_MAX_S)
+        if patience_s >= self._patience_s(now):
+            self._patience = _Patience(patience_s, until=now + _PATIENCE_LASTS_S)
 
     def _patience_s(self, now: float) -> float:
         patience_s, until = self._patience

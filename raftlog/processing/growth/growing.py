@@ -53,9 +53,9 @@ async def needed_move(cluster: ClusterClient, stage: Stage, topics: Mapping[str,
     """
     counts = {name: len(topics[name].partitions) for name in stage.source if name in topics}
     # A missing internal topic will get the size of the state topic, or else exactly the wanted size.
-    state = state_topic_of(stage.group)
-    planned = len(topics[state].partitions) if state in topics else stage.partitions
-    former = min(counts.values(), default=planned)
+    state_topic = state_topic_of(stage.group)
+    size_if_missing = len(topics[state_topic].partitions) if state_topic in topics else stage.partitions
+    former = min(counts.values(), default=size_if_missing)
     if former >= stage.partitions:
         return None
 
@@ -72,14 +72,20 @@ async def needed_move(cluster: ClusterClient, stage: Stage, topics: Mapping[str,
         )
 
     # The state topic must have the same size as the sources only if it holds keyed state.
-    if state in topics and await sources_of_state(cluster, stage.group):
-        counts[state] = len(topics[state].partitions)
+    if state_topic in topics and await sources_of_state(cluster, stage.group):
+        counts[state_topic] = len(topics[state_topic].partitions)
     if len(set(counts.values())) > 1:
         raise ConfigError(
             f"{problem}, because its topics have different numbers of partitions: {counts}",
             hint=f"stop all workers and run {rewind}; {REPLAY_EFFECTS}",
         )
 
+    await _require_growth_level(cluster, problem, former)
+    return Move(stage.group, former, stage.grown(former))
+
+
+async def _require_growth_level(cluster: ClusterClient, problem: str, former: int) -> None:
+    """Raise NeedsUpgrade, beginning with ``problem``, if the cluster is too old for stages to grow."""
     level = (await cluster.metadata([], timeout=CALL_TIMEOUT_S)).feature_level
     if level < GROWTH_LEVEL:
         raise NeedsUpgrade(
@@ -89,7 +95,6 @@ async def needed_move(cluster: ClusterClient, stage: Stage, topics: Mapping[str,
             level=level,
             needed=GROWTH_LEVEL,
         )
-    return Move(stage.group, former, stage.grown(former))
 
 
 class Grower:
@@ -148,8 +153,8 @@ class Grower:
         """
         clock = asyncio.get_running_loop().time
         last_seen = None
-        # This is when another mover last showed progress. A move that has not begun is taken over at once.
-        changed_at = -inf
+        # A move that has not begun is taken over at once.
+        other_mover_progressed_at = -inf
         warn_at = clock() + _WARNING_S
 
         try:
@@ -159,14 +164,14 @@ class Grower:
                     last_seen = move
                     has_begun = move.records is not None
                     if has_begun:
-                        changed_at = clock()
+                        other_mover_progressed_at = clock()
 
                 try:
-                    if clock() - changed_at >= PATIENCE_S:
+                    if clock() - other_mover_progressed_at >= PATIENCE_S:
                         await self._take_over(move, wanted)
                         continue
                 except ProducerFenced:  # Another worker has taken the move over.
-                    changed_at = clock()
+                    other_mover_progressed_at = clock()
                 except (GroupNotEmpty, TransactionAborted, DeliveryFailed, MissedTombstones) as error:
                     # A move cannot begin while the stage, or a stage that feeds it, still has running
                     # workers.
@@ -194,15 +199,7 @@ class Grower:
         state = state_topic_of(group)
         row = await describe(cluster, group)
         while (move := move_in(row)) is None:
-            # A finished move leaves offsets in all new partitions. Wait until this client knows those, or it
-            # would send moved keys to their old partitions, and take the move for one that is still needed.
-            for name in self._work.internal_topics:
-                topic = cluster.cache.topics.get(name)
-                if topic is None:
-                    continue
-                count = _partitions_read(row, topic)
-                if count > len(topic.partitions):
-                    await Admin(cluster)._wait_for_partitions(name, count, CALL_TIMEOUT_S)
+            await self._wait_for_new_partitions(row)
             if wanted is None:
                 return None
 
@@ -214,6 +211,21 @@ class Grower:
                 return await needed_move(cluster, wanted, {listed.name: listed for listed in topics})
         return move
 
+    async def _wait_for_new_partitions(self, row: GroupRow | None) -> None:
+        """Wait until this client knows all partitions of the internal topics in which a group has offsets.
+
+        A finished move leaves offsets in all new partitions. Without knowing those, the client would send
+        moved keys to their old partitions, and take the move for one that is still needed.
+        """
+        cluster = self._cluster
+        for name in self._work.internal_topics:
+            topic = cluster.cache.topics.get(name)
+            if topic is None:
+                continue
+            count = _partitions_read(row, topic)
+            if count > len(topic.partitions):
+                await Admin(cluster)._wait_for_partitions(name, count, CALL_TIMEOUT_S)
+
     async def _take_over(self, move: Move, wanted: Stage | None) -> None:
         """Carry out the rest of a move, which transfers a stage's state to more partitions.
 
@@ -221,36 +233,27 @@ class Grower:
         ``wanted`` is the stage as this program defines it, if that is known.
         """
         cluster = self._cluster
-        state = state_topic_of(move.group)
+        state_topic = state_topic_of(move.group)
 
-        # ``records`` is None if the move has not begun.
-        if move.records is None and wanted is not None:
+        has_begun = move.records is not None
+        if wanted is not None and not has_begun:
             sources = list(wanted.source)
         else:
-            # The program that began the move may have had other stages than this one. Find the sources by the
-            # move's markers, which are in the metadata of the group's offsets.
-            row = await describe(cluster, move.group)
-            marked = {offset.topic_id for offset in (row.offsets if row else ()) if phase_in(offset.metadata)}
-            topics = await cluster.list_topics(timeout=CALL_TIMEOUT_S)
-            sources = [topic.name for topic in topics if topic.topic_id in marked]
+            # The program that began the move may have had other stages than this one.
+            sources = await self._marked_sources(move.group)
         await Mover.check_stopped(cluster, [move.group, *map(stage_of, sources)])
 
-        has_state = await is_listed(cluster, state)
+        has_state = await is_listed(cluster, state_topic)
         if wanted is not None and wanted.is_stateful and not has_state:
             # The stage has never run, but needs a place for its positions behind the moved records.
             replicas = await replication_factor_like(cluster, sources)
             has_state = True
-            await Admin(cluster).create_topic(state, move.former, replicas, STATE_CONFIG, exist_ok=True)
+            await Admin(cluster).create_topic(state_topic, move.former, replicas, STATE_CONFIG, exist_ok=True)
 
         views = [await cluster.topic(name, timeout=CALL_TIMEOUT_S) for name in sources]
-        state_view = await cluster.topic(state, timeout=CALL_TIMEOUT_S) if has_state else None
+        state_view = await cluster.topic(state_topic, timeout=CALL_TIMEOUT_S) if has_state else None
         partitioner = DefaultPartitioner(cluster.runtime.random, self._work.producer_config().partitioner)
-        config = ProducerConfig(
-            # The id begins like those of the pipeline's workers, so that their permission covers it.
-            transactional_id=f"{self._work.pipeline[:200]}-raftlog.mover",
-            # If this mover is killed, workers that join wait until its open transaction has timed out.
-            transaction_timeout_ms=max(self._work.config.transaction_timeout_ms, round(PATIENCE_S * 1000)),
-        )
+        config = self._mover_config()
 
         log.info("%s", move)
         async with Producer(cluster, config) as producer:
@@ -265,6 +268,22 @@ class Grower:
             )
             await mover.run()
         log.warning("group %s has grown from %d to %d partitions", move.group, move.former, move.target)
+
+    async def _marked_sources(self, group: str) -> list[str]:
+        """Return the topics in which the metadata of a group's offsets has the marker of a move."""
+        row = await describe(self._cluster, group)
+        marked = {offset.topic_id for offset in (row.offsets if row else ()) if phase_in(offset.metadata)}
+        topics = await self._cluster.list_topics(timeout=CALL_TIMEOUT_S)
+        return [topic.name for topic in topics if topic.topic_id in marked]
+
+    def _mover_config(self) -> ProducerConfig:
+        """Return the settings of the mover's producer, which are the same in all workers."""
+        return ProducerConfig(
+            # The id begins like those of the pipeline's workers, so that their permission covers it.
+            transactional_id=f"{self._work.pipeline[:200]}-raftlog.mover",
+            # If this mover is killed, workers that join wait until its open transaction has timed out.
+            transaction_timeout_ms=max(self._work.config.transaction_timeout_ms, round(PATIENCE_S * 1000)),
+        )
 
     def _note_progress(self, move: Move) -> None:
         self._stats.moving = str(move)

@@ -183,32 +183,27 @@ class Mover:
 
         stored = {} if self._state is None else await progress_by_partition(self._cluster, move.group)
         for topic in self._sources:
-            starts = await offsets_at(self._cluster, topic.name, OFFSET_EARLIEST)
+            log_starts = await offsets_at(self._cluster, topic.name, OFFSET_EARLIEST)
             for index in range(move.former):
                 place = TopicPartition(topic.name, index)
                 row = rows.get((topic.topic_id, index))
-                saved_input = stored[index].inputs.get(topic.name) if index in stored else None
+                state_offset = _offset_in_state(stored.get(index), topic)
                 # The state's own position counts too, because the group's offsets may have been deleted.
-                state_offset = (
-                    saved_input.offset
-                    if saved_input is not None and saved_input.topic_id == topic.topic_id.hex()
-                    else 0
-                )
-                self._offsets[place] = max(starts[place], state_offset, 0 if row is None else row.offset)
+                self._offsets[place] = max(log_starts[place], state_offset, 0 if row is None else row.offset)
                 self._phases[place] = (row and phase_in(row.metadata)) or ANNOUNCED
 
         if self._state is not None:
             # A partition that has never run needs a position too. Without one, a join would read its table
             # from the start, where the originals of the moved records are.
             inputs = {topic.name: InputProgress(topic.topic_id.hex(), 0) for topic in self._sources}
-            unused = Progress(
+            never_run = Progress(
                 version=PANES_AND_GROWTH_FORMAT,
                 partitions=move.former,
                 watermark=NEVER,
                 inputs=inputs,
                 identity=NO_STATE,
             )
-            self._progress = {index: stored.get(index, unused) for index in range(move.former)}
+            self._progress = {index: stored.get(index, never_run) for index in range(move.former)}
 
     def _check_current(self, group: GroupRow | None, rows: dict[tuple[bytes, int], GroupOffset]) -> None:
         """Raise TransactionAborted if the planned move does not fit the group's final offsets, ``rows``."""
@@ -311,16 +306,19 @@ class Mover:
                     request = AlterTopicRequest(topic.name, target, allow_key_reorder=True)
                     await cluster.call_leader(cluster.metadata_view, request, timeout=CALL_TIMEOUT_S)
             except (ConfigError, PermissionDenied):
-                # Give the move up if nothing has changed yet, or the previous program could not run either.
-                await cluster.metadata([other.name for other in self._topics], timeout=CALL_TIMEOUT_S)
-                if all(len(other.partitions) < target for other in self._topics):
-                    self._phases = {}
-                    # The move is recorded only by the phases, in the metadata of the group's offsets.
-                    # An empty transaction stores the offsets again, now without them.
-                    async with self._transaction():
-                        pass
+                await self._cancel_move_if_nothing_has_grown()
                 raise
             await Admin(cluster)._wait_for_partitions(topic.name, target, CALL_TIMEOUT_S)
+
+    async def _cancel_move_if_nothing_has_grown(self) -> None:
+        """Remove the move's marker if no topic has grown yet, so that the previous program can still run."""
+        await self._cluster.metadata([topic.name for topic in self._topics], timeout=CALL_TIMEOUT_S)
+        if all(len(topic.partitions) < self._move.target for topic in self._topics):
+            self._phases = {}
+            # The move is recorded only by the phases, in the metadata of the group's offsets.
+            # An empty transaction stores the offsets again, now without them.
+            async with self._transaction():
+                pass
 
     async def _write_boundaries(self) -> None:
         ends: Offsets = {}
@@ -364,21 +362,20 @@ class Mover:
         The same transaction moves the group's offset past the originals. Stop at the *boundary* record, which
         marks the end of the originals, because copies are appended to the old partition too.
         """
-        homes = self._destinations([record.key for record in records], place.partition)
+        destinations = self._destinations([record.key for record in records], place.partition)
         copies = defaultdict[int, list[_Row]](list)
-        for record, home in zip(records, homes, strict=True):
+        for record, destination in zip(records, destinations, strict=True):
             self._offsets[place] = record.offset + 1
-            # ``indexes`` are the partitions that get a copy. An ordinary record goes only to its key's
-            # partition.
-            indexes = range(home, home + 1)
+            # An ordinary record goes only to its key's partition.
+            copy_to = range(destination, destination + 1)
             if record.headers == _BOUNDARY:
                 self._phases[place] = COPIED
                 break
             if is_watermark(record):
                 # A watermark applies to all keys. One with a value is a start record (``stage_start``),
                 # which is valid only at the beginning of its topic, and so is not copied.
-                indexes = range(0) if record.value else self._family(place.partition)
-            for index in indexes:
+                copy_to = range(0) if record.value else self._family(place.partition)
+            for index in copy_to:
                 copies[index].append((record.value, record.key, record.timestamp_ms, record.headers))
 
         async with self._transaction():
@@ -416,26 +413,29 @@ class Mover:
             record_keys = [
                 split_address(address)[0] if has_slots else address[1:] for address in addresses[chunk]
             ]
-            homes = self._destinations(record_keys, parent)
-            for address, home in zip(addresses[chunk], homes, strict=True):
-                moved[home].append(address)
+            destinations = self._destinations(record_keys, parent)
+            for address, destination in zip(addresses[chunk], destinations, strict=True):
+                moved[destination].append(address)
             # The entries whose keys stay in the parent need no write.
             moved.pop(parent, None)
-            self._records += len(homes)
+            self._records += len(destinations)
 
             async with self._transaction():
                 for child, child_addresses in moved.items():
-                    await self._producer.send_batch(
-                        name, [entries[address] for address in child_addresses], child_addresses, child
-                    )
-                    now_ms = self._cluster.runtime.wall_ms()
-                    # Each tombstone names the entry's new partition, so that readers of the state can tell a
-                    # move from a deletion.
-                    headers = ((MOVED_HEADER, b"%d" % child),)
-                    await self._send_rows(
-                        name, parent, [(None, address, now_ms, headers) for address in child_addresses]
-                    )
+                    await self._send_moved_entries(name, parent, child, child_addresses, entries)
                 await self._send_progress([parent, *moved])
+
+    async def _send_moved_entries(
+        self, topic: str, parent: int, child: int, addresses: list[bytes], entries: dict[bytes, bytes]
+    ) -> None:
+        """Write the entries at these addresses to the partition ``child``, and delete them in ``parent``."""
+        await self._producer.send_batch(topic, [entries[address] for address in addresses], addresses, child)
+
+        now_ms = self._cluster.runtime.wall_ms()
+        # Each tombstone names the entry's new partition, so that readers of the state can tell a
+        # move from a deletion.
+        headers = ((MOVED_HEADER, b"%d" % child),)
+        await self._send_rows(topic, parent, [(None, address, now_ms, headers) for address in addresses])
 
     async def _read_entries(self, place: TopicPartition) -> dict[bytes, bytes]:
         """Return the current entries of a partition of the state topic, by address."""
@@ -449,6 +449,14 @@ class Mover:
                         entries.pop(record.key or b"", None)
         del entries[PROGRESS_KEY]
         return entries
+
+
+def _offset_in_state(progress: Progress | None, topic: TopicView) -> int:
+    """Return how far a partition's state has read this very topic, or 0 if it has not read it."""
+    saved_input = None if progress is None else progress.inputs.get(topic.name)
+    if saved_input is None or saved_input.topic_id != topic.topic_id.hex():
+        return 0
+    return saved_input.offset
 
 
 def _key_of(offset: GroupOffset) -> tuple[bytes, int]:

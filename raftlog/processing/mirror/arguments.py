@@ -69,11 +69,12 @@ def plan_mirror(
     name = f"{group}/{uuid.uuid4().hex}"
     # The workers form a group on the destination topic only to divide its partitions, so that topic is their
     # source.
-    return Work(
+    work = Work(
         source=(topic,),
         sink=None,
         group=group,
         config=ProcessConfig(),
         name=name,
         until_end=stops_at_end(until),
-    ), mirror
+    )
+    return work, mirror

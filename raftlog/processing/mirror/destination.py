@@ -103,16 +103,16 @@ async def _check_positions_are_known(cluster: ClusterClient, name: str) -> None:
     if await fetch_notes(cluster, topic, includes_inherited=True):
         return
 
-    unknown = []
+    without_copies = []
     for view, end in zip(views, ends, strict=True):
         first = await finder.find(view, OFFSET_EARLIEST)
         if await _find_last_copy(finder, view, first, end) is None:
-            unknown.append(view)
+            without_copies.append(view)
     # If no partition has a mirrored record, this is the first run. If all have one, each continues after it.
-    if 0 < len(unknown) < len(views):
+    if 0 < len(without_copies) < len(views):
         raise ConfigError(
             f"start='latest' could skip records: group {mirror_group(name)} was deleted or reset, and "
-            f"{unknown[0]} has no mirrored record after which to continue",
+            f"{without_copies[0]} has no mirrored record after which to continue",
             hint="pass the time at which the mirror last ran as start=; it applies only to such partitions",
         )
 
@@ -243,9 +243,9 @@ def encode_copies(
     """
     queue = route.queue(index)
     # Each copy gets a header with the id of Kafka's topic and the record's offset there.
-    stamp = topic_id.encode() + b":%d"
+    header_template = topic_id.encode() + b":%d"
     # The last record has the highest offset, and therefore the longest header.
-    overhead = RECORD_OVERHEAD + size_of([(MIRROR_HEADER, stamp % records[-1][0])])
+    overhead = RECORD_OVERHEAD + size_of([(MIRROR_HEADER, header_template % records[-1][0])])
     builders = [BatchBuilder(queue.bulk_bytes)]
     rejection = None
 
@@ -256,13 +256,13 @@ def encode_copies(
                 route, f"Kafka's record at offset {offset} of partition {index}", size, cluster
             )
             break
-        headers = [*(headers or ()), (MIRROR_HEADER, stamp % offset)]
+        headers = [*(headers or ()), (MIRROR_HEADER, header_template % offset)]
         # ``append`` returns None if the batch is full.
         while builders[-1].append(timestamp_ms, key, value, headers) is None:
             builders.append(BatchBuilder(queue.bulk_bytes))
-    return [
-        EncodedBatch(queue, builder.finish(Compression.LZ4)) for builder in builders if builder.count
-    ], rejection
+
+    batches = [EncodedBatch(queue, builder.finish(Compression.LZ4)) for builder in builders if builder.count]
+    return batches, rejection
 
 
 def _rejection(route: Route, record: str, size: int, cluster: str) -> RaftlogError:

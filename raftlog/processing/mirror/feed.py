@@ -144,13 +144,15 @@ class Feed:
         absent = {index: 0 for index in indices if index >= topic.partitions}
         ends = await look_up(indices - absent.keys(), "high watermark")
         firsts = await look_up(not_reading & ends.keys(), "earliest")
-        starts = firsts
-        if start != "earliest":
+        if start == "earliest":
+            starts = firsts
+        else:
             offsets_at_start = await look_up(list(firsts), start)
             # A time that is later than all records gives -1, and then copying starts at the end.
             starts = {
                 index: ends[index] if offset < 0 else offset for index, offset in offsets_at_start.items()
             }
+
         ends = ends | absent
         firsts = firsts | absent
         starts = starts | absent
@@ -158,8 +160,9 @@ class Feed:
         checks: _Checks = dict.fromkeys(parts)
         for part in parts:
             index = part.view.index
-            # A partition has a result only if every lookup that it needs has had a response.
-            if index in ends and (index not in not_reading or (index in firsts and index in starts)):
+            has_start = index in firsts and index in starts
+            has_all_responses = index in ends and (has_start or index not in not_reading)
+            if has_all_responses:
                 checks[part] = Check(
                     topic,
                     began_ms=began_ms,

@@ -134,8 +134,8 @@ class _Handle:
             is_invalid = isinstance(cause, KafkaError) and cause.code() == KafkaError._INVALID_ARG
         # Raise outside the ``except`` block, so that the original message, which may have a secret, is not
         # chained.
-        kind = ConfigError if is_invalid else ConnectionLost
-        raise kind(f"cannot create a client with these settings for Kafka: {self._shown(text)}")
+        error_class = ConfigError if is_invalid else ConnectionLost
+        raise error_class(f"cannot create a client with these settings for Kafka: {self._shown(text)}")
 
     def _fetch_token(self, config: str) -> Any:
         """Call the user's ``oauth_cb``, and keep its error, which confluent-kafka would discard."""
@@ -226,6 +226,14 @@ def _create_admin(hung_s: float, settings: dict[str, Any]) -> Any:
     return _admin.AdminClient({"socket.timeout.ms": int(hung_s * 1000)} | settings)
 
 
+def _offset_spec(at: OffsetQuery) -> Any:
+    """Return confluent-kafka's form of a request for the offset at a time, or at one end of a partition."""
+    specs = _admin.OffsetSpec
+    if isinstance(at, int):
+        return specs.for_timestamp(at)
+    return specs.earliest() if at == "earliest" else specs.latest()
+
+
 class LibrdkafkaClient:
     """A client for one topic of a real Kafka. ``KafkaClient`` documents its methods."""
 
@@ -298,21 +306,18 @@ class LibrdkafkaClient:
         This runs on the thread of ``handle``, whose admin client is ``admin``. The *patient* client is a
         second one with a longer timeout, for leaders that have been slow.
         """
-        if handle is self._patient_admin:  # no other request tells this client about new leaders
+        is_patient = handle is self._patient_admin
+        if is_patient:  # no other request tells this client about new leaders
             with suppress(KafkaException):
                 admin.list_topics(self._topic, _BRIEF_TIMEOUT_S)
 
-        specs = _admin.OffsetSpec
-        if isinstance(at, int):
-            spec = specs.for_timestamp(at)
-        else:
-            spec = specs.earliest() if at == "earliest" else specs.latest()
+        spec = _offset_spec(at)
         # "latest" asks for the last stable offset, and "high watermark" for the end of all records.
         isolation = IsolationLevel.READ_COMMITTED if at == "latest" else IsolationLevel.READ_UNCOMMITTED
         futures = admin.list_offsets(
             {TopicPartition(self._topic, index): spec for index in partitions},
             isolation_level=isolation,
-            request_timeout=TIMEOUT_S if handle is self._patient_admin else _BRIEF_TIMEOUT_S,
+            request_timeout=TIMEOUT_S if is_patient else _BRIEF_TIMEOUT_S,
         )
 
         deadline = time.monotonic() + 2 * TIMEOUT_S
@@ -327,8 +332,8 @@ class LibrdkafkaClient:
         # If a Kafka broker hangs, librdkafka returns the offset -1001 instead of an error. Drop such results,
         # or the mirror would treat -1001 as the partition's end offset and believe that it has caught up.
         # For a timestamp, -1 is a valid result, and means that all records are older.
-        lowest = -1 if isinstance(at, int) else 0
-        return {index: offset for index, offset in offsets.items() if offset >= lowest}
+        lowest_valid = -1 if isinstance(at, int) else 0
+        return {index: offset for index, offset in offsets.items() if offset >= lowest_valid}
 
     def _position(self, cursor: Cursor) -> Any:
         epoch = -1 if cursor.epoch is None else cursor.epoch

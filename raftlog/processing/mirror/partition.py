@@ -138,16 +138,7 @@ class MirroredPartition:
             self.stop_reading()
             return 0
 
-        # Update the progress note. Checks are CHECK_MS apart, so a much longer gap is time without contact
-        # with Kafka. ``_unreached`` holds the end offsets of earlier checks that the mirror has not reached
-        # yet.
-        elapsed_ms = max(check.ended_ms - note.checked_ms, 0)
-        self.note = replace(
-            note,
-            checked_ms=check.ended_ms,
-            unobserved_ms=note.unobserved_ms + (elapsed_ms - CHECK_MS if elapsed_ms > 2 * CHECK_MS else 0),
-            stalled_ms=note.stalled_ms + elapsed_ms if self._unreached else 0,
-        )
+        self.note = self._with_check_time(note, check.ended_ms)
 
         # Thin out the stored end offsets, so that they do not pile up during a long backlog.
         if len(self._unreached) >= _ENDS_MAX:
@@ -157,6 +148,19 @@ class MirroredPartition:
         # The position stays, but the note's lag and its time of completeness follow from the new end offset.
         self._move_to(note.position)
         return skipped
+
+    def _with_check_time(self, note: Note, checked_ms: int) -> Note:
+        """Return the progress note, updated for the time that has passed since the previous check."""
+        elapsed_ms = max(checked_ms - note.checked_ms, 0)
+        # Checks are CHECK_MS apart, so a much longer gap is time without contact with Kafka.
+        without_contact_ms = elapsed_ms - CHECK_MS if elapsed_ms > 2 * CHECK_MS else 0
+        is_behind = bool(self._unreached)
+        return replace(
+            note,
+            checked_ms=checked_ms,
+            unobserved_ms=note.unobserved_ms + without_contact_ms,
+            stalled_ms=note.stalled_ms + elapsed_ms if is_behind else 0,
+        )
 
     def apply_read(self, fetched: Fetched) -> None:
         """Advance the Kafka position past the records that were just copied, and past any transaction markers
@@ -220,15 +224,15 @@ class MirroredPartition:
         invalid = self._invalid
         self._invalid = None
 
-        # Either Kafka's topic was recreated, or Kafka has rejected the fetch offset although retention has
-        # not passed it.
         if position.topic_id != topic_id:
+            # Kafka's topic was recreated.
             problem = require_accepted_topic(self._mirror, position.topic_id, topic_id)
             at = check.start if isinstance(self._mirror.start, int) and check.start is not None else first
             self._note_accepted(problem, at)
             position = KafkaPosition(topic_id, at, at)
             note = replace(note, start_offset=at)
         elif invalid is not None and position.record_end >= first:
+            # Kafka has rejected the fetch offset, although retention has not passed it.
             position = self._after_invalid_offset(note, invalid, check, first)
 
         skipped = offsets_between(position.offset, first)
@@ -258,16 +262,7 @@ class MirroredPartition:
         # otherwise None.
         topic_id = check.topic.topic_id
         partitions = stored.start_partitions or check.topic.partitions
-        # Find the Kafka topic and the offset at which copying began, or begins now.
-        if stored.note is not None:
-            start_id = stored.note.position.topic_id
-            offset = stored.note.start_offset
-        else:
-            start_id = topic_id
-            if self.view.index >= partitions:  # Kafka has added this partition since copying began.
-                offset = 0
-            else:
-                offset = first if check.start is None else check.start
+        start_id, offset = self._where_copying_began(stored, check, first, partitions)
 
         # Continue at the furthest known position, preferring positions in Kafka's current topic.
         known = [candidate for candidate in (self.note and self.note.position, stored.last_copy) if candidate]
@@ -290,6 +285,19 @@ class MirroredPartition:
             )
         offset = min(offset, position.offset)
         return Note(self.view.topic_id.hex(), position, offset, partitions, checked_ms=check.ended_ms)
+
+    def _where_copying_began(
+        self, stored: Stored, check: Check, first: int, partitions: int
+    ) -> tuple[str, int]:
+        """Return the id of the Kafka topic, and the offset, at which copying began or begins now.
+
+        ``partitions`` is how many partitions Kafka's topic had when the mirror first started.
+        """
+        if stored.note is not None:
+            return stored.note.position.topic_id, stored.note.start_offset
+        if self.view.index >= partitions:  # Kafka has added this partition since copying began.
+            return check.topic.topic_id, 0
+        return check.topic.topic_id, first if check.start is None else check.start
 
     def _after_invalid_offset(
         self, note: Note, invalid: InvalidOffset, check: Check, first: int

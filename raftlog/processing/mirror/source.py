@@ -229,8 +229,8 @@ class MirrorSource:
         """Give the destination as many partitions as Kafka's topic has, if this worker owns partition 0."""
         # Add partitions only once this worker is reading partition 0. By then it has verified the id of the
         # Kafka topic, so a mirror that points at the wrong topic cannot enlarge the destination.
-        is_in_charge = any(view.index == 0 and part.cursor for view, part in self._parts.items())
-        if not (is_in_charge and self._missing_partitions()):
+        reads_partition_zero = any(view.index == 0 and part.cursor for view, part in self._parts.items())
+        if not (reads_partition_zero and self._missing_partitions()):
             self._enlarge_failure = None
         elif self._clock() >= self._enlarge_at:
             self._enlarge_at = self._clock() + _ENLARGE_RETRY_S
@@ -311,18 +311,18 @@ class MirrorSource:
         for part in self._parts.values():
             if part.note is None:
                 continue
-            old = part.committed
-            new = replace(part.note, is_waiting=self._failure_of(part) is not None)
-            if old is None or _without_times(old) != _without_times(new):
-                changed[part] = new
+            committed = part.committed
+            current = replace(part.note, is_waiting=self._failure_of(part) is not None)
+            if committed is None or _without_times(committed) != _without_times(current):
+                changed[part] = current
                 self._active_at = self._clock()
                 is_due = True
-            elif (old.checked_ms, old.complete_ms) != (new.checked_ms, new.complete_ms):
-                changed[part] = new
+            elif (committed.checked_ms, committed.complete_ms) != (current.checked_ms, current.complete_ms):
+                changed[part] = current
                 # Nothing was copied to this partition, but the mirror must still commit every ``interval_ms``
                 # as a heartbeat. Otherwise, windows and joins that read this topic assume that the mirror is
                 # down. The next chance to commit comes in CHECK_MS, so commit now if that would be too late.
-                is_due |= abs(new.checked_ms - old.checked_ms) + CHECK_MS > old.interval_ms
+                is_due |= abs(current.checked_ms - committed.checked_ms) + CHECK_MS > committed.interval_ms
 
         if not is_due:
             return {}

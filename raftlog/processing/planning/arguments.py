@@ -56,10 +56,7 @@ def describe_work(
         raise ConfigError(f"group must be a non-empty string, got {group!r}")
 
     topics = (source,) if isinstance(source, str) else tuple(source)
-    for topic in topics:
-        validate_topic_name(topic)
-    if sink is not None:
-        validate_topic_name(sink)
+    _check_topic_names(topics, sink)
     if sink in topics and until is None:
         log.warning(
             "group %s: the sink %r is also a source, so the group will process its own outputs", group, sink
@@ -71,15 +68,7 @@ def describe_work(
 
     # The name is the worker's transactional id.
     name = config.transactional_id or f"{(pipeline_of_stage(group) or group)[:200]}-{uuid.uuid4().hex}"
-    # By default, a worker waits out an outage instead of dead-lettering its records. Each of these settings
-    # says exactly how many failures the caller accepts, so with any of them the worker counts retries
-    # instead.
-    counts_retries = (
-        "retries" in given
-        or ("failures_max" in given and config.failures_max is not None)
-        or config.on_error == "raise"
-        or config.semantics == "at-most-once"
-    )
+
     work = Work(
         source=topics,
         sink=sink,
@@ -88,7 +77,7 @@ def describe_work(
         name=name,
         until_end=until is not None,
         drains=until == "drain",
-        waits_out_outages=not counts_retries,
+        waits_out_outages=not _counts_retries(given, config),
         finds_crashes=actors is not None and "failures_max" not in given,
         lateness_ms=None if config.event_time is None else config.event_time.lateness_ms,
         silence_bound=_silence_bound(fn, config),
@@ -104,6 +93,26 @@ def describe_work(
     work.consumer_config()
     work.producer_config()
     return work
+
+
+def _check_topic_names(sources: Sequence[str], sink: str | None) -> None:
+    for topic in sources:
+        validate_topic_name(topic)
+    if sink is not None:
+        validate_topic_name(sink)
+
+
+def _counts_retries(given: Mapping[str, Any], config: ProcessConfig) -> bool:
+    """Return whether the worker counts retries, instead of waiting out an outage as it does by default.
+
+    Each of these settings says exactly how many failures the caller accepts.
+    """
+    return (
+        "retries" in given
+        or ("failures_max" in given and config.failures_max is not None)
+        or config.on_error == "raise"
+        or config.semantics == "at-most-once"
+    )
 
 
 def _config_for(fn: object, given: Mapping[str, Any], *, is_autoscaled: bool) -> ProcessConfig:
@@ -230,10 +239,10 @@ def _check_stateful(fn: object, work: Work, actors: tuple[int, int] | None) -> N
     process.
     """
     config = work.config
-    time = work.config.event_time
-    if work.drains and time is None:
+    event_time = config.event_time
+    if work.drains and event_time is None:
         raise ConfigError("until='drain' closes windows, so it requires event_time: use until='end'")
-    if time is not None and time.forward and work.sink is None:
+    if event_time is not None and event_time.forward and work.sink is None:
         raise ConfigError("EventTime(forward=True) writes watermarks to the sink, but no sink is set")
 
     if not config.is_stateful:
@@ -255,6 +264,11 @@ def _check_stateful(fn: object, work: Work, actors: tuple[int, int] | None) -> N
             "without event_time, with a topic between them"
         )
 
+    _check_join_sources(work)
+
+
+def _check_join_sources(work: Work) -> None:
+    """Raise ConfigError unless the sources are distinct, and each worker gets the same partitions of all."""
     if len(set(work.source)) < len(work.source):
         raise ConfigError(f"the sources of a join must be different topics, got {work.source!r}")
     consumer = work.consumer_config()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncGenerator, Callable, Container, Iterable, Mapping
+from collections.abc import AsyncGenerator, Callable, Container, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack, aclosing
 from typing import Final, TypeAlias
 
@@ -82,16 +82,7 @@ async def create_internal_topics(cluster: ClusterClient, work: Work, topics: Map
     for reader in work.stages:
         missing = [source for source in reader.source if source not in topics]
         for name in missing:
-            limits = (
-                topics[origin].config.get("max_message_bytes", DEFAULT_MESSAGE_BYTES_MAX)
-                for origin in origins
-            )
-            config = {
-                "max_message_bytes": min(max(map(int, limits)) + EXTRA_BYTES, BATCH_BYTES_LIMIT),
-                # Use small segments, because the space of processed records is freed only when a whole
-                # segment can be deleted.
-                "segment_bytes": SEGMENT_BYTES,
-            }
+            config = _config_like([topics[origin] for origin in origins])
             replicas = await replication_factor_like(cluster, origins)
             count = partitions_for(work, reader, topics)
             await Admin(cluster).create_topic(
@@ -102,6 +93,17 @@ async def create_internal_topics(cluster: ClusterClient, work: Work, topics: Map
                 exist_ok=True,
                 timeout=CALL_TIMEOUT_S,
             )
+
+
+def _config_like(origins: Sequence[TopicRow]) -> dict[str, int]:
+    """Return the settings of an internal topic that has room for any record of these topics."""
+    limits = (origin.config.get("max_message_bytes", DEFAULT_MESSAGE_BYTES_MAX) for origin in origins)
+    return {
+        "max_message_bytes": min(max(map(int, limits)) + EXTRA_BYTES, BATCH_BYTES_LIMIT),
+        # Use small segments, because the space of processed records is freed only when a whole
+        # segment can be deleted.
+        "segment_bytes": SEGMENT_BYTES,
+    }
 
 
 async def offsets_at(cluster: ClusterClient, topic: str, which: int) -> Offsets:

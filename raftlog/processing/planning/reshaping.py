@@ -217,11 +217,7 @@ async def preview_pipeline(cluster: ClusterClient, stages: Sequence[PlannedStage
                 await reshaper.plan(survey)
                 warnings = await reshaper.preview_growth(survey)
 
-            for work, function in stages:
-                if work.config.is_stateful:
-                    is_moving = survey is not None and work.group in survey.moving
-                    topic = StateTopic(cluster, work, operator_for(work, function))
-                    warnings += await topic.preview(is_moving=is_moving)
+            warnings += await _preview_state(cluster, stages, moving=() if survey is None else survey.moving)
         except (ConfigError, StateMismatch, UnknownGroup, UnknownPartition, UnknownTopic):
             # Other workers of the new version may already be adding or removing stages, which can cause this
             # error. Raise it only if the pipeline is unchanged, and otherwise check again.
@@ -229,6 +225,18 @@ async def preview_pipeline(cluster: ClusterClient, stages: Sequence[PlannedStage
                 raise
         else:
             return warnings
+
+
+async def _preview_state(
+    cluster: ClusterClient, stages: Sequence[PlannedStage], *, moving: Container[str]
+) -> list[str]:
+    """Check the stored state of each stage, and return the warnings. ``moving`` has the growing stages."""
+    warnings: list[str] = []
+    for work, function in stages:
+        if work.config.is_stateful:
+            topic = StateTopic(cluster, work, operator_for(work, function))
+            warnings += await topic.preview(is_moving=work.group in moving)
+    return warnings
 
 
 class _Reshaper:
@@ -277,19 +285,25 @@ class _Reshaper:
         survey = _Survey({row.name: row for row in rows}, removed)
 
         for group in (*self._sources, *removed):
-            row = await describe(self._cluster, group)
-            offsets = [] if row is None else row.offsets
-            check_rewind_finished(offsets, self._work.pipeline, self._cluster.name)
-            survey.read[group] = {names[offset.topic_id] for offset in offsets if offset.topic_id in names}
-            if row is not None and row.members:
-                survey.running.add(group)
-            if move_in(row) is not None:
-                survey.moving.add(group)
+            await self._survey_group(survey, group, names)
 
         # The sizes are recorded so that comparing two surveys also reveals added partitions.
         own_topics = (*map(internal_topic_of, stored), *map(state_topic_of, self._sources))
         survey.sizes = [len(survey.topics[name].partitions) for name in own_topics if name in survey.topics]
         return survey
+
+    async def _survey_group(self, survey: _Survey, group: str, topic_names: Mapping[bytes, str]) -> None:
+        """Add to the survey which topics a stage's group has read, and whether it is running or growing."""
+        row = await describe(self._cluster, group)
+        offsets = [] if row is None else row.offsets
+        check_rewind_finished(offsets, self._work.pipeline, self._cluster.name)
+        survey.read[group] = {
+            topic_names[offset.topic_id] for offset in offsets if offset.topic_id in topic_names
+        }
+        if row is not None and row.members:
+            survey.running.add(group)
+        if move_in(row) is not None:
+            survey.moving.add(group)
 
     # -- the plan --------------------------------------------------------------------------------------------
 
@@ -310,13 +324,7 @@ class _Reshaper:
         # A dropped topic that the program still reads (``_wanted``) has moved to another stage.
         plan = _Plan([(group, topic) for group, topic in dropped if topic in self._wanted])
 
-        # Collect the groups that lose a source topic in this change, because their workers must stop first.
-        # Ignore a source that is only left over from a stage that an earlier deploy removed. The stage that
-        # wrote such a topic has no committed offsets any more, so ``survey.read`` is empty for it.
-        changed = {group for group, topic in dropped if topic in self._wanted or survey.read[stage_of(topic)]}
-        busy = sorted({*changed, *survey.removed} & survey.running)
-        if busy:
-            raise GroupNotEmpty(f"group {busy[0]!r} still has workers of the former program", members=[])
+        self._check_former_workers_stopped(survey, dropped)
         await self._check_order(survey)
 
         # The topic's next reader continues at these offsets. That is impossible if the group has built state
@@ -337,6 +345,15 @@ class _Reshaper:
 
         await self.preview_growth(survey)
         return plan
+
+    def _check_former_workers_stopped(self, survey: _Survey, dropped: Sequence[tuple[str, str]]) -> None:
+        """Raise GroupNotEmpty if a stage that is removed, or that loses a source, still has workers."""
+        # Ignore a source that is only left over from a stage that an earlier deploy removed. The stage that
+        # wrote such a topic has no committed offsets any more, so ``survey.read`` is empty for it.
+        changed = {group for group, topic in dropped if topic in self._wanted or survey.read[stage_of(topic)]}
+        busy = sorted({*changed, *survey.removed} & survey.running)
+        if busy:
+            raise GroupNotEmpty(f"group {busy[0]!r} still has workers of the former program", members=[])
 
     async def preview_growth(self, survey: _Survey) -> list[str]:
         """Return a notice for each stage that will grow. Raise ConfigError or NeedsUpgrade if one cannot."""
@@ -420,29 +437,14 @@ class _Reshaper:
             plan.obsolete.append(dead_letter_topic_for(topic))
 
         if start is not None:
-            plan.warnings.append(
-                f"group {self._work.pipeline}: the input of the removed stage {stage} is read again. If that "
-                "stage has written dead letters, remove them, because retrying them would repeat results"
-            )
-            # Reading starts again in the sources that the program still reads, or that the pipeline read
-            # before the stage was added.
-            reread_sources = start.offsets.keys() & survey.topics.keys() & {*self._wanted, *start.inherited}
-            for name in reread_sources:
-                plan.hand_over(name, start.offsets_in(name))
+            self._plan_rereading(survey, plan, stage, start)
             return
 
         # The input cannot be read again. Keep the topic if it still has records or dead letters.
         if state_sources:
             raise self._lost_state(stage, min(state_sources))
         if is_unfinished:
-            if not any(position.values()) and await read_start(cluster, topic):
-                # Offset 0 holds no data, but a note of where the removed stage began to read its input. Move
-                # the position past the note, so that it is deleted. The input must not be read again, and a
-                # later attempt to remove the stage might do that if it found the note.
-                position[TopicPartition(topic, 0)] = 1
-            plan.kept.add(stage)
-            plan.positions[topic] = position
-            plan.warnings.append(": ".join(describe_kept(topic, self._cluster.name)))
+            await self._plan_keeping_unfinished(plan, stage, position)
         elif has_dead_letters:
             plan.kept.add(stage)
             plan.positions[topic] = await offsets_at(cluster, topic, OFFSET_LATEST)
@@ -454,6 +456,30 @@ class _Reshaper:
         # The next reader of each source continues where the removed stage has stopped.
         for name in sorted(survey.read[stage]):
             plan.hand_over(name, await committed_in(cluster, stage, name))
+
+    def _plan_rereading(self, survey: _Survey, plan: _Plan, stage: str, start: Start) -> None:
+        """Plan to read a removed stage's input again, from the offsets at which that stage began."""
+        plan.warnings.append(
+            f"group {self._work.pipeline}: the input of the removed stage {stage} is read again. If that "
+            "stage has written dead letters, remove them, because retrying them would repeat results"
+        )
+        # Reading starts again in the sources that the program still reads, or that the pipeline read
+        # before the stage was added.
+        reread_sources = start.offsets.keys() & survey.topics.keys() & {*self._wanted, *start.inherited}
+        for name in reread_sources:
+            plan.hand_over(name, start.offsets_in(name))
+
+    async def _plan_keeping_unfinished(self, plan: _Plan, stage: str, position: Offsets) -> None:
+        """Plan to keep a removed stage's output topic, which has unprocessed records from ``position`` on."""
+        topic = internal_topic_of(stage)
+        if not any(position.values()) and await read_start(self._cluster, topic):
+            # Offset 0 holds no data, but a note of where the removed stage began to read its input. Move
+            # the position past the note, so that it is deleted. The input must not be read again, and a
+            # later attempt to remove the stage might do that if it found the note.
+            position[TopicPartition(topic, 0)] = 1
+        plan.kept.add(stage)
+        plan.positions[topic] = position
+        plan.warnings.append(": ".join(describe_kept(topic, self._cluster.name)))
 
     async def _has_dead_letters(self, survey: _Survey, topic: str) -> bool:
         """Return whether an internal topic may have dead letters, including any that are being retried."""
@@ -490,20 +516,24 @@ class _Reshaper:
         if not await is_untouched(self._cluster, topic, position, failed):
             return None
 
-        # Each source must still be the same topic, and must still have its records from the start offsets on.
+        return start if await self._are_sources_intact(survey, start) else None
+
+    async def _are_sources_intact(self, survey: _Survey, start: Start) -> bool:
+        """Return whether each source is still the same topic, and has its records from ``start`` on."""
         for name in start.offsets:
-            if name in survey.topics:
-                if survey.topics[name].topic_id.hex() != start.topic_ids[name]:
-                    return None
-                log_starts = await offsets_at(self._cluster, name, OFFSET_EARLIEST)
-                if any(log_starts.get(place, 0) > at for place, at in start.offsets_in(name).items()):
-                    return None
-            elif not self._is_internal(name):
-                # The user has deleted this source topic, so its records cannot be read again. Internal topics
-                # are exempt: they are missing only if an earlier, interrupted attempt at this change has
-                # deleted them.
-                return None
-        return start
+            if name not in survey.topics:
+                # An internal topic is missing only if an earlier, interrupted attempt at this change has
+                # deleted it. Any other topic was deleted by the user, so its records cannot be read again.
+                if self._is_internal(name):
+                    continue
+                return False
+
+            if survey.topics[name].topic_id.hex() != start.topic_ids[name]:
+                return False
+            log_starts = await offsets_at(self._cluster, name, OFFSET_EARLIEST)
+            if any(log_starts.get(place, 0) > at for place, at in start.offsets_in(name).items()):
+                return False
+        return True
 
     async def _plan_addition(self, survey: _Survey, plan: _Plan, stage: Stage) -> None:
         """Plan where a new stage starts to read.

@@ -110,20 +110,27 @@ def plan_stages(
     stage_summaries = (*planner.stages, _stage_of(planned[-1].work, sources))
     planner.warn_of_second_decoding(sources, given.get("value_deserializer"))
 
-    # Every stage gets these facts about the whole pipeline.
-    names = tuple(planner.key_functions.items())
-    shared: dict[str, Any] = {
-        "stages": stage_summaries,
-        "key_functions": names,
-        "groups_with_state": tuple(work.group for work, _ in planned if work.config.state is not None),
-        # Without event time, ``time and ...`` gives None. The watermarks end in this pipeline unless the user
-        # has asked to forward them to the sink.
-        "lateness_ms": time and time.lateness_ms,
-        "ends_watermarks": not (time and time.forward),
-    }
+    shared = _facts_of_pipeline(planned, stage_summaries, planner.key_functions, time)
     # ``_bounded`` limits how far silence advances the watermarks before a tumbling window, and ``_paced``
     # chooses each stage's commit interval.
     return _paced([PlannedStage(replace(work, **shared), function) for work, function in _bounded(planned)])
+
+
+def _facts_of_pipeline(
+    planned: Sequence[PlannedStage],
+    stage_summaries: tuple[Stage, ...],
+    key_functions: Mapping[str, str],
+    event_time: EventTime | None,
+) -> dict[str, Any]:
+    """Return the fields of Work that describe the whole pipeline, and are the same in every stage."""
+    forwards_to_sink = event_time is not None and event_time.forward
+    return {
+        "stages": stage_summaries,
+        "key_functions": tuple(key_functions.items()),
+        "groups_with_state": tuple(work.group for work, _ in planned if work.config.state is not None),
+        "lateness_ms": None if event_time is None else event_time.lateness_ms,
+        "ends_watermarks": not forwards_to_sink,
+    }
 
 
 def with_batch_format(
@@ -197,20 +204,19 @@ def _paced(planned: Sequence[PlannedStage]) -> list[PlannedStage]:
     their outputs. The stages before them keep committing at once, and so do all other stages.
     """
     stages: list[PlannedStage] = []
-    # These are the topics whose readers do not mind a delay. The loop extends the set from the last stage
-    # upstream.
-    patient_topics = {planned[-1].work.sink}
+    # The loop extends this set from the last stage upstream.
+    topics_tolerating_delay = {planned[-1].work.sink}
     for work, function in reversed(planned):
         # A stage that only rekeys records, or whose window has no early results, does not mind a delay
         # itself.
-        is_patient = isinstance(function, CopyRecord) or (
+        tolerates_delay = isinstance(function, CopyRecord) or (
             isinstance(function, Window) and not function._early
         )
         updates_results = isinstance(function, Operator) and function.batches_results
 
         pace_ms = 0.0
-        if is_patient and work.sink in patient_topics and not work.until_end:
-            patient_topics.update(work.source)
+        if tolerates_delay and work.sink in topics_tolerating_delay and not work.until_end:
+            topics_tolerating_delay.update(work.source)
             pace_ms = PACE_MS
         elif (updates_results or isinstance(function, Join)) and not work.until_end:
             pace_ms = SHORT_PACE_MS
@@ -295,14 +301,7 @@ class _Planner:
         name = self._default_name(node) if node.name is None else _with_field(node.name, node)
         group = stage_group(self.group, name)
         sink = internal_topic_of(group)
-        try:
-            for topic in topics_of_stage(group):
-                validate_topic_name(topic)
-        except InvalidTopic as error:
-            raise ConfigError(
-                f"regroup names its topic after the group and the stage: {error.message}",
-                hint="choose another group, or pass a shorter name= to regroup",
-            ) from None
+        _check_topic_names_of(group)
 
         _check_functions(node)
         function = CopyRecord(node.key, node.where) if node.fn is None else node.fn
@@ -312,17 +311,20 @@ class _Planner:
         if node.fn is not None and node.where is not None:
             function = Filtered(function, node.where)
 
-        # The name of the key function is stored with the state, to warn if it changes. A stage that keeps its
-        # records' keys has the key functions of the stages before it.
-        names = [_function_name(node)]
-        if node.fn is None and node.key is None:
-            names = [self.key_functions.get(topic, "") for topic in topics]
-        if any(names):
-            self.key_functions[sink] = " and ".join(sorted(filter(None, names)))
+        self._note_key_function(node, topics, sink)
 
         self.planned += (PlannedStage(work, function),)
         self.stages += (_stage_of(work, node.source, feeds_table=feeds_table),)
         return sink
+
+    def _note_key_function(self, node: Regrouped, sources: Sequence[str], sink: str) -> None:
+        """Record the name of a stage's key function, which is stored with the state to warn if it changes."""
+        names = [_function_name(node)]
+        if node.fn is None and node.key is None:
+            # A stage that keeps its records' keys has the key functions of the stages before it.
+            names = [self.key_functions.get(topic, "") for topic in sources]
+        if any(names):
+            self.key_functions[sink] = " and ".join(sorted(filter(None, names)))
 
     def warn_of_second_decoding(self, sources: Sequence[str | Regrouped], reader: Any) -> None:
         """Warn if a stage writes its outputs with its own serializer, but they are read by an unrelated
@@ -331,13 +333,15 @@ class _Planner:
         That deserializer, ``reader``, may apply a conversion to values that have already been converted.
         """
         for node in (source for source in sources if isinstance(source, Regrouped)):
-            own_reader = node.settings.get("value_deserializer", self.settings.get("value_deserializer"))
+            own_deserializer = node.settings.get(
+                "value_deserializer", self.settings.get("value_deserializer")
+            )
             # Check the stages that feed this one too. Their outputs are normally read by this stage's
-            # deserializer, ``own_reader``. A stage without a function passes them on as raw bytes, so they
+            # own deserializer. A stage without a function passes them on as raw bytes, so they
             # are read by ``reader`` instead.
-            self.warn_of_second_decoding(node.source, reader if node.fn is None else own_reader)
-            writer = node.settings.get("value_serializer")
-            if writer is not None and reader is not None and not _are_one_serde(writer, reader):
+            self.warn_of_second_decoding(node.source, reader if node.fn is None else own_deserializer)
+            serializer = node.settings.get("value_serializer")
+            if serializer is not None and reader is not None and not _are_one_serde(serializer, reader):
                 log.warning(
                     "group %s: the outputs of the regroup of %s are written by its own value_serializer, but "
                     "read by the value_deserializer %s, so any conversion in that deserializer is applied to "
@@ -408,6 +412,18 @@ class _Planner:
         if callable(node.fn) and not isinstance(node.fn, Window | Operator):
             settings["inherit_metadata"] = True
         return settings
+
+
+def _check_topic_names_of(group: str) -> None:
+    """Raise ConfigError if a topic that is named after this stage would have an invalid name."""
+    try:
+        for topic in topics_of_stage(group):
+            validate_topic_name(topic)
+    except InvalidTopic as error:
+        raise ConfigError(
+            f"regroup names its topic after the group and the stage: {error.message}",
+            hint="choose another group, or pass a shorter name= to regroup",
+        ) from None
 
 
 def _check_functions(node: Regrouped) -> None:

@@ -88,24 +88,24 @@ class CrashCounts:
         """Read what earlier owners have counted for a partition, and decide whether it is a *suspect*.
 
         A partition is a suspect if several workers have died there without progress. The counts are in the
-        metadata of its committed offset. If ``alone`` is 0, ``attempts`` counts the workers that have started
-        on the partition. Otherwise it counts those that have died at the record at ``offset``, and ``alone``
-        records remain to be processed by themselves.
+        metadata of its committed offset. If ``records_alone`` is 0, ``attempts`` counts the workers that have
+        started on the partition. Otherwise it counts those that have died at the record at ``offset``, and
+        that many records remain to be processed by themselves.
         """
         counts = _METADATA.fullmatch(await self._consumer.committed_metadata(place) or "")
-        attempts = alone = 0
+        attempts = records_alone = 0
         if counts is not None:
-            attempts, alone = map(int, counts.groups())
+            attempts, records_alone = map(int, counts.groups())
         if offset > 0 or counts is not None:  # the partition may have had an owner before
             # This is the most records that such an owner can have left uncommitted.
             self._inherited[place] = DEFERRED_RECORDS_MAX + 2 * self._work.config.batch_records
 
-        if alone:
+        if records_alone:
             self._crashes[place] = offset, attempts
         elif attempts >= FRUITLESS_ATTEMPTS_MAX:
             # The partition becomes a suspect now. Its next batch runs by itself, first in small groups, and
             # record by record once a group has crashed.
-            alone = self._work.config.batch_records
+            records_alone = self._work.config.batch_records
             self._in_groups.add(place)
             log.warning(
                 "group %s: %d workers died without progress in %s[%d], so its next %d records are "
@@ -114,12 +114,12 @@ class CrashCounts:
                 attempts,
                 place.topic,
                 place.partition,
-                alone,
-                min(self._group_size, alone),
+                records_alone,
+                min(self._group_size, records_alone),
             )
         else:
-            await self._increase(place, offset, attempts, alone)
-        self._alone[place] = alone
+            await self._increase(place, offset, attempts, records_alone)
+        self._alone[place] = records_alone
 
     async def count_group(self, place: TopicPartition, offset: int, size: int) -> None:
         """Note that these records of a suspect must be processed alone if the worker dies now.

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import aclosing, suppress
 from functools import partial
 from typing import Final
@@ -179,18 +179,24 @@ class OrderGuard:
                 return places
             topic = await cluster.topic(name, timeout=LOOKUP_TIMEOUT_S)
             for view in topic.partitions:
-                log_start = await OffsetFinder(cluster).find(view, OFFSET_EARLIEST)
-                end = await OffsetFinder(cluster).find(view, OFFSET_LATEST)
-
-                start = max(log_start, end - _DEAD_LETTERS_READ)
-                while start < end:
-                    records, next_offset = await read_from(cluster, view, start)
-                    for dead_letter in records:
-                        if (place := self._origin_of(dead_letter, source)) is not None:
-                            places.add(place)
-                    # If the read has made no progress, skip the rest of the partition.
-                    start = next_offset if next_offset > start else end
+                async for dead_letter in self._recent_records(view):
+                    if (place := self._origin_of(dead_letter, source)) is not None:
+                        places.add(place)
         return places
+
+    async def _recent_records(self, view: PartitionView) -> AsyncIterator[Record]:
+        """Yield the records in the last ``_DEAD_LETTERS_READ`` offsets of a partition."""
+        cluster = self._cluster
+        log_start = await OffsetFinder(cluster).find(view, OFFSET_EARLIEST)
+        end = await OffsetFinder(cluster).find(view, OFFSET_LATEST)
+
+        start = max(log_start, end - _DEAD_LETTERS_READ)
+        while start < end:
+            records, next_offset = await read_from(cluster, view, start)
+            for record in records:
+                yield record
+            # If the read has made no progress, skip the rest of the partition.
+            start = next_offset if next_offset > start else end
 
     def _origin_of(self, dead_letter: Record, source: str) -> tuple[int, int] | None:
         """Return the partition and offset of the failed record, or None unless this group read it from
@@ -212,22 +218,22 @@ class OrderGuard:
         if not await is_listed(self._cluster, GROUPS_TOPIC):
             return
 
-        missing = []
+        queues_to_open = []
         committed = await self._committed(views)
         for index, offset in committed.items():
             partition = QueuePartition(self._cluster, views[index], self._group)
             row = await partition.status()
             if row is None:
-                missing.append((partition, offset))
+                queues_to_open.append((partition, offset))
             # The queue exists but is behind the offset, so it would repeat records that the group has
             # processed.
             elif row.start < offset and await self._has_task_below(partition, views[index], offset):
                 raise self._two_positions_error(source, index, offset, row.start)
 
-        for partition, offset in missing:
+        for partition, offset in queues_to_open:
             # ``keeps`` protects the queue's unfinished tasks from retention.
             await partition.open(start=offset, keeps=True)
-        if missing:
+        if queues_to_open:
             log.warning(
                 "group %s: order=%r continues in topic %s at the group's committed offsets. Those no longer "
                 "advance, and will show as lag: unless the group reads other topics, run %s",
@@ -256,7 +262,7 @@ class OrderGuard:
             return
 
         committed = await self._committed(views)
-        missing = {}
+        offsets_to_commit = {}
         log_starts = await OffsetFinder(self._cluster).find_each(list(views), OFFSET_EARLIEST)
         for view, log_start in zip(views, log_starts, strict=True):
             row = await self._queue_row(view)
@@ -272,18 +278,12 @@ class OrderGuard:
                     raise self._two_positions_error(source, view.index, offset, row.start)
 
             if await self._has_finished_out_of_order(view, row, log_start):
-                raise ConfigError(
-                    f"group {self._group} cannot change to order='partition' yet: its queue has finished "
-                    f"records of {source}[{view.index}] behind the unfinished one at offset {row.start}, and "
-                    "they would be processed again",
-                    hint="run the processor with its previous order and until='end', then start it with "
-                    "order='partition'",
-                )
+                raise self._finished_out_of_order_error(source, view.index, row.start)
             if offset is None and row.start > log_start:
-                missing[view.index] = row.start
+                offsets_to_commit[view.index] = row.start
 
-        if missing:
-            await self._commit(source, views, missing)
+        if offsets_to_commit:
+            await self._commit(source, views, offsets_to_commit)
 
     async def _has_finished_out_of_order(self, view: PartitionView, row: QueueRow, log_start: int) -> bool:
         """Return whether the queue has processed any record behind its first unfinished one."""
@@ -351,6 +351,15 @@ class OrderGuard:
             f"group {self._group} cannot run with order={self._work.config.order!r}, because other workers "
             f"of this group are reading topic {source!r} {others}, and both would process every record",
             hint="stop those workers first, or use another group if both should get every record",
+        )
+
+    def _finished_out_of_order_error(self, source: str, index: int, start: int) -> ConfigError:
+        return ConfigError(
+            f"group {self._group} cannot change to order='partition' yet: its queue has finished "
+            f"records of {source}[{index}] behind the unfinished one at offset {start}, and "
+            "they would be processed again",
+            hint="run the processor with its previous order and until='end', then start it with "
+            "order='partition'",
         )
 
     def _two_positions_error(self, source: str, index: int, offset: int, start: int) -> ConfigError:

@@ -258,8 +258,9 @@ class PartitionSource:
 
         if self._crash_counts is None:
             self._calls.submit(items)
-        # The worker looks for records that kill the process, so each attempt must be counted before its call.
         elif not is_stopping:
+            # The worker looks for records that kill the process, so each attempt must be counted before its
+            # call.
             self._held.extend(items)
             await self._submit_counted(self._crash_counts)
 
@@ -333,12 +334,8 @@ class PartitionSource:
         held = self._held
         calls = self._calls
 
-        # The common case: there is no suspect, so everything can be submitted at once.
-        if (
-            held
-            and not self._alone
-            and all(counts.is_cleared(TopicPartition(*place)) for place in self._pending)
-        ):
+        if held and not self._alone and self._has_no_suspects(counts):
+            # In this common case, everything can be submitted at once.
             calls.submit(list(held))
             held.clear()
 
@@ -349,8 +346,9 @@ class PartitionSource:
             if not await counts.is_suspect(place, record.offset):
                 ready.append(held.popleft())
                 continue
-            # A suspect's records must wait until all other records are collected, and no call is running.
-            if self._pending_count == len(held) and calls.is_idle:
+            are_others_collected = self._pending_count == len(held)
+            # A suspect's records must have the worker to themselves.
+            if are_others_collected and calls.is_idle:
                 await self._submit_alone(counts, place)
             break
 
@@ -363,6 +361,10 @@ class PartitionSource:
         # not blamed if it is killed.
         if calls.is_waiting:
             await counts.take_back()
+
+    def _has_no_suspects(self, counts: CrashCounts) -> bool:
+        """Return whether the attempt at each pending partition is counted, and none of them is a suspect."""
+        return all(counts.is_cleared(TopicPartition(*place)) for place in self._pending)
 
     async def _submit_alone(self, counts: CrashCounts, place: TopicPartition) -> None:
         """Submit the next records of a partition in which workers keep dying, with no other call beside them.

@@ -237,16 +237,10 @@ class RetryingSource:
     async def _submit(self) -> None:
         """Submit the held retries, except those of records that the group will read again anyway."""
         queue = self._queue
-        tasks = list(self._held.values())
         # In at-least-once mode, a dead letter is visible before its record counts as finished. The record
         # would then only seem to be unread, so skip the check.
-        checked = () if self._config.semantics == "at-least-once" else tasks
-        for index in sorted({task.partition for task in checked}):
-            partition_tasks = [task for task in tasks if task.partition == index]
-            rewound = await self._rewound(queue.source, index, partition_tasks)
-            for task in partition_tasks:
-                if task.offset in rewound and not task.is_lost:
-                    task.done()
+        if self._config.semantics != "at-least-once":
+            await self._finish_rewound_tasks(queue.source, list(self._held.values()))
 
         self._held = {item: task for item, task in self._held.items() if not (task.is_over or task.is_lost)}
         self._submitted_at = asyncio.get_running_loop().time()
@@ -262,6 +256,15 @@ class RetryingSource:
 
         self._work.note_step("polled")
         self._calls.submit(list(self._held), may_wait=False)
+
+    async def _finish_rewound_tasks(self, source: str, tasks: list[Task]) -> None:
+        """Finish, without a call, the retries of records that the group will read again anyway."""
+        for index in sorted({task.partition for task in tasks}):
+            partition_tasks = [task for task in tasks if task.partition == index]
+            rewound = await self._rewound(source, index, partition_tasks)
+            for task in partition_tasks:
+                if task.offset in rewound and not task.is_lost:
+                    task.done()
 
     def take_ahead(self) -> None:
         """Let the source take ahead, unless retries are waiting for it to finish."""
@@ -346,15 +349,8 @@ class RetryingSource:
             return
 
         tasks = [self._held.pop(item) for item in done]
-        # All held retries are finished. Adapt ``_room``, the number of retries to take at once, so that they
-        # take about ``_TURN_S``.
         if not self._held and self._submitted_at is not None:
-            is_quick = asyncio.get_running_loop().time() - self._submitted_at < _TURN_S
-            if is_quick:
-                room = min(2 * self._room, self._config.batch_records, CHUNK_MAX)
-            else:
-                room = self._room // 2
-            self._room = max(room, self._room_min)
+            self._adapt_room(took_s=asyncio.get_running_loop().time() - self._submitted_at)
 
         # In the other modes, the tasks were already finished in the transaction, or before their calls.
         if self._config.semantics == "at-least-once":
@@ -362,6 +358,14 @@ class RetryingSource:
                 task.done()
             await self._queue.core.flush()
         self._is_writing_retries = False
+
+    def _adapt_room(self, *, took_s: float) -> None:
+        """Adapt how many retries are taken at once, so that a turn of retries takes about ``_TURN_S``."""
+        if took_s < _TURN_S:
+            room = min(2 * self._room, self._config.batch_records, CHUNK_MAX)
+        else:
+            room = self._room // 2
+        self._room = max(room, self._room_min)
 
     async def give_back(self, left: Sequence[Item[Any]], pause_s: float) -> None:
         """Arrange for these records to be processed again. Return after ``pause_s`` seconds."""

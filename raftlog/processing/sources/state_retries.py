@@ -125,14 +125,9 @@ class StateRetries:
         partition = QueuePartition(self._cluster, view, self._group)
         async with aclosing(partition.pages(self._finished_below.get(cursor, 0))) as pages:
             async for page in pages:
-                # Map the ``id`` of each record to the record and its place in the retry topic, where it must
-                # be finished later.
-                supplied = {}
-                for stored, _ in page.unfinished:
-                    record = retried_window(stored, place.topic) or retried_record(stored, place.topic)
-                    if self._owner_of(record, count) == place.partition:
-                        record = replace(record, partition=place.partition)
-                        supplied[id(record)] = record, view, stored.offset
+                supplied = self._retries_owned_by(
+                    place, count, view, [stored for stored, _ in page.unfinished]
+                )
 
                 # Drop the retries of records that the partition will read again anyway. The offsets of
                 # records that failed in another partition cannot be compared with ``position``.
@@ -154,6 +149,22 @@ class StateRetries:
                     last_retry, _ = page.unfinished[-1]
                     self._finished_below[cursor] = last_retry.offset + 1
         return []
+
+    def _retries_owned_by(
+        self, place: TopicPartition, partition_count: int, view: PartitionView, retries: list[Record]
+    ) -> dict[int, tuple[Record, PartitionView, int]]:
+        """Return the original records of those retries whose keys now belong to the partition ``place``.
+
+        The result maps the ``id`` of each record to the record, and to its partition and offset in the retry
+        topic, where it must be finished later.
+        """
+        supplied = {}
+        for stored in retries:
+            record = retried_window(stored, place.topic) or retried_record(stored, place.topic)
+            if self._owner_of(record, partition_count) == place.partition:
+                record = replace(record, partition=place.partition)
+                supplied[id(record)] = record, view, stored.offset
+        return supplied
 
     def _owner_of(self, record: Record, count: int) -> int:
         """Return the source partition that now has the key of a retried record."""

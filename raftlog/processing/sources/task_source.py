@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Hashable, Sequence
+from collections.abc import Hashable, Mapping, Sequence
 from contextlib import AsyncExitStack
 from functools import partial
 from typing import Any, Final
@@ -60,6 +60,15 @@ def source_for(cluster: ClusterClient, work: Work, calls: Calls) -> Source[Any]:
 def _trial_of(record: Record) -> tuple[Hashable, Item[Task]]:
     """Return the identity of a record, and a trial whose task belongs to no worker."""
     return (record.partition, record.offset), Item(detached_task(record))
+
+
+def _records_behind(records: list[Record], offset_by_key: Mapping[Any, int]) -> list[Record]:
+    """Return the records that have one of these keys, and come after that key's offset."""
+    return [
+        record
+        for record in records
+        if record.key in offset_by_key and record.offset > offset_by_key[record.key]
+    ]
 
 
 class TaskSource:
@@ -116,9 +125,9 @@ class TaskSource:
         queue = self._queue
         receiver = self._receiver
         clock = asyncio.get_running_loop().time
-        # An earlier call has requested tasks. ``receiver.arrived`` is a callback that stays set until the
-        # response comes.
         if self._asked_at is not None:
+            # An earlier call has requested tasks. The callback ``arrived`` stays set until the response
+            # comes.
             is_waiting = receiver.arrived is not None
             if is_waiting and not is_stopping and clock() < self._asked_at + POLL_S:
                 return
@@ -140,15 +149,21 @@ class TaskSource:
 
         room = self._room()
         if room > 0 and await queue.worker_within(POLL_S) is not None:
-            # Update the estimate of the time per task, which sets ``receiver.room`` if the calls are made one
-            # after another.
-            receiver.measure(clock())
-            if not self._calls.is_sequential:
-                receiver.room = min(room, CHUNK_MAX)
-            # Skip the rest of the previous chunk, whose unsettled tasks were already released.
-            receiver.chunk.at = len(receiver.chunk.tasks)
-            self._asked_at = clock()
-            queue.settler.ask(receiver, self._calls.changed.set)
+            self._request_tasks(room)
+
+    def _request_tasks(self, room: int) -> None:
+        """Ask the queue for the next chunk of tasks, whose arrival wakes the loop."""
+        receiver = self._receiver
+        clock = asyncio.get_running_loop().time
+        # Update the estimate of the time per task, which sets ``receiver.room`` if the calls are made one
+        # after another.
+        receiver.measure(clock())
+        if not self._calls.is_sequential:
+            receiver.room = min(room, CHUNK_MAX)
+        # Skip the rest of the previous chunk, whose unsettled tasks were already released.
+        receiver.chunk.at = len(receiver.chunk.tasks)
+        self._asked_at = clock()
+        self._queue.settler.ask(receiver, self._calls.changed.set)
 
     def _room(self) -> int:
         """Return the number of tasks to ask for. For sequential calls, the receiver chooses the number."""
@@ -196,11 +211,7 @@ class TaskSource:
 
             start = self._peeked.get(index, first_failing + 1)
             records, end = await read_from(self._cluster, self._view.partitions[index], start)
-            later = [
-                record
-                for record in records
-                if record.key in failing_offsets and record.offset > failing_offsets[record.key]
-            ]
+            later = _records_behind(records, failing_offsets)
             if self._calls.wants_witnesses and self._trials.submit(map(_trial_of, later)):
                 return
 
@@ -228,8 +239,8 @@ class TaskSource:
             return
 
         self._received_at = receiver.began_at
-        # In this mode, the tasks are finished before their calls.
         if self._config.semantics == "at-most-once":
+            # In this mode, the tasks are finished before their calls.
             for task in chunk:
                 task.done()
             await self._queue.flush()

@@ -130,21 +130,22 @@ class Advice:
         """Build the error for a record that arrives after a run with ``until="drain"`` has closed all
         windows.
         """
-        # The branches below add advice for stages that the user has connected through their own topics. A
-        # pipeline built with ``regroup`` does not need that advice, because one rewind command resets all its
-        # stages. Setting ``time`` to None skips the branches.
-        time = None if self._work.stages else self._work.config.event_time
         resume = f"run {self._rewind('current')}"
         replay = f"run {self._rewind('earliest')}"
-        # A stage without a lateness takes its watermarks from the previous stage.
-        if time is not None and time.lateness_ms is None:
+        # Stages that the user has connected through their own topics need further advice. A pipeline that is
+        # built with ``regroup`` does not, because one rewind command resets all its stages.
+        time = self._work.config.event_time
+        may_be_chained_by_user = time is not None and not self._work.stages
+        takes_upstream_watermarks = time is not None and time.lateness_ms is None
+        forwards_watermarks = time is not None and time.forward
+        if may_be_chained_by_user and takes_upstream_watermarks:
             # The source holds the previous stage's final watermarks, so a replay would drain the group again.
             # A rewind also forgets the watermarks that were read since, which that stage sends at each start.
             resume += ", and start the previous stage again too"
             replay = (
                 "rewind the first stage, and give the later stages new groups and new intermediate topics"
             )
-        elif time is not None and time.forward:
+        elif may_be_chained_by_user and forwards_watermarks:
             replay += ", and give the later stages new groups and new intermediate topics"
 
         return StateMismatch(

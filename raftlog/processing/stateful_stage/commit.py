@@ -11,9 +11,18 @@ from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.consumer.group_membership import OwnedPositions
 from raftlog.client.consumer.offsets import LOOKUP_TIMEOUT_S, UNKNOWN_TERM
 from raftlog.client.producer.aio_producer import Producer
+from raftlog.processing.event_time.inputs import Input
 from raftlog.processing.event_time.partition import PartitionState, Promise
 from raftlog.processing.stored_state.layout import PROGRESS_KEY, WATERMARK_HEADER, Forwarded
 from raftlog.record.time_status import LateRecords
+
+
+def _pass_transaction_markers(source: Input, position: int) -> None:
+    """Move a fully processed input to the consumer's position, or its last markers would count as lag."""
+    # A run with ``until`` must not commit beyond the offset at which it stops reading.
+    if source.stop is not None:
+        position = min(position, source.stop)
+    source.offset = max(source.offset, position)
 
 
 class Commit:
@@ -35,20 +44,16 @@ class Commit:
         inputs = [source for part in parts for source in part.inputs]
         for source in inputs:
             if not source.waiting and source.place in owned.positions:
-                # Pass the transaction markers behind the last record, which would otherwise count as lag.
                 position, _ = owned.positions[source.place]
-                # A run with ``until`` must not commit beyond the offset at which it stops reading.
-                if source.stop is not None:
-                    position = min(position, source.stop)
-                source.offset = max(source.offset, position)
+                _pass_transaction_markers(source, position)
 
         self.member: Final = owned.member
         self.offsets: Final = {source.place: (source.offset, UNKNOWN_TERM) for source in inputs}
         """Offsets that have not moved are included, because that is how the coordinator rejects a former
         owner.
         """
-        # ``promises`` has the watermarks that are forwarded to the next stage. A partition that only forwards
-        # its watermark also needs that protection, so stage its unchanged offsets.
+        # A former owner must not forward a watermark either, so also commit the unchanged offsets of the
+        # partitions that only forward theirs.
         for part in promises:
             for source in part.inputs:
                 saved = part.saved.inputs[source.place.topic]

@@ -60,11 +60,14 @@ class Expectations:
             return
         self._check_at = now + _CHECK_S
 
-        # The event may have happened in a partition of another worker.
-        for index in sorted(set(range(self._topic.partitions)) - {part.index for part in parts}):
-            if (other := await self._topic.last_progress(index)) is not None:
-                self._unmet = {name: text for name, text in self._unmet.items() if name not in other.seen}
+        await self._drop_events_seen_by_other_workers(parts)
 
         if self._unmet and not self._is_reported:
             self._is_reported = True
             log.warning("group %s: after %d records, %s", self._group, chances, self.doubt())
+
+    async def _drop_events_seen_by_other_workers(self, own_parts: Collection[PartitionState]) -> None:
+        """Stop expecting the events that the progress records of the other partitions mention."""
+        for index in sorted(set(range(self._topic.partitions)) - {part.index for part in own_parts}):
+            if (other := await self._topic.last_progress(index)) is not None:
+                self._unmet = {name: text for name, text in self._unmet.items() if name not in other.seen}

@@ -66,12 +66,8 @@ class KeyCheck:
         if not self._is_active or partitions == 1 or not records:
             return
 
-        # Start afresh at intervals, to notice if producers change their partitioner. ``_room`` limits the
-        # records that are sampled from each topic in one round.
         if now >= self._round_ends_at:
-            self._round_ends_at = now + ROUND_S
-            self._samples = {name: {} for name in self._work.source}
-            self._room = dict.fromkeys(self._work.source, _RECORDS_MAX)
+            self._begin_round(now)
 
         topic = records[0].topic
         if self._room[topic] <= 0:
@@ -90,16 +86,26 @@ class KeyCheck:
         # Check whether two sources place keys differently, or whether this topic has gained partitions.
         problem = self._disagreement(partitions) or self._enlargement(topic, partitions)
         if problem:
-            self._is_active = False
-            self._samples = {}
-            log.warning(
-                "group %s: equal keys do not meet, so the results are incomplete: %s. Pass "
-                "raftlog.regroup(topic) in place of each source topic, and rewind the group; %s",
-                self._work.group,
-                problem,
-                REPLAY_EFFECTS,
-            )
-            self._on_found()
+            self._report(problem)
+
+    def _begin_round(self, now: float) -> None:
+        """Discard the samples, so that a change of the producers' partitioner is noticed."""
+        self._round_ends_at = now + ROUND_S
+        self._samples = {name: {} for name in self._work.source}
+        self._room = dict.fromkeys(self._work.source, _RECORDS_MAX)
+
+    def _report(self, problem: str) -> None:
+        """Warn that equal keys arrive in different partitions, and stop sampling."""
+        self._is_active = False
+        self._samples = {}
+        log.warning(
+            "group %s: equal keys do not meet, so the results are incomplete: %s. Pass "
+            "raftlog.regroup(topic) in place of each source topic, and rewind the group; %s",
+            self._work.group,
+            problem,
+            REPLAY_EFFECTS,
+        )
+        self._on_found()
 
     def _disagreement(self, count: int) -> str | None:
         """Return a message if two source topics put the same key in different partitions, or else None."""

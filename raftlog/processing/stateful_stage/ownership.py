@@ -234,39 +234,16 @@ class OwnedPartitions:
 
         For a run with ``until``, also record in ``_stops`` where reading each input stops.
         """
-        core = self._consumer._core
-        places = [TopicPartition(name, index) for name in self._work.source]
-        # A join first loads its table up to the topic's current end. If a mirror is still copying that topic
-        # from Kafka, wait for it, or the join would start with an incomplete table. A drain is final, so
-        # it waits for the mirrors of all its sources.
-        for topic in self._topic.sources:
-            is_needed_whole = self._work.drains or self._topic.is_table(topic.name)
-            if is_needed_whole and topic.name not in self._work.regrouped:
-                await self._mirrors.wait_until_copied(topic, index)
-
-        # With until="end", reading the user's own topics stops at the end offsets that the worker first
-        # finds.
+        await self._wait_for_mirrors(index)
         if self._work.until_end and not self._work.drains:
-            plain = [place for place in places if place.topic not in self._work.regrouped]
-            if unknown := [place for place in plain if place not in self._stops]:
-                # Other partitions load at the same time, so read ``_stops`` only after the lookup.
-                ends_found = await core.assignment.end_offsets([unknown])
-                self._stops = ends_found | self._stops
+            await self._find_stops_of_plain_topics(index)
 
-        part = await self._topic.load(index, core.in_group.member)
+        part = await self._topic.load(index, self._consumer._core.in_group.member)
         ends = await self._find_ends([part])
-        # Unlike the stops above, ``end`` is the high watermark, which includes the records of open
-        # transactions.
         for source, (end, _, _) in ends.items():
             if end < source.offset:
                 raise self._topic.advice.went_back(source.place)
-            if self._work.drains and not self._drains_with_upstream:
-                # A drain is final, so it also waits for the records behind an open transaction.
-                self._stops.setdefault(source.place, end)
-            elif self._work.until_end and source.is_regrouped:
-                # The previous stage has finished, but its last transaction may not be visible to consumers
-                # yet. Read its output topic up to the high watermark instead of the last stable offset, so
-                # that the records of that transaction are not missed.
+            if self._stops_at_high_watermark(source):
                 self._stops.setdefault(source.place, end)
             source.end = end
             source.stop = self._stops.get(source.place)
@@ -278,6 +255,32 @@ class OwnedPartitions:
         self._ends |= ends
         self._active_ms = self._now_ms()
         return part
+
+    async def _wait_for_mirrors(self, index: int) -> None:
+        """Wait until mirrors have copied partition ``index`` of each source that is needed whole.
+
+        A join would otherwise start with an incomplete table. A drain is final, so it needs all its sources.
+        """
+        for topic in self._topic.sources:
+            is_needed_whole = self._work.drains or self._topic.is_table(topic.name)
+            if is_needed_whole and topic.name not in self._work.regrouped:
+                await self._mirrors.wait_until_copied(topic, index)
+
+    async def _find_stops_of_plain_topics(self, index: int) -> None:
+        """Make reading stop at the end offsets that the worker first finds in the user's own topics."""
+        places = [TopicPartition(name, index) for name in self._work.source]
+        plain = [place for place in places if place.topic not in self._work.regrouped]
+        if unknown := [place for place in plain if place not in self._stops]:
+            # Other partitions load at the same time, so read ``_stops`` only after the lookup.
+            ends_found = await self._consumer._core.assignment.end_offsets([unknown])
+            self._stops = ends_found | self._stops
+
+    def _stops_at_high_watermark(self, source: Input) -> bool:
+        """Return whether the run reads an input up to its high watermark, and not its last stable offset."""
+        if self._work.drains and not self._drains_with_upstream:
+            return True  # A drain is final, so it also waits for the records behind an open transaction.
+        # The previous stage has finished, but its last transaction may not be visible to consumers yet.
+        return self._work.until_end and source.is_regrouped
 
     def _seek(self, part: PartitionState) -> None:
         for source in part.inputs:
@@ -467,14 +470,7 @@ class OwnedPartitions:
                 if lookup is not None:
                     quiet[source] = lookup
 
-            # A partition has ended once the upstream stage has, if the drain waits for that stage, and
-            # otherwise once the run's last records are processed.
-            if self._drains_with_upstream:
-                part.has_ended = all(self._has_upstream_ended(part, source) for source in part.inputs)
-            else:
-                part.has_ended = all(
-                    self._has_stopped(source) and not source.waiting for source in part.inputs
-                )
+            part.has_ended = self._has_ended(part)
 
             self._peers.follow_replays(part, now.wall_ms)
             part.follow_clock(now.wall_ms, quiet)
@@ -483,6 +479,12 @@ class OwnedPartitions:
                 part.drain()
 
         self._peers.advance_idle_partitions(now.wall_ms)
+
+    def _has_ended(self, part: PartitionState) -> bool:
+        """Return whether a run with ``until`` has nothing left to process in this partition."""
+        if self._drains_with_upstream:
+            return all(self._has_upstream_ended(part, source) for source in part.inputs)
+        return all(self._has_stopped(source) and not source.waiting for source in part.inputs)
 
     def _update_input(
         self, part: PartitionState, source: Input, now: Lookup, grace_until_ms: int
@@ -513,13 +515,8 @@ class OwnedPartitions:
         is_at_end = position >= source.end and not self._rebuilds.holds_back(part, source)
         source.has_lag = not (is_at_end or self._has_stopped(source))
 
-        # A join's table is loaded once it has been processed up to ``load_until``, or to the end of the run.
-        if clock.load_until and (
-            processed >= clock.load_until or (not source.waiting and self._has_stopped(source))
-        ):
-            clock.note_loaded()
-            part.is_changed = True
-            part.follow_inputs()
+        if clock.load_until:
+            self._end_table_load_if_complete(part, source, processed)
 
         if new_end is None:
             return None
@@ -530,6 +527,13 @@ class OwnedPartitions:
             clock.note_active(new_end.lookup.steady_ms, len(source.waiting))
         source.is_end_known = True
         return lookup if is_quiet else None
+
+    def _end_table_load_if_complete(self, part: PartitionState, source: Input, processed: int) -> None:
+        """Mark a join's table as loaded if it is processed up to ``load_until``, or to the run's end."""
+        if processed >= source.clock.load_until or (not source.waiting and self._has_stopped(source)):
+            source.clock.note_loaded()
+            part.is_changed = True
+            part.follow_inputs()
 
     def _has_upstream_ended(self, part: PartitionState, source: Input) -> bool:
         if not source.has_caught_up:

@@ -59,6 +59,21 @@ def _seen_again(seen: tuple[int, float], position: int, now: float) -> tuple[int
     return position, now if position > before else advanced_at
 
 
+def _must_keep_reading(part: PartitionState) -> bool:
+    """Return whether a partition is loading a join's table, or needs later records to judge an outlier."""
+    return any(source.clock.load_until or source.needs_successors for source in part.inputs)
+
+
+def _slowest_regrouped_input(part: PartitionState, now: float) -> Input:
+    """Record how far each regrouped input has come, and when it last advanced. Return the slowest."""
+    regrouped = [source for source in part.inputs if source.is_regrouped]
+    for source in regrouped:
+        # Loading the partition counts as an advance. Otherwise the other inputs would be read to their
+        # ends while the previous stage is still starting.
+        source.seen = _seen_again(source.seen or (NEVER, now), source.clock.limit, now)
+    return min(regrouped, key=lambda candidate: candidate.clock.limit)
+
+
 class Peers:
     """Compares a worker's partitions with each other, and with those of the group's other workers."""
 
@@ -105,10 +120,7 @@ class Peers:
 
         for index, part in parts.items():
             part.waits_for = None
-            # A partition cannot wait while it loads a join's table, or needs later records to judge a
-            # possible outlier.
-            must_read_on = any(source.clock.load_until or source.needs_successors for source in part.inputs)
-            if not part.has_backlog or must_read_on:
+            if not part.has_backlog or _must_keep_reading(part):
                 continue
 
             if part.position > own_position + AHEAD_MS:
@@ -142,15 +154,8 @@ class Peers:
         if len(part.inputs) == 1 or not work.regrouped or work.until_end or work.config.event_time is None:
             return
 
-        regrouped = [source for source in part.inputs if source.is_regrouped]
-        # ``source.seen`` is an input's limit, together with the time at which that last advanced.
-        for source in regrouped:
-            # Loading the partition counts as an advance. Otherwise the other inputs would be read to their
-            # ends while the previous stage is still starting.
-            source.seen = _seen_again(source.seen or (NEVER, now), source.clock.limit, now)
-
-        slowest = min(regrouped, key=lambda candidate: candidate.clock.limit)
-        assert slowest.seen is not None, "the loop above has set it"
+        slowest = _slowest_regrouped_input(part, now)
+        assert slowest.seen is not None, "it has just been set"
         lowest, advanced_at = slowest.seen
         part.waits_for_input = False
 
@@ -198,15 +203,9 @@ class Peers:
         others = self._others
         self._others = {}
 
-        # Select the idle partitions that are worth advancing. Their watermark must be below ``present_ms``,
-        # because records with later times may still arrive.
+        # A watermark must stay below this time, because records with later times may still arrive.
         present_ms = now_ms - time.lateness_ms - time.idle_ms
-        behind = [part for part in self._parts.values() if part.is_idle and part.watermark < present_ms]
-        # A worker *rests* by no longer telling the next stage that its idle partitions are still empty. That
-        # needs the same watermark in all partitions, so all are advanced. If the worker may not rest, advance
-        # only those in which a timer, such as an open window, waits for the watermark.
-        if not may_rest(self._work, self._parts.values(), self._topic.partitions):
-            behind = [part for part in behind if part.store.first_timer(FOREVER) is not None]
+        behind = self._idle_partitions_to_advance(present_ms)
         if not behind:
             return
 
@@ -220,6 +219,16 @@ class Peers:
         target = min(combined([mark for mark, _ in known.values()], limits), present_ms)
         for part in behind:
             part.follow_peers(target)
+
+    def _idle_partitions_to_advance(self, present_ms: int) -> list[PartitionState]:
+        """Return the idle partitions whose watermarks are below ``present_ms``, and are worth advancing."""
+        behind = [part for part in self._parts.values() if part.is_idle and part.watermark < present_ms]
+        # A worker *rests* by no longer telling the next stage that its idle partitions are still empty. That
+        # needs the same watermark in all partitions, so all are advanced. If the worker may not rest, advance
+        # only those in which a timer, such as an open window, waits for the watermark.
+        if not may_rest(self._work, self._parts.values(), self._topic.partitions):
+            behind = [part for part in behind if part.store.first_timer(FOREVER) is not None]
+        return behind
 
     def _start_reading(self) -> None:
         if self._reading is None or self._reading.done():
@@ -250,14 +259,14 @@ class Peers:
             self._others = watermarks
             self._backlogged = backlogged
 
-        has_backlog = any(part.has_backlog for part in self._parts.values())
-        if has_backlog:
-            # A backlog needs fresher positions, so read more often, but less so if there are many partitions
-            # to read.
-            pause_s = min(READ_S, _BACKLOG_READ_S * max(len(watermarks) / 10, 1))
-        else:
-            pause_s = READ_S
-        await asyncio.sleep(pause_s)
+        await asyncio.sleep(self._pause_after_reading_s(len(watermarks)))
+
+    def _pause_after_reading_s(self, partitions_read: int) -> float:
+        """Return how long to wait before the other workers' progress is read again."""
+        if not any(part.has_backlog for part in self._parts.values()):
+            return READ_S
+        # A backlog needs fresher positions, so read more often, but less so if there are many partitions.
+        return min(READ_S, _BACKLOG_READ_S * max(partitions_read / 10, 1))
 
     def close(self) -> None:
         """Stop reading."""

@@ -208,28 +208,9 @@ class TimeReport:
         self._ahead.clear()
 
         for part in parts:
-            # A *standstill* is the period for which the partition's watermark has had its current value.
-            standstill = previous.get(part.index)
-            # This is the highest event time in the inputs that are being held back. If it rises, records keep
-            # arriving.
-            newest = self._newest_held_back(part)
-            # Before a tumbling window, the watermark is meant to stand still while no window is open. If that
-            # time counted, the first record after it would be reported as waiting.
-            is_resting = self._work.silence_bound is not None and part.store.first_timer(FOREVER) is None
-            if standstill is None or standstill.watermark != part.watermark or is_resting:
-                standstill = _Standstill(part.watermark, now, newest)
-            standstill.note_newest(newest, now)
+            standstill = self._continue_standstill(part, previous.get(part.index), now)
             self._standstills[part.index] = standstill
-
-            # A partition that waits on purpose, for a slower partition or input, is not stalled.
-            if part.waits_for_input:
-                self._input_awaited_at[part.index] = now
-            awaited_at = self._input_awaited_at.get(part.index, -math.inf)
-            if part.waits_for is not None or now - awaited_at < _AWAITED_S:
-                standstill.since = now
-                self._ahead.add(part.index)
-                peer = None if part.waits_for is None else f"{self._work.source[0]}[{part.waits_for}]"
-                self.waiting_for[part.index] = f"{peer or _holder_of(part)}{CATCH_UP}"
+            self._note_deliberate_wait(part, standstill, now)
 
             # With ``early="batch"``, no result waits for the watermark.
             if self.updates_results and not standstill.has_steady_input(now):
@@ -241,8 +222,36 @@ class TimeReport:
                 if now - standstill.since >= STALLED_S + part.idle_after_ms / 1000:
                     self._stalled.add(part.index)
 
-        # A *holder* is the source partition that a stalled watermark waits for. ``_named`` has those that a
-        # warning has already named.
+        self._warn_of_new_holders(now)
+
+    def _continue_standstill(
+        self, part: PartitionState, standstill: _Standstill | None, now: float
+    ) -> _Standstill:
+        """Return the period for which the partition's watermark has had its value. It may begin now."""
+        # This is the highest event time in the inputs that are being held back. If it rises, records keep
+        # arriving.
+        newest = self._newest_held_back(part)
+        # Before a tumbling window, the watermark is meant to stand still while no window is open. If that
+        # time counted, the first record after it would be reported as waiting.
+        is_resting = self._work.silence_bound is not None and part.store.first_timer(FOREVER) is None
+        if standstill is None or standstill.watermark != part.watermark or is_resting:
+            standstill = _Standstill(part.watermark, now, newest)
+        standstill.note_newest(newest, now)
+        return standstill
+
+    def _note_deliberate_wait(self, part: PartitionState, standstill: _Standstill, now: float) -> None:
+        """If a partition waits on purpose for a slower partition or input, do not count that as a stall."""
+        if part.waits_for_input:
+            self._input_awaited_at[part.index] = now
+        awaited_at = self._input_awaited_at.get(part.index, -math.inf)
+        if part.waits_for is not None or now - awaited_at < _AWAITED_S:
+            standstill.since = now
+            self._ahead.add(part.index)
+            peer = None if part.waits_for is None else f"{self._work.source[0]}[{part.waits_for}]"
+            self.waiting_for[part.index] = f"{peer or _holder_of(part)}{CATCH_UP}"
+
+    def _warn_of_new_holders(self, now: float) -> None:
+        """Warn if a stalled watermark waits for a source partition that no warning has named yet."""
         holders = {self.waiting_for[index] for index in self._stalled}
         self._named &= holders
         if holders - self._named and now >= self._stall_warned_at + STALLED_S:

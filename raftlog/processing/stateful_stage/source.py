@@ -18,7 +18,7 @@ from msgspec import UNSET
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.producer.aio_producer import Producer
 from raftlog.client.work.work import ProcessStats, Work
-from raftlog.errors import RaftlogError, TransactionAborted
+from raftlog.errors import RaftlogError, StateMismatch, TransactionAborted
 from raftlog.processing.calling.call_watch import CallWatch
 from raftlog.processing.calling.calls import Calls
 from raftlog.processing.calling.running_calls import wait_for_calls
@@ -157,16 +157,7 @@ class StateSource:
             return
 
         if not is_stopping and self._failures.is_open():
-            # A failed call is still undecided. Keep the state as it is, and supply records for *trials*,
-            # which are calls on a scratch copy of the state that can rule out an outage.
-            owned.load_assigned()
-            now_ms = self._cluster.runtime.wall_ms()
-            self._call.update_limits(now_ms, self._topic.record_bytes_max)
-            reads_ahead = self._failures.lacks_trials(now_ms) and self._has_room_for_trials()
-            if reads_ahead:
-                await owned.poll(reads_ahead=True)
-            else:
-                await owned.follow_group()
+            await self._supply_trials()
             return
 
         if is_stopping or calls.running or self._step is not None:
@@ -176,6 +167,21 @@ class StateSource:
 
         if not (is_stopping or calls.running or calls.error or self._failures.is_open()):
             self._continue_step()
+
+    async def _supply_trials(self) -> None:
+        """While a failed call is undecided, keep the state as it is, and supply records for trials.
+
+        A *trial* is a call on a scratch copy of the state, whose success can rule out an outage.
+        """
+        owned = self._owned
+        owned.load_assigned()
+        now_ms = self._cluster.runtime.wall_ms()
+        self._call.update_limits(now_ms, self._topic.record_bytes_max)
+        reads_ahead = self._failures.lacks_trials(now_ms) and self._has_room_for_trials()
+        if reads_ahead:
+            await owned.poll(reads_ahead=True)
+        else:
+            await owned.follow_group()
 
     def _continue_step(self) -> None:
         """Start a run of the incomplete step, or wake the loop once the rate limit allows that."""
@@ -204,19 +210,24 @@ class StateSource:
         for part in parts:
             # After an upgrade of the cluster, the partitions switch to the newer state format.
             part.version = max(part.version, self._topic.version)
-            # ``overrun`` is a record at which a step has had to stop. It either holds the watermarks of a
-            # second upstream stage, or has arrived after a drain.
             if part.overrun is not None:
-                if is_watermark(part.overrun):
-                    known = part.input_of(part.overrun.topic).clock.upstream
-                    assert known is not None, "a second writer follows a first one"
-                    raise self._topic.advice.second_writer(part.overrun, known)
-                raise self._topic.advice.drained(part.overrun)
+                raise self._error_for_fatal_record(part, part.overrun)
 
         for source in [candidate for part in parts for candidate in part.inputs if not candidate.retried]:
             if retried := await self._read_retried(source.place, source.offset):
                 source.add_retried(retried)
         self._budget.begin()
+
+    def _error_for_fatal_record(self, part: PartitionState, record: Record) -> StateMismatch:
+        """Return the error for a record at which a step has had to stop.
+
+        The record either holds the watermarks of a second upstream stage, or has arrived after a drain.
+        """
+        if not is_watermark(record):
+            return self._topic.advice.drained(record)
+        first_writer = part.input_of(record.topic).clock.upstream
+        assert first_writer is not None, "a second writer follows a first one"
+        return self._topic.advice.second_writer(record, first_writer)
 
     async def _keep_pace(self) -> None:
         """Sleep until the next poll is due, so that records accumulate into larger transactions.
@@ -255,8 +266,8 @@ class StateSource:
         parts = self._parts.values()
         now = asyncio.get_running_loop().time()
 
-        is_first = not self._deferred
-        if is_first:
+        is_first_step = not self._deferred
+        if is_first_step:
             await self._prepare_transaction()
 
         if any(part.has_work() for part in parts):
@@ -265,17 +276,17 @@ class StateSource:
             await self._owned.poll()
             self._owned.advance_time()
 
-        if is_first and self._event_time is not None and now >= self._report_at:
+        if is_first_step and self._event_time is not None and now >= self._report_at:
             self._report_at = now + REPORT_S
             self._report_time((), LateRecords(), now)
             self.report.check_stalls(parts, now)
             await self._expectations.check(parts, now)
 
-        if working := self._partitions_for_step():
-            if is_first:
+        if parts_with_work := self._partitions_for_step():
+            if is_first_step:
                 self._work.note_step("polled")
             reject = partial(self._calls.report.make_dead_letter, attempts=1)
-            self._step = Step(self._call, self._failures.verdicts, working, reject)
+            self._step = Step(self._call, self._failures.verdicts, parts_with_work, reject)
             self._step_began_at = asyncio.get_running_loop().time()
 
     def _partitions_for_step(self) -> list[PartitionState]:
@@ -360,10 +371,7 @@ class StateSource:
         now = asyncio.get_running_loop().time()
         if calls.running:
             return None
-        # An incomplete step is waiting for a failed call or for the rate limit. Give it a moment to continue
-        # before committing a part of it.
-        may_pause = now < self._step_began_at + PAUSED_STEP_S
-        if step is not None and may_pause and not (step.is_complete or calls.is_winding_down):
+        if step is not None and self._may_still_continue(step, now):
             return None
 
         self._step = None
@@ -394,6 +402,14 @@ class StateSource:
         self._commit = Commit(self._owned.positions(), affected, promises)
         self._budget.note_writing()
         return items
+
+    def _may_still_continue(self, step: Step, now: float) -> bool:
+        """Return whether to give an incomplete step a moment to continue, before a part of it is committed.
+
+        Such a step is waiting for a failed call or for the rate limit.
+        """
+        is_recent = now < self._step_began_at + PAUSED_STEP_S
+        return is_recent and not (step.is_complete or self._calls.is_winding_down)
 
     def _take_deferred(self) -> list[Item[Record]]:
         """Remove and return the items of the finished steps, except those of partitions that were revoked."""

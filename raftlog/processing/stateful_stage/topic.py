@@ -172,19 +172,23 @@ class StateTopic:
 
         changes: list[str] = []
         for written in progress_records:
-            self._check_version(written.version)
-            # ``stored`` is the progress record adapted to this version of the pipeline. An empty store stands
-            # in for the entries, which are not loaded.
-            stored = self._inherited(written, Store())
-            if stored.has_timers and (error := self._changed_setting(stored)):
-                raise error
-            for source in (topic for topic in self.sources if topic.name in stored.inputs):
-                if not is_moving:
-                    self._check_partitions(stored)
-                if stored.inputs[source.name].topic_id != source.topic_id.hex():
-                    raise self.advice.recreated(source.name)
+            self._check_progress_fits(written, is_moving=is_moving)
             changes += self._changes_since(written)
         return list(dict.fromkeys(changes))
+
+    def _check_progress_fits(self, written: Progress, *, is_moving: bool) -> None:
+        """Raise unless this version of the pipeline can continue from one partition's progress record."""
+        self._check_version(written.version)
+        # An empty store stands in for the entries, which are not loaded.
+        stored = self._inherited(written, Store())
+        if stored.has_timers and (error := self._changed_setting(stored)):
+            raise error
+
+        for source in (topic for topic in self.sources if topic.name in stored.inputs):
+            if not is_moving:
+                self._check_partitions(stored)
+            if stored.inputs[source.name].topic_id != source.topic_id.hex():
+                raise self.advice.recreated(source.name)
 
     def _changes_since(self, written: Progress) -> list[str]:
         """Return warnings about changes to the program that are compatible with the stored state, but affect
@@ -248,7 +252,8 @@ class StateTopic:
                 raise self.advice.deleted(problem, view.name, is_state=view is self._view)
 
         count = len(self._view.partitions)
-        if count < self.partitions and self._work.config.state is None:  # no key depends on its partition
+        has_keyed_state = self._work.config.state is not None
+        if count < self.partitions and not has_keyed_state:  # no key depends on its partition
             self._check_sources()
             await Admin(self._cluster).add_partitions(
                 self.name, self.partitions - count, allow_key_reorder=True, force=True
@@ -256,7 +261,7 @@ class StateTopic:
             await self._cluster.metadata([self.name], timeout=LOOKUP_TIMEOUT_S)
         elif count < self.partitions:
             raise self.advice.repartitioned(self._counts, count)
-        elif count > self.partitions and self._work.config.state is not None:
+        elif count > self.partitions and has_keyed_state:
             raise self.advice.start_over(
                 f"{self.name!r} has {count} partitions, but the source has {self.partitions}"
             )
@@ -281,14 +286,8 @@ class StateTopic:
         check_rewind_finished(committed.values(), self._work.pipeline, self._cluster.name)
 
         store, record = await self._read(index, end)
-        data = None if record is None else record.value
-        written = self._decode_progress(data)
-        if written.growth is not msgspec.UNSET and not written.growth.is_finished:
-            # The marker from which a worker would finish the move was stored with the group's offsets.
-            raise self.advice.start_over("the group's offsets were changed while its state was being moved")
-        # Release 1.1 stored neither the operator's identity nor whether the timers follow event time.
-        if record is not None and written.identity is None and self._identity == FUNCTION:
-            written.has_event_time = _guess_event_time(written, store, record.timestamp_ms, self._work)
+        has_progress = record is not None and record.value is not None
+        written = self._progress_in(record, store)
 
         # ``written`` is the progress record as it was read. ``stored`` is that record adapted to this
         # pipeline.
@@ -298,9 +297,8 @@ class StateTopic:
         self._log_changes(written)
 
         inputs = await self._resume_inputs(views, committed, stored)
-        # The partition has no progress record. If the group has already read records, their state may have
-        # been deleted.
-        if data is None:
+        if not has_progress:
+            # If the group has already read records, their state may have been deleted.
             streams = [view for view in committed if not self.is_table(view.topic)]
             self._warn_of_no_state([(view, at) for view in streams if (at := committed[view].offset) > 0])
 
@@ -310,7 +308,7 @@ class StateTopic:
         saved = self._with_current_settings(stored, inputs)
         # If the pipeline has changed, remember the previous owner of the state, so that it can return after a
         # failed deploy.
-        self._update_former(saved, stored, identity, has_record=data is not None)
+        self._update_former(saved, stored, identity, has_record=has_progress)
 
         state = PartitionState(index, self._work, self.operator, store=store, saved=saved)
         state.version = max(stored.version, self.version)
@@ -321,6 +319,17 @@ class StateTopic:
             not is_recorded or len(committed) < len(views) or stored.is_drained != state.is_drained
         )
         return state
+
+    def _progress_in(self, record: Record | None, store: Store) -> Progress:
+        """Decode a partition's last progress record, and raise if its state was left half moved."""
+        written = self._decode_progress(None if record is None else record.value)
+        if written.growth is not msgspec.UNSET and not written.growth.is_finished:
+            # The marker from which a worker would finish the move was stored with the group's offsets.
+            raise self.advice.start_over("the group's offsets were changed while its state was being moved")
+        # Release 1.1 stored neither the operator's identity nor whether the timers follow event time.
+        if record is not None and written.identity is None and self._identity == FUNCTION:
+            written.has_event_time = _guess_event_time(written, store, record.timestamp_ms, self._work)
+        return written
 
     def _log_changes(self, written: Progress) -> None:
         """Warn of each change to the program once, although many partitions may show it."""

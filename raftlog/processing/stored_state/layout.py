@@ -125,24 +125,27 @@ class Forwarded(msgspec.Struct, omit_defaults=True):
         # metadata. With another topic, the stage may be narrower, and its former partitions never report.
         is_same_topic = new.topic_id in (None, self.topic_id)
         partitions = max(self.partitions, new.partitions) if is_same_topic else new.partitions
-        replaced = new.mask
+        replaced_mask = new.mask
         if not is_same_topic:
-            replaced |= -1 << partitions  # This sets the bits of all partitions that no longer exist.
+            replaced_mask |= -1 << partitions  # This sets the bits of all partitions that no longer exist.
 
         # For each old entry, find the partitions for which it still stands, as a bit mask.
-        remaining = {index: mask for index in self.watermarks if (mask := self.mask_of(index) & ~replaced)}
+        remaining_masks = {
+            index: mask for index in self.watermarks if (mask := self.mask_of(index) & ~replaced_mask)
+        }
         # If a summary is listed under a partition that ``new`` covers, list it under one that remains.
         new_index = {
-            index: index if mask >> index & 1 else mask.bit_length() - 1 for index, mask in remaining.items()
+            index: index if mask >> index & 1 else mask.bit_length() - 1
+            for index, mask in remaining_masks.items()
         }
 
         def rest_of(values: dict[int, _Value]) -> dict[int, _Value]:
             return {new_index[index]: value for index, value in values.items() if index in new_index}
 
         summaries = {
-            index: Summary(f"{remaining[index]:x}", summary.highest)
+            index: Summary(f"{remaining_masks[index]:x}", summary.highest)
             for index, summary in self.summaries.items()
-            if index in remaining
+            if index in remaining_masks
         }
         return Forwarded(
             partitions=partitions,

@@ -68,8 +68,8 @@ def close_all_keys(window: WindowOperator, step: Step, part: PartitionState) -> 
             aggregates = [_encode(result_of(_decode(aggregate))) for aggregate in aggregates]
 
         # Format the parts of the output around the aggregate only once, by splitting it at a placeholder.
-        before, after = (_OUTPUTS[bool(window._early)] % (start, end, b"|")).split(b"|")
-        values = [before + aggregate + after for aggregate in aggregates]
+        prefix, suffix = (_OUTPUTS[bool(window._early)] % (start, end, b"|")).split(b"|")
+        values = [prefix + aggregate + suffix for aggregate in aggregates]
         keys = [address[_KEY_IN_ADDRESS] for address in addresses]
 
         longest = max(map(len, values)) + max(map(len, keys))
@@ -99,7 +99,7 @@ def close_each(window: WindowOperator, step: Step, part: PartitionState) -> bool
     """
     store = part.store
     topic = part.inputs[0].place.topic
-    accepts = step.call.sink_accepts
+    sink_accepts = step.call.sink_accepts
     has_closed = False
 
     def close(_timer: Record) -> _Closed:
@@ -130,7 +130,7 @@ def close_each(window: WindowOperator, step: Step, part: PartitionState) -> bool
             break
 
         value, new_key, rest = closed
-        if not accepts(value, new_key):
+        if not sink_accepts(value, new_key):
             break
         # An output with the window's own key is stored as plain bytes, which saves building an Output.
         if new_key is key:
@@ -170,7 +170,8 @@ def keep_early_results(
     # ``attempt`` runs user code under the time limit, and needs an item to blame. The next waiting record
     # stands in.
     results = step.attempt(compute, Item(part.inputs[0].waiting[0]))
-    if type(results) is Raised or not results:
+    has_failed = type(results) is Raised
+    if has_failed or not results:
         return False
     for key, result in results:
         keep_latest(part, key, result)

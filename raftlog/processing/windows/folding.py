@@ -11,7 +11,7 @@ A run in which a sum or an entry may become too large is discarded. The records 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import chain
 from operator import itemgetter
@@ -95,18 +95,19 @@ class Folder(ABC):
         """
         step = self._step
         part = self._part
-        # ``held`` is the cache of decoded ``agg.distinct`` sets. With large sets, adding records to it one by
-        # one is cheaper than decoding the sets for each run.
-        held = held_sets.current.get() if self._aggregates.has_distinct else None
-        if held is not None and held.is_cheaper_than_folding(part.store):
+        # Large ``agg.distinct`` sets are cached. Adding records to the cache one by one is cheaper than
+        # decoding those sets for each run.
+        cached_sets = held_sets.current.get() if self._aggregates.has_distinct else None
+        if cached_sets is not None and cached_sets.is_cheaper_than_folding(part.store):
             return False
 
         regular_run = step.columns(part)
-        # ``columns`` offers the waiting records that could be parsed in bulk, or None if there are none.
-        # Folding also needs the partition's watermark to have caught up with the input's, because it computes
-        # the former from the latter.
-        if regular_run is None or part.inputs[0].clock.watermark > part.watermark:
+        if regular_run is None:  # The next record could not be parsed in bulk.
             return False
+        # Folding computes the partition's watermark from the input's, so the former must have caught up.
+        if part.inputs[0].clock.watermark > part.watermark:
+            return False
+
         columns, start, stop = regular_run
         run = slice(start, self._find_run(columns, start, stop))
         if run.stop == start:
@@ -115,16 +116,17 @@ class Folder(ABC):
         # Folding reads the raw entries, so the cached sets must be written back first.
         step.write_back()
         changes = self._writable_changes(columns, run)
-        # A record of the run might fail, so these records are processed one at a time.
         if changes is None:
-            step.single_until[part] = columns.records[run.stop - 1].offset
-            if held is not None:
-                # The sets of ``agg.distinct`` only grow, so every later run of the batch would fail too.
-                step.single_until[part] = columns.records[-1].offset
+            # A record of the run might fail, so these records are processed one at a time. The sets of
+            # ``agg.distinct`` only grow, so with them every later run of the batch would fail too.
+            last_single = columns.records[run.stop - 1 if cached_sets is None else -1]
+            step.single_until[part] = last_single.offset
             return False
 
-        if held is not None:
-            held.note_folded(part.store, chain.from_iterable(change.entries.values() for change in changes))
+        if cached_sets is not None:
+            cached_sets.note_folded(
+                part.store, chain.from_iterable(change.entries.values() for change in changes)
+            )
         # An optional field has never had a value in this partition. Check whether it has one now.
         if part.unseen:
             self._window.note_fields(part, [column[run] for column in columns.fields])
@@ -302,19 +304,14 @@ class FixedFolder(Folder):
         those records.
         """
         changes = []
-        # Cache the records that are selected for a window, because overlapping windows often receive exactly
-        # the same records. A selection has their keys at index 0, followed by their times and fields.
-        # ``address_end`` identifies a block: it is what follows the key in the entry's address.
+        # Overlapping windows often receive exactly the same records, so each selection is made only once.
         selections: dict[tuple[int, ...], _Selection] = {}
-        for address_end, grains_of in self._blocks.items():
-            added = {}
-            for bounds, grain_list in grains_of.items():
-                grains = tuple(grain_list)
-                if grains not in selections:
-                    selections[grains] = _select(columns, [self._grains[grain] for grain in grains])
-                added[bounds] = selections[grains]
+        # ``address_end`` identifies a block: it is what follows the key in the entry's address.
+        for address_end, grains_by_window in self._blocks.items():
+            added = self._select_for_windows(columns, grains_by_window, selections)
 
-            # Collect the keys of all these windows, going through each shared selection only once.
+            # Collect the keys (element 0) of all these windows, going through each shared selection only
+            # once.
             distinct_keys = {id(selection): selection[0] for selection in added.values()}
             keys = list(dict.fromkeys(chain.from_iterable(distinct_keys.values())))
             addresses = [SLOT_PREFIX + key + address_end for key in keys]
@@ -335,6 +332,21 @@ class FixedFolder(Folder):
             timer = timer_of(new[addresses[0]]) if len(windows) == 1 else None
             changes.append(SlotChanges(new, timer))
         return changes
+
+    def _select_for_windows(
+        self,
+        columns: Columns,
+        grains_by_window: Mapping[tuple[int, int], list[int]],
+        cache: dict[tuple[int, ...], _Selection],
+    ) -> dict[tuple[int, int], _Selection]:
+        """Return the keys, times and fields of the records that each window of a block receives."""
+        selections = {}
+        for bounds, grain_list in grains_by_window.items():
+            grains = tuple(grain_list)
+            if grains not in cache:
+                cache[grains] = _select(columns, [self._grains[grain] for grain in grains])
+            selections[bounds] = cache[grains]
+        return selections
 
 
 def _select(columns: Columns, grains: list[list[int]]) -> _Selection:
@@ -439,9 +451,9 @@ class SessionFolder(Folder):
         # The sessions take the place of the keys, because one key may have several in this run.
         folded: Any = self._aggregates.fold(stored, self._sessions, columns.times[run], fields)
         new = {}
-        for session, form in folded.items():
+        for session, accumulators in folded.items():
             address = address_of(session.key, time_slot(session.end))
-            new[address] = entry_of(session.end - 1, [(session.start, session.end)], [form])
+            new[address] = entry_of(session.end - 1, [(session.start, session.end)], [accumulators])
 
         if not self._has_room(columns, old.values(), new, 1):
             return None

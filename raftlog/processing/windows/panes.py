@@ -174,25 +174,25 @@ class PaneWindows(NamedFixedWindows):
         """
         merge = self.aggregates.merge
         step = self._step_ms
-        due = scope.watermark + step - (scope.watermark - end) % step  # The next window closes here.
-        total, back = self._head(scope, due)
+        next_window_end = scope.watermark + step - (scope.watermark - end) % step
+        total, back = self._head(scope, next_window_end)
         split, back_end, back_form = back
 
         if end > split:
             # The pane is in the back, where each pane is stored on its own.
-            own = self._forms(scope, _pane_slot(end))
+            pane_forms = self._forms(scope, _pane_slot(end))
             back = [split, max(back_end, end), merge(back_form, added)]
         else:
             # Each pane before the split includes the later ones. This pane, or the next one if it has no
             # entry yet, therefore has the accumulator to extend, and all earlier panes must get the record
             # too.
-            own = self._forms(scope, next(scope.slots(_pane_slot(end))))
+            pane_forms = self._forms(scope, next(scope.slots(_pane_slot(end))))
             for slot in scope.slots(FIRST_PANE, _pane_slot(end)):
                 merged = merge(self._forms(scope, slot)[0], added)
                 self._put_closed(scope, _end_of(slot) - step, split, merged)
 
-        self._put_closed(scope, end - step, max(end, split), reduce(merge, [*own, added]))
-        self._put_head(scope, due, merge(total, added), back)
+        self._put_closed(scope, end - step, max(end, split), reduce(merge, [*pane_forms, added]))
+        self._put_head(scope, next_window_end, merge(total, added), back)
 
     def _completed(self, scope: Scope, rows: Rows) -> Rows:
         """Add the panes that an earlier version of the program, without early results, has left."""
@@ -242,8 +242,8 @@ class PaneWindows(NamedFixedWindows):
             self._store(scope, slot, rest)
             parts.append(block_form)
 
-        closed = scope.slots(FIRST_PANE, _pane_slot(end + 1))
-        oldest = next(closed, b"")
+        closed_panes = scope.slots(FIRST_PANE, _pane_slot(end + 1))
+        oldest = next(closed_panes, b"")
         if not oldest:
             return parts
 
@@ -263,7 +263,7 @@ class PaneWindows(NamedFixedWindows):
         start = end - self._size_ms
         if oldest == _pane_slot(start + step):
             scope.delete(oldest)
-            oldest = next(closed, b"")
+            oldest = next(closed_panes, b"")
             if not oldest:
                 scope.delete(HEAD)
                 return parts
@@ -271,7 +271,7 @@ class PaneWindows(NamedFixedWindows):
             # the back. If the pane that has left was in the back, the back is out of date, and the split
             # moves past all closed panes. If no pane remains before the split, the back alone is the total.
             if start >= split:
-                total, back = self._move_split(scope, [oldest, *closed])
+                total, back = self._move_split(scope, [oldest, *closed_panes])
             elif oldest <= _pane_slot(split):
                 total = merge(self._forms(scope, oldest)[0], back_form)
             else:

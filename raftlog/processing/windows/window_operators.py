@@ -618,18 +618,18 @@ class SessionWindows(WindowOperator):
         """Add a record to its session. It is late if it touches no open one, and its own would be closed."""
         at = record.timestamp_ms
         codec = self._codec
-        is_old = scope.part.version < NEW_FORMAT
+        is_old_format = scope.part.version < NEW_FORMAT
 
         # In the old format, the main entry has all sessions. In the new one, each has a slot named by its
         # end.
-        slots = (MAIN,) if is_old else scope.slots(time_slot(at))
+        slots = (MAIN,) if is_old_format else scope.slots(time_slot(at))
         # ``touched`` collects the sessions that the record joins into one, and ``blocks`` the other sessions
         # of each slot.
         touched: Rows = []
         blocks: dict[bytes, Rows] = {}
         for slot in slots:
             touched_rows, others = self._partition(codec.decode(slot, scope.get(slot)), at)
-            if not (touched_rows or is_old):
+            if not (touched_rows or is_old_format):
                 break  # sessions do not overlap, so the later ones begin even later
             touched += touched_rows
             blocks[slot] = others
@@ -639,7 +639,7 @@ class SessionWindows(WindowOperator):
 
         start, end, aggregate = self._merged(touched, *self._adder(scope, record), codec.load)
         row = [start, end, codec.dump(aggregate)]
-        new_slot = MAIN if is_old else self._slot_of(end)
+        new_slot = MAIN if is_old_format else self._slot_of(end)
         insort(blocks.setdefault(new_slot, []), row, key=by_end)
         for slot, rows in blocks.items():
             self._store(scope, slot, rows)

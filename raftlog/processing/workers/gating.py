@@ -55,17 +55,14 @@ def join_gate(
         # ``idle_checks`` counts the measurements that have found nothing to process. It is None while the lag
         # cannot be measured.
         idle_checks = None if meter.backlog is None else meter.idle_samples
-        if mirrored_topic(work.group) in work.source:
-            # This worker is a mirror. The deployment judges its health from the two values below.
-            #
-            # Never report ``idle_checks`` as None. The deployment would then use the group's lag instead,
-            # which is out of date while Kafka is unreachable.
-            #
-            # Reset ``failed_calls`` to 0 whenever the lag can be measured. Otherwise, a mirror that has
-            # recovered would seem broken until it copies another record, which can take long on a quiet
-            # topic.
+        is_mirror = mirrored_topic(work.group) in work.source
+        if is_mirror:
+            # Without this count, the deployment would use the group's lag instead, which is out of date while
+            # Kafka is unreachable.
             idle_checks = meter.idle_samples
             if meter.backlog is not None:
+                # The lag can be measured, so the mirror has recovered. It must not seem broken until it
+                # copies another record, which can take long on a quiet topic.
                 failed_calls = 0
 
         # This is a ``regroup`` stage without state, all of whose outputs go to the next stage.
@@ -100,14 +97,7 @@ async def check_before_start(
         work: the stage that is about to start.
         stages: all stages of its pipeline.
     """
-    # In a deployment, the first stage checks them all. With ``until``, the later stages start only after the
-    # old version has stopped, which is too late for them to check themselves.
-    # ``gated`` is the worker's handle in a deployment, and None outside one.
-    if not stages or (gated is not None and work.group != stages[0].work.group):
-        return
-    # Outside a deployment, check only if some stage asks for a number of partitions. Any stage may then add
-    # partitions to the others. That is final, so a program that would fail must not do it.
-    if gated is None and not any(stage.partitions for stage in work.stages):
+    if not _needs_check(work, stages, is_deployed=gated is not None):
         return
 
     await look_up_topics(cluster, [name for stage in stages for name in topics_of(stage.work)], is_stopped)
@@ -123,6 +113,19 @@ async def check_before_start(
             if gated is not None:
                 gated.warnings = warnings
             return
+
+
+def _needs_check(work: Work, stages: Sequence[PlannedStage], *, is_deployed: bool) -> bool:
+    """Return whether the stage ``work`` must check its whole pipeline before it starts."""
+    if not stages:
+        return False
+    if is_deployed:
+        # The first stage checks them all. With ``until``, the later stages start only after the old version
+        # has stopped, which is too late for them to check themselves.
+        return work.group == stages[0].work.group
+    # If some stage asks for a number of partitions, any stage may add partitions to the others. That is
+    # final, so a program that would fail must not do it.
+    return any(stage.partitions for stage in work.stages)
 
 
 def loop_id_of(work: Work) -> LoopId:

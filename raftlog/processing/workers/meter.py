@@ -67,11 +67,10 @@ async def _measure_mirror(cluster: ClusterClient, name: str) -> Backlog:
 
 async def _measure_sources(cluster: ClusterClient, work: Work) -> Backlog:
     """Return the group's backlog in its source topics, and how many workers can share it."""
-    # With another ``order``, the group reads its source as a task queue, which any number of workers can
-    # share.
     if work.config.order != "partition":
+        # The group reads its source as a task queue, which any number of workers can share.
         queue = await QueueAdmin(cluster).describe_queue(work.source[0], work.group)
-        return Backlog(queue.waiting + queue.running, None, {}, queue.skipped)
+        return Backlog(queue.waiting + queue.running, workers_max=None, offsets={}, skipped=queue.skipped)
 
     rows = await GroupAdmin(cluster).offsets_in(work.group, work.source)
     topics = [await cluster.topic(name, timeout=LOOKUP_TIMEOUT_S) for name in work.source]
@@ -85,16 +84,21 @@ async def _measure_sources(cluster: ClusterClient, work: Work) -> Backlog:
     ends = await finder.find_each(unread, OFFSET_LATEST)
     lag = sum(row.lag for row in rows) + sum(map(offsets_between, starts, ends))
 
-    # A pipeline without ``regroup`` has no stages. The empty stage that stands in for one never grows.
-    stage = next((stage for stage in work.stages if stage.group == work.group), Stage("", (), None))
-    partition_counts = [stage.grown(len(topic.partitions)) for topic in topics]  # it may not have grown yet
-    # A join keeps the partitions of its sources together.
-    workers_max = partition_counts[0] if work.config.is_stateful else sum(partition_counts)
+    workers_max = _useful_workers_max(work, [len(topic.partitions) for topic in topics])
 
     offsets: dict[PartitionName, Offset] = {
         (row.topic, row.partition): (row.committed, row.metadata) for row in rows if row.committed is not None
     }
     return Backlog(lag, workers_max, offsets)
+
+
+def _useful_workers_max(work: Work, partition_counts: list[int]) -> int:
+    """Return how many workers can share source topics that now have these numbers of partitions."""
+    # A pipeline without ``regroup`` has no stages. The empty stage that stands in for one never grows.
+    stage = next((stage for stage in work.stages if stage.group == work.group), Stage("", (), None))
+    grown_counts = [stage.grown(count) for count in partition_counts]  # it may not have grown yet
+    # A join keeps the partitions of its sources together.
+    return grown_counts[0] if work.config.is_stateful else sum(grown_counts)
 
 
 async def renew_offsets(cluster: ClusterClient, group: str, backlog: Backlog) -> None:

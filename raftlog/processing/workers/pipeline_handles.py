@@ -119,18 +119,7 @@ class PipelineProcessing(Processing):
         """Start the remaining stages one after the other, and wait until all have ended."""
         started = self._started
         try:
-            # Stages remain only with ``until``, where each one starts when the previous one has reached its
-            # end.
-            for stage in self._stages[len(started) :]:
-                # Without a timeout, ``has_ended`` blocks until the stage has ended.
-                started[-1].has_ended(None)
-                if self._stopping.is_set() or not started[-1].has_reached_end:
-                    break
-                started.append(self._start(stage))
-                # If stop() was called while this stage was starting, the stage was not in ``started`` yet and
-                # was not asked to stop. Repeat the request for all stages.
-                if self._stopping.is_set():
-                    self._request_stop()
+            self._start_remaining_stages()
 
             if not self._stages[0].work.until_end:
                 # Wait until the pipeline is told to stop, or until any stage ends.
@@ -145,6 +134,20 @@ class PipelineProcessing(Processing):
             log_failure(error)
         finally:
             self._ended.set()
+
+    def _start_remaining_stages(self) -> None:
+        """With ``until``, start each later stage when the previous one has reached its end."""
+        started = self._started
+        for stage in self._stages[len(started) :]:
+            # Without a timeout, ``has_ended`` blocks until the stage has ended.
+            started[-1].has_ended(None)
+            if self._stopping.is_set() or not started[-1].has_reached_end:
+                break
+            started.append(self._start(stage))
+            # If stop() was called while this stage was starting, the stage was not in ``started`` yet and
+            # was not asked to stop. Repeat the request for all stages.
+            if self._stopping.is_set():
+                self._request_stop()
 
     def _stop_in_order(self) -> None:
         deadline = time.monotonic() + self._catch_up_s

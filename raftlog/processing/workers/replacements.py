@@ -69,15 +69,15 @@ class Replacements:
         """
         config = self._work.config
         has_end = self._work.until_end
-        is_lost = isinstance(error, WorkerLost)
+        has_died = isinstance(error, WorkerLost)
         had_hung_calls = isinstance(error, ProcessingFailed) and "abandoned_threads" in error.details
 
         # Calls that hang, or a death after a long run, may be due to an outage, and so reset the count. A run
         # with ``until`` waits out an outage for only a minute, so all of its workers count.
-        may_be_outage = not has_end and (had_hung_calls or (is_lost and ran_s >= LONG_LIFE_S))
+        may_be_outage = not has_end and (had_hung_calls or (has_died and ran_s >= LONG_LIFE_S))
         if has_succeeded or may_be_outage:
             self._fruitless = 0
-        elif not (is_lost and was_idle):
+        elif not (has_died and was_idle):
             # A worker that dies while there is nothing to process had no chance to succeed, so it does not
             # count.
             self._fruitless += 1
@@ -85,15 +85,18 @@ class Replacements:
         # An explicit ``failures_max=None`` turns the limit off, except for workers whose calls hang.
         is_limit_disabled = config.failures_max is None and "failures_max" in config.model_fields_set
         # Identifying a record that kills the process costs a worker for each of its retries.
-        limit = REPLACEMENTS_MAX + (config.retries if is_lost else 0)
+        limit = REPLACEMENTS_MAX + (config.retries if has_died else 0)
         if self._fruitless > limit and (had_hung_calls or not is_limit_disabled):
-            raise ProcessingFailed(
-                f"log.process of group {self._work.group} stopped, because a worker was replaced "
-                f"{limit} times without a successful record. The last failure: {reason_of(error)}",
-                topic=getattr(error, "topic", None),
-                partition=getattr(error, "partition", None),
-                offset=getattr(error, "offset", None),
-            ) from error
+            raise self._gave_up_error(error, limit) from error
+
+    def _gave_up_error(self, last_error: Exception, limit: int) -> ProcessingFailed:
+        return ProcessingFailed(
+            f"log.process of group {self._work.group} stopped, because a worker was replaced "
+            f"{limit} times without a successful record. The last failure: {reason_of(last_error)}",
+            topic=getattr(last_error, "topic", None),
+            partition=getattr(last_error, "partition", None),
+            offset=getattr(last_error, "offset", None),
+        )
 
 
 register_original_path(__name__)

@@ -134,32 +134,34 @@ class _Reporter:
         self.close()
         try:
             async with asyncio.timeout(_LAST_REPORT_TIMEOUT_S):
-                last = self._current_report()
-                if error is None:
-                    report = WorkerReport(
-                        state, error=last.error, error_age_s=last.error_age_s, frames=last.frames
-                    )
-                else:
-                    message, frames = reason_of(error)
-                    if isinstance(error, ProcessingFailed):
-                        # This error has only raftlog's frames. The function's last error has caused it.
-                        frames = last.frames
-                    else:
-                        frames = _wire_frames(frames)
-                    report = WorkerReport(state, error=_wire_text(message), frames=frames)
-
-                report = replace(
-                    report,
-                    skipped=last.skipped,
-                    skipped_stored=last.skipped_stored,
-                    has_scattered_keys=last.has_scattered_keys,
-                )
+                report = self._final_report(state, error)
                 brokers = await self._brokers()
                 await asyncio.gather(*(self._send(broker_id, report) for broker_id in brokers))
         except (RaftlogError, TimeoutError) as failure:
             log.debug("group %s: a worker cannot report its end: %r", self._work.group, failure)
         except Exception:  # a bug in reporting must not change the outcome of the worker
             log.exception("group %s: a worker cannot report its end", self._work.group)
+
+    def _final_report(self, state: str, error: Exception | None) -> WorkerReport:
+        """Build the report of a worker that has ended, with the error that ended it or else its last one."""
+        last = self._current_report()
+        if error is None:
+            report = WorkerReport(state, error=last.error, error_age_s=last.error_age_s, frames=last.frames)
+        else:
+            message, frames = reason_of(error)
+            if isinstance(error, ProcessingFailed):
+                # This error has only raftlog's frames. The function's last error has caused it.
+                frames = last.frames
+            else:
+                frames = _wire_frames(frames)
+            report = WorkerReport(state, error=_wire_text(message), frames=frames)
+
+        return replace(
+            report,
+            skipped=last.skipped,
+            skipped_stored=last.skipped_stored,
+            has_scattered_keys=last.has_scattered_keys,
+        )
 
     async def _run(self) -> None:
         """Send a report whenever the worker's state changes, and otherwise at regular intervals."""

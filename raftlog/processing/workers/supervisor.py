@@ -330,14 +330,17 @@ class Supervisor:
             else:
                 backoff_s = self._note_failed_worker(slot, failure, replacements)
 
-            # Prepare the slot for a replacement, which is *unplaced* until it has a process.
-            slot.worker.kill()
-            slot.phase = "unplaced"
-            slot.loaded_at = None
-            slot.report = Report(ProcessStats(), 0.0, False)
-            self._count_workers()
+            self._vacate(slot)
             await asyncio.sleep(backoff_s)
             slot.worker = self._launch(slot.number)
+
+    def _vacate(self, slot: _Slot) -> None:
+        """Kill the slot's worker, and reset the slot for a replacement, which has no process yet."""
+        slot.worker.kill()
+        slot.phase = "unplaced"
+        slot.loaded_at = None
+        slot.report = Report(ProcessStats(), 0.0, False)
+        self._count_workers()
 
     def _is_work_done(self) -> bool:
         """Return whether the other workers have reached the end, and have done the share of lost ones."""
@@ -483,10 +486,7 @@ class Supervisor:
             slot.report = await slot.worker.report()
             self._busy_s += slot.report.busy_s - previous.busy_s
 
-            # A report has the worker's totals since its start, so add only what is new.
-            for name in COUNTERS:
-                added = getattr(slot.report.stats, name) - getattr(previous.stats, name)
-                setattr(self.stats, name, getattr(self.stats, name) + added)
+            self._add_new_counts(slot.report.stats, previous.stats)
             # ``moving`` describes a transfer of state to more partitions, and is usually empty. ``max`` picks
             # one that is not.
             self.stats.moving = max(other.report.stats.moving for other in self._slots.values())
@@ -501,6 +501,12 @@ class Supervisor:
             # The sort puts the latest watermark of each partition last, and that one wins in the dict.
             watermarks = [*self.stats.watermarks.items(), *slot.report.stats.watermarks.items()]
             self.stats.watermarks = dict(sorted(watermarks, key=_by_partition_and_time))
+
+    def _add_new_counts(self, current: ProcessStats, previous: ProcessStats) -> None:
+        """Add to the pool's counters what a worker's totals have gained since its previous report."""
+        for name in COUNTERS:
+            added = getattr(current, name) - getattr(previous, name)
+            setattr(self.stats, name, getattr(self.stats, name) + added)
 
     async def _share_findings(self, slot: _Slot) -> None:
         """Tell a worker whose records are failing what the other workers have found."""
@@ -609,15 +615,16 @@ class Supervisor:
 
             if (decision := autoscaler.decide(sample)) is not None:
                 self._resize(*decision)
-            # The pool has no workers. Renew the group's offsets now and then, so that they do not expire.
             elif not phases and backlog.offsets and clock() - renewed_at >= RECOMMIT_S:
                 renewed_at = clock()
-                try:
-                    await self._recommit(backlog)
-                except RaftlogError as error:
-                    log.warning(
-                        "group %s: could not renew the committed offsets: %s", self._work.group, error
-                    )
+                await self._renew_offsets(backlog)
+
+    async def _renew_offsets(self, backlog: Backlog) -> None:
+        """Keep the group's offsets from expiring while the pool has no workers."""
+        try:
+            await self._recommit(backlog)
+        except RaftlogError as error:
+            log.warning("group %s: could not renew the committed offsets: %s", self._work.group, error)
 
     def _resize(self, wanted: int, reason: str) -> None:
         if self._is_stopping or self._has_reached_end:
