@@ -147,20 +147,15 @@ class KeptCuts:
         """
         listed = await list_cuts(self._bucket)
         listed_numbers = {cut_number(item.name) for item in listed}
-        newest = max(listed_numbers, default=0)
-        for number in [number for number in self._cuts if number not in listed_numbers and number < newest]:
-            del self._cuts[number]  # Another leader has removed this cut.
-        self._unreadable_since_s = {
-            number: since_s
-            for number, since_s in self._unreadable_since_s.items()
-            if number in listed_numbers
-        }
+        self._forget_unlisted_cuts(listed_numbers)
 
         await self._read(sorted(listed_numbers - self._cuts.keys()))
         self._first_recent = self._find_first_recent_cut(listed)
         stored_ms = {cut_number(item.name): item.modified_ms for item in listed}
         summaries = [
-            known.summary for number in stored_ms if (known := self._cuts.get(number)) and known.summary
+            cut_info.summary
+            for number in stored_ms
+            if (cut_info := self._cuts.get(number)) and cut_info.summary
         ]
         self._listed = with_store_times(summaries, stored_ms)
 
@@ -171,10 +166,20 @@ class KeptCuts:
         # ``taken`` is the number of the cut with which this cluster took over the archive or first used it.
         self.taken = self._find_takeover_cut_number()
 
-        sizes = {item.name: item.size async for part in self._bucket.list(TAILS) for item in part}
+        sizes = {item.name: item.size async for page in self._bucket.list(TAILS) for item in page}
         self._unreferenced_tails = sizes.keys() - self._references.keys() - self._garbage
         self._listed_s = asyncio.get_running_loop().time()
         return sizes
+
+    def _forget_unlisted_cuts(self, listed_numbers: set[int]) -> None:
+        newest = max(listed_numbers, default=0)
+        for number in [number for number in self._cuts if number not in listed_numbers and number < newest]:
+            del self._cuts[number]  # Another leader has removed this cut.
+        self._unreadable_since_s = {
+            number: since_s
+            for number, since_s in self._unreadable_since_s.items()
+            if number in listed_numbers
+        }
 
     async def _read(self, numbers: Sequence[int]) -> None:
         """Read the cuts (cluster snapshots) with these numbers, which this leader did not create."""

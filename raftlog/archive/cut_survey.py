@@ -47,8 +47,8 @@ class CutSurvey:
         # it. Neighbouring cuts share most files, so read only the new indexes, and drop what this cut does
         # not need.
         unread = [tail for tail in cut.tails if tail not in self._pieces]
-        known = self._pieces | await read_indexes(self._bucket, unread)
-        self._pieces = {tail: known[tail] for tail in cut.tails}
+        pieces_by_tail = self._pieces | await read_indexes(self._bucket, unread)
+        self._pieces = {tail: pieces_by_tail[tail] for tail in cut.tails}
         self._ends = {(tail, piece): end for (tail, piece), end in self._ends.items() if tail in self._pieces}
 
         index = CutIndex(self._bucket)

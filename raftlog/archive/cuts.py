@@ -386,18 +386,7 @@ async def write_tail(bucket: Bucket, parts: Sequence[GroupToArchive]) -> tuple[T
         snapshot = part.snapshot
         entries = part.entries
         snapshot_data = b"" if snapshot is None else snapshot.encode()
-        last = entries[-1] if entries else snapshot
-        piece = Piece(
-            topic_id=part.topic_id,
-            partition=part.partition,
-            index=0 if snapshot is None else snapshot.index,
-            position=position,
-            length=len(snapshot_data),
-            first_index=entries[0].index if entries else 0,
-            last_index=entries[-1].index if entries else 0,
-            last_crc=0 if last is None else last.crc,
-            entries_length=sum(len(entry.frame) for entry in entries),
-        )
+        piece = _describe_piece(part, position, snapshot_length=len(snapshot_data))
         pieces.append(piece)
         position += piece.length + piece.entries_length
         content += [snapshot_data, *(entry.frame for entry in entries)]
@@ -407,6 +396,24 @@ async def write_tail(bucket: Bucket, parts: Sequence[GroupToArchive]) -> tuple[T
     name = f"{TAILS}/{token_hex(16)}"
     await bucket.put(name, *content)
     return Tail(name, position), pieces
+
+
+def _describe_piece(part: GroupToArchive, position: int, *, snapshot_length: int) -> Piece:
+    """Return the index item for one Raft group's snapshot and entries, which begin at ``position``."""
+    snapshot = part.snapshot
+    entries = part.entries
+    last = entries[-1] if entries else snapshot
+    return Piece(
+        topic_id=part.topic_id,
+        partition=part.partition,
+        index=0 if snapshot is None else snapshot.index,
+        position=position,
+        length=snapshot_length,
+        first_index=entries[0].index if entries else 0,
+        last_index=entries[-1].index if entries else 0,
+        last_crc=0 if last is None else last.crc,
+        entries_length=sum(len(entry.frame) for entry in entries),
+    )
 
 
 async def read_pieces(bucket: Bucket, tail: Tail) -> list[Piece]:

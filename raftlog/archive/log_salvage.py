@@ -110,19 +110,19 @@ class LogSalvager:
         """
         pieces = self._pieces.get(group, [])
         snapshot = await self._newest_snapshot(pieces)
-        after = 0 if snapshot is None else snapshot.index
+        snapshot_index = 0 if snapshot is None else snapshot.index
         term = 0 if snapshot is None else snapshot.term
 
         # Several archived files may have the same entries. Read them newest first, and only if they can fill
         # a hole.
         by_index: dict[int, Entry] = {}
         for tail, piece in pieces:
-            wanted = range(max(piece.first_index, after + 1), piece.last_index + 1)
-            if any(index not in by_index for index in wanted):
+            needed_indexes = range(max(piece.first_index, snapshot_index + 1), piece.last_index + 1)
+            if any(index not in by_index for index in needed_indexes):
                 with suppress(DamagedData):
                     data = await read_piece(self._bucket, tail, piece)
                     for entry in _valid_entries(bytes(data), piece.length):
-                        if entry.index in wanted:
+                        if entry.index in needed_indexes:
                             by_index.setdefault(entry.index, entry)
 
         entries = []

@@ -242,21 +242,23 @@ class ObjectStoreBucket:
         """Read ``size`` bytes of an object from ``start``, or all remaining ones. An interrupted read resumes
         where it stopped, as long as each attempt receives something.
         """
-        at = start
+        position = start
         end = None if size is None else start + size
         e_tag = None
         pieces: list[bytes] = []
-        while end is None or at < end:
-            before = at
+        while end is None or position < end:
+            position_before_attempt = position
             try:
-                response = await obstore.get_async(self._store, name, options=_range_options(at, end, e_tag))
+                response = await obstore.get_async(
+                    self._store, name, options=_range_options(position, end, e_tag)
+                )
                 # If the read is resumed, the ETag ensures that the rest comes from the same object.
                 _, end = response.range
                 e_tag = response.meta["e_tag"]
                 stream = aiter(response.stream(_CHUNK_BYTES))
-                while at < end:
+                while position < end:
                     pieces.append(bytes(await anext(stream)))
-                    at += len(pieces[-1])
+                    position += len(pieces[-1])
             except FileNotFoundError as error:
                 if is_missing_bucket_error(error):
                     raise translate_error(self._url, name, error) from error
@@ -265,7 +267,7 @@ class ObjectStoreBucket:
                 # The range begins beyond the end of the object, so there is nothing more to read.
                 if status_of(error) == RANGE_NOT_SATISFIABLE:
                     break
-                if at == before:
+                if position == position_before_attempt:
                     raise translate_error(self._url, name, error) from error
         return pieces[0] if len(pieces) == 1 else b"".join(pieces)
 

@@ -31,27 +31,27 @@ def open_bucket(url: str, argument: str = "archive", private: bool = True, exist
     Raises:
         ConfigError: The URL is not a valid archive URL, or a required package is not installed.
     """
-    given = f"{argument}={redact_address(url)!r}"
+    shown_argument = f"{argument}={redact_address(url)!r}"
     try:
         parts = urlsplit(url)
     except ValueError:  # Do not chain this error: it quotes part of the URL, which may be secret.
-        raise ConfigError(f"{given} is not a valid URL: expected {_EXAMPLES}") from None
+        raise ConfigError(f"{shown_argument} is not a valid URL: expected {_EXAMPLES}") from None
     if parts.query or parts.fragment or "@" in parts.netloc or has_password(url):
         raise ConfigError(
-            f"{given}: an archive URL must not contain credentials or query parameters; remove them, and "
-            "provide them through each node's environment or role"
+            f"{shown_argument}: an archive URL must not contain credentials or query parameters; remove "
+            "them, and provide them through each node's environment or role"
         )
 
     if parts.scheme == "file" and parts.netloc in ("", "localhost") and parts.path.strip("/"):
         return FolderBucket(Path(unquote(parts.path)), private, exists)
     if parts.scheme not in _STORES or not parts.netloc:
-        raise ConfigError(f"{given} is not a supported archive URL: expected {_EXAMPLES}")
+        raise ConfigError(f"{shown_argument} is not a supported archive URL: expected {_EXAMPLES}")
 
     try:
         from raftlog.archive.object_store import ObjectStoreBucket
     except ImportError as error:
         raise ConfigError(
-            f"{given} requires an extra package on every node: pip install 'raftlog[archive]'"
+            f"{shown_argument} requires an extra package on every node: pip install 'raftlog[archive]'"
         ) from error
     return ObjectStoreBucket(url)
 

@@ -102,6 +102,12 @@ async def find_cut(
         waits()
         cut = await _wait_for_cluster_to_stop(bucket, cut)
 
+    _check_has_data(bucket, cut)
+    return cut
+
+
+def _check_has_data(bucket: Bucket, cut: Cut) -> None:
+    """Raise unless there is something to restore from this cut."""
     # A cut without archived log files (tails) has no data. ``missing`` then says whether damage is the
     # reason.
     if not cut.tails and cut.missing:
@@ -114,7 +120,6 @@ async def find_cut(
             "so there is nothing to restore",
             hint="start that cluster from its disks, or use another folder",
         )
-    return cut
 
 
 def check_not_abandoned(bucket: Bucket, newest: Cut) -> None:
@@ -154,10 +159,10 @@ async def _wait_for_cluster_to_stop(bucket: Bucket, cut: Cut) -> Cut:
 
     new_cuts = 0
     while True:
-        left_s = cut.next_s + OVERDUE_AFTER_S - await _age_s(bucket, cut)
-        if left_s <= 0:
+        until_overdue_s = cut.next_s + OVERDUE_AFTER_S - await _age_s(bucket, cut)
+        if until_overdue_s <= 0:
             return cut
-        await asyncio.sleep(min(left_s, _POLL_INTERVAL_S))
+        await asyncio.sleep(min(until_overdue_s, _POLL_INTERVAL_S))
 
         newest = await newest_readable_cut(bucket, cut.cluster_id) or cut
         if newest.kind == CLEAN_STOP:
@@ -245,12 +250,11 @@ async def take(
     if newest is not None and begun_from is None:
         newest = msgspec.structs.replace(newest, missing=(), ends=None)
 
-    # Repeat until the newest cut shows this cluster as running in this archive.
-    while newest is None or newest.kind == CLEAN_STOP or newest.cluster_id != cluster_id or newest.moved_to:
-        before = newest or Cut(
+    while not _shows_cluster_running(newest, cluster_id):
+        previous = newest or Cut(
             number=0, token=b"", cluster_id=cluster_id, level=1, kind=TAKEOVER, wall_ms=0, tails=()
         )
-        cut = takeover(before, cluster_id, now_ms)
+        cut = takeover(previous, cluster_id, now_ms)
         competing = await try_create_cut(bucket, cut)
         if competing is not None:
             is_from_previous_owner = newest is not None and competing.cluster_id == newest.cluster_id
@@ -263,6 +267,11 @@ async def take(
         # snapshots). Try the next number.
         newest = competing or cut
     return None if begun_from is None else newest
+
+
+def _shows_cluster_running(cut: Cut | None, cluster_id: str) -> bool:
+    """Return whether this is a cut of the given cluster that has neither stopped nor left the archive."""
+    return cut is not None and cut.kind != CLEAN_STOP and cut.cluster_id == cluster_id and not cut.moved_to
 
 
 def takeover(before: Cut, cluster_id: str, now_ms: int) -> Cut:

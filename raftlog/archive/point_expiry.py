@@ -118,7 +118,7 @@ def point_expiries(
     # A mark is a name for a cut, and keeps the cut until the mark expires.
     for mark in marks:
         keep(mark.cut, mark.expires_ms)
-    marked = expiries.copy()
+    expiries_of_marks = expiries.copy()
     # An archive that keeps no restore points gets a grace period of only one hour below, so that deleted data
     # is erased promptly. The exception is a start that has restored an older snapshot (``goes_back``).
     has_points = bool(policy.keep_ms or expiries)
@@ -126,7 +126,7 @@ def point_expiries(
     # After a restart of the cluster, the snapshots from before the stop are kept for a grace period. The loop
     # below adds a (time of the stop, end of the grace period) pair to this list for each restart whose grace
     # period is not over yet.
-    graces: list[tuple[int, int]] = []
+    grace_periods: list[tuple[int, int]] = []
     for following, cut in pairwise(reversed(cuts)):
         is_same_hour = cut.wall_ms // hour_ms == following.wall_ms // hour_ms
         # The policy keeps each cut that was taken before a destructive request, the last cut of each hour,
@@ -138,22 +138,22 @@ def point_expiries(
             grace_hours = GRACE_HOURS if has_points or following.goes_back else 1
             end_ms = following.time_ms + grace_hours * hour_ms
             if end_ms > cuts[-1].time_ms:
-                graces.append((cut.time_ms, end_ms))
+                grace_periods.append((cut.time_ms, end_ms))
                 # The cluster was restarted just before the snapshot ``following``, so the older snapshots are
                 # kept until ``end_ms``. Keep ``following`` equally long, because the restart is detected from
                 # that snapshot. If it were deleted, the older snapshots would expire too early.
                 keep(following.number, end_ms)
 
         # A cut gets a grace period only if it had not yet expired when the cluster stopped.
-        usual_ms = max(expiries.get(cut.number, 0), cut.time_ms + hour_ms)
-        for stop_ms, end_ms in graces:
-            if usual_ms > stop_ms:
+        expiry_without_grace_ms = max(expiries.get(cut.number, 0), cut.time_ms + hour_ms)
+        for stop_ms, end_ms in grace_periods:
+            if expiry_without_grace_ms > stop_ms:
                 keep(cut.number, end_ms)
 
     # Leave out the cuts that an administrator has expired. Then keep those from which topics were restored,
     # because they are needed to translate offsets.
     cuts = [cut for cut in cuts if not policy.has_given_up(cut.number, cut.wall_ms)]
-    for number, until_ms in _origin_expiries(cuts, expiries, marked).items():
+    for number, until_ms in _origin_expiries(cuts, expiries, expiries_of_marks).items():
         keep(number, until_ms)
     return {cut.number: expiries[cut.number] for cut in cuts if expiries.get(cut.number)}
 

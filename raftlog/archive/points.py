@@ -435,9 +435,7 @@ class _Catalogue:
             return point
         try:
             await self.survey.visit(cut)
-            names = {each.topic_id: each.name for each in self.survey.metadata.topics.values()}
-            left_out = (f"{names.get(topic_id, topic_id.hex())}[{index}]" for topic_id, index in cut.left_out)
-            point = replace(point, left_out=tuple(left_out))
+            point = replace(point, left_out=self._name_left_out_partitions(cut))
             if topic is None:
                 return point
             archived_topic = self.survey.metadata.topics.get(topic)
@@ -447,3 +445,8 @@ class _Catalogue:
         except DamagedData as error:
             return replace(point, state="damaged", missing=(*cut.missing, error.message))
         return replace(point, topic_id=archived_topic.topic_id.hex(), end_offsets=ends)
+
+    def _name_left_out_partitions(self, cut: Cut) -> tuple[str, ...]:
+        """Name the partitions that the cut lacks. The survey must just have visited this cut."""
+        names = {topic.topic_id: topic.name for topic in self.survey.metadata.topics.values()}
+        return tuple(f"{names.get(topic_id, topic_id.hex())}[{index}]" for topic_id, index in cut.left_out)

@@ -190,13 +190,13 @@ class ArchivedTopics:
             return topic
 
         names = sorted(topic.name for topic in self._metadata.topics.values() if not topic.internal)
-        there = ", ".join(names[:_LISTED_NAMES_MAX])
+        listed_names = ", ".join(names[:_LISTED_NAMES_MAX])
         if len(names) > _LISTED_NAMES_MAX:
-            there += ", …"
+            listed_names += ", …"
         raise UnknownTopic(
             f"the archive {self._bucket.url} has no topic {name!r} (as of {self.cut.time})",
             topic=name,
-            hint=f"it has {there}" if names else "it has none",
+            hint=f"it has {listed_names}" if names else "it has none",
         )
 
     def size(self, topic: Topic, index: int) -> int:
@@ -238,11 +238,11 @@ class ArchivedTopics:
         # A transaction that is still open normally ends the readable records, so that a later read can
         # continue there. If the caller has chosen this cut (``_is_final``), no read continues from it, so the
         # committed records behind such a transaction are included.
-        last = state.last_stable_offset if is_committed and not self._is_final else state.next_offset
-        if last > end:
-            aborted = await self._aborted_in(state, end, last) if is_committed else ()
+        readable_end = state.last_stable_offset if is_committed and not self._is_final else state.next_offset
+        if readable_end > end:
+            aborted = await self._aborted_in(state, end, readable_end) if is_committed else ()
             newest = NewestRecords(self._pieces.entry_places(topic_id, index), aborted)
-            end = last
+            end = readable_end
 
         volumes = await unbundle_all(self._bucket, topic_id, index, state.volumes, start)
         # For each task queue, list the offset ranges of its finished tasks.
@@ -250,7 +250,7 @@ class ArchivedTopics:
         removed = 0 if state.compacted is None else state.compacted.removed_tombstones_end
         held_back = range(0)
         # An open transaction has cut the partition short, and may hide committed records after it.
-        if last < state.next_offset:
+        if readable_end < state.next_offset:
             held_back = await self._held_back(topic_id, index, state)
 
         return ArchivedPartition(
@@ -311,11 +311,11 @@ class ArchivedTopics:
             state = PartitionState.restore(snapshot.data)
             crc = snapshot.crc
 
-        covered = state.applied_index
+        snapshot_index = state.applied_index
         for place in self._pieces.entry_places(topic_id, index):
             async for frames in read_range(self._bucket, place):
-                for frame, at in iter_frames(frames, check=False):
-                    if frame.index <= covered:
+                for frame, frame_start in iter_frames(frames, check=False):
+                    if frame.index <= snapshot_index:
                         continue
                     # Each entry stores the checksum of its predecessor, which also reveals entries that do
                     # not belong together.
@@ -325,7 +325,7 @@ class ArchivedTopics:
                             path=place.name,
                             position=place.position,
                         )
-                    state.apply(Entry.parse(frames, at))
+                    state.apply(Entry.parse(frames, frame_start))
                     crc = frame.crc
         return state
 
@@ -346,15 +346,15 @@ async def read_range(bucket: Bucket, place: ObjectRange) -> AsyncIterator[Buffer
             data = await bucket.read(place.name, position, frame_length(data))
         # Find the end of the last complete entry. The next read starts there.
         try:
-            at = parse_frame(data).length
-            while at + max(frame_length(data, at), FRAME_HEADER_BYTES) <= len(data):
-                at += parse_frame(data, at).length
+            complete_bytes = parse_frame(data).length
+            while complete_bytes + max(frame_length(data, complete_bytes), FRAME_HEADER_BYTES) <= len(data):
+                complete_bytes += parse_frame(data, complete_bytes).length
         except CorruptFrame as error:
             raise DamagedData(
                 f"the archived log file {place.name} is damaged: {error}", path=place.name, position=position
             ) from error
-        yield memoryview(data)[:at]
-        position += at
+        yield memoryview(data)[:complete_bytes]
+        position += complete_bytes
 
 
 async def list_clusters(bucket: Bucket) -> list[str]:

@@ -160,7 +160,7 @@ class Planner:
 
         # Throughout the planner, a partition's ``number`` is its index in ``current``. The plan starts as a
         # copy of the current assignment, in which the first broker is the preferred leader.
-        self._planned_replicas = [list(each.brokers) for each in current]
+        self._planned_replicas = [list(partition.brokers) for partition in current]
         self._reasons: dict[int, Reason] = {}
         self._partitions_on: dict[int, dict[int, None]] = {broker_id: {} for broker_id in self._brokers}
         """The partitions planned for each broker, as an ordered set of indexes into
@@ -174,14 +174,7 @@ class Planner:
         self._replicas_by_topic = TopicSpread(topics)
         self._leaders_by_topic = TopicSpread(topics)
 
-        for number, replicas in enumerate(self._planned_replicas):
-            for broker_id in replicas:
-                self._partitions_on[broker_id][number] = None
-                self._replicas_by_topic.add(broker_id, number)
-                self._bytes[broker_id] += current[number].size
-            if replicas:
-                self._partitions_led_by[replicas[0]][number] = None
-                self._leaders_by_topic.add(replicas[0], number)
+        self._count_current_replicas()
 
         self._sorted_broker_loads = sorted(self._load_of(broker.id) for broker in self._alive_brokers)
         """The loads of the live brokers, least loaded first."""
@@ -198,6 +191,18 @@ class Planner:
         replica_count = sum(partition.factor for partition in current)
         self._mean_replica_count = replica_count / max(1, len(self._alive_brokers))
         """The number of replicas that each live broker has once all are balanced."""
+
+    def _count_current_replicas(self) -> None:
+        """Fill in each broker's partitions, bytes and leaderships from the current assignment."""
+        current = self._current_assignments
+        for number, replicas in enumerate(self._planned_replicas):
+            for broker_id in replicas:
+                self._partitions_on[broker_id][number] = None
+                self._replicas_by_topic.add(broker_id, number)
+                self._bytes[broker_id] += current[number].size
+            if replicas:
+                self._partitions_led_by[replicas[0]][number] = None
+                self._leaders_by_topic.add(replicas[0], number)
 
     def _zones(self) -> set[str]:
         return {broker.zone for broker in self._alive_brokers}
@@ -536,7 +541,7 @@ class Planner:
         """
         for _, _, source_id in reversed(self._sorted_broker_loads):
             source = self._brokers[source_id]
-            held = self._partitions_on[source_id]
+            source_partitions = self._partitions_on[source_id]
             blocked_places = blocked[source_id]
             for target in self._targets_for(source):
                 if target.zone in blocked_places.zones or target.node_id in blocked_places.nodes:
@@ -549,9 +554,13 @@ class Planner:
                     return True
 
                 # No partition can move to this target. Remember if that holds for its whole zone or node.
-                if not any(self._can_move_to_zone(number, source, target.zone) for number in held):
+                if not any(
+                    self._can_move_to_zone(number, source, target.zone) for number in source_partitions
+                ):
                     blocked_places.zones.add(target.zone)
-                elif not any(self._can_move_to_node(number, source, target.node_id) for number in held):
+                elif not any(
+                    self._can_move_to_node(number, source, target.node_id) for number in source_partitions
+                ):
                     blocked_places.nodes.add(target.node_id)
         return False
 
@@ -657,20 +666,7 @@ class Planner:
         ``difference`` is how many more bytes ``source`` holds. The swap must reduce it by at least a quarter.
         """
         partitions = self._current_assignments
-        large = [
-            number
-            for number in self._partitions_on[source.id]
-            # A swap narrows the gap by at most twice the larger partition, so smaller ones cannot gain a
-            # quarter.
-            if number not in self._partitions_on[target.id] and partitions[number].size >= difference // 8
-        ]
-        small = [
-            number
-            for number in self._partitions_on[target.id]
-            if number not in self._partitions_on[source.id]
-        ]
-        large = sorted(large, key=lambda number: -partitions[number].size)[:_CANDIDATES_MAX]
-        small = sorted(small, key=lambda number: partitions[number].size)[:_CANDIDATES_MAX]
+        large, small = self._swap_candidates(source, target, difference)
 
         best_pair = None
         least_remaining = difference
@@ -691,6 +687,27 @@ class Planner:
         self._replace(large_one, source.id, target.id, Reason.BALANCE)
         self._replace(small_one, target.id, source.id, Reason.BALANCE)
         return True
+
+    def _swap_candidates(
+        self, source: BrokerSummary, target: BrokerSummary, difference: int
+    ) -> tuple[list[int], list[int]]:
+        """Return the largest partitions that are only on ``source``, and the smallest only on ``target``."""
+        partitions = self._current_assignments
+        large = [
+            number
+            for number in self._partitions_on[source.id]
+            # A swap narrows the gap by at most twice the larger partition, so smaller ones cannot gain a
+            # quarter.
+            if number not in self._partitions_on[target.id] and partitions[number].size >= difference // 8
+        ]
+        small = [
+            number
+            for number in self._partitions_on[target.id]
+            if number not in self._partitions_on[source.id]
+        ]
+        large = sorted(large, key=lambda number: -partitions[number].size)[:_CANDIDATES_MAX]
+        small = sorted(small, key=lambda number: partitions[number].size)[:_CANDIDATES_MAX]
+        return large, small
 
     # -- leaders ---------------------------------------------------------------------------------------------
 
@@ -731,19 +748,7 @@ class Planner:
         while queue:
             holder = queue.popleft()
             if len(self._partitions_led_by[holder]) <= target_count_max:
-                # Other queued brokers that were reached from the same leader may be just as good an end of
-                # the path, so offer all of them.
-                targets = [
-                    broker_id
-                    for broker_id in (holder, *queue)
-                    if previous[broker_id] == previous[holder]
-                    and len(self._partitions_led_by[broker_id]) <= target_count_max
-                ]
-                # Walk back along the path to ``source``, and pass on one leadership at each step.
-                while (giver := previous[holder]) is not None:
-                    self._pass_leadership(giver, targets)
-                    holder = giver
-                    targets = [giver]
+                self._pass_leaderships_along_path(holder, queue, previous, target_count_max)
                 return set()
 
             for number in self._partitions_led_by[holder]:
@@ -754,6 +759,26 @@ class Planner:
                         previous[follower] = holder
                         queue.append(follower)
         return set(previous)
+
+    def _pass_leaderships_along_path(
+        self, holder: int, queue: Iterable[int], previous: dict[int, int | None], target_count_max: int
+    ) -> None:
+        """Pass on one leadership at each step of the path that the search has found to the broker ``holder``.
+
+        ``previous`` maps each broker to the one from which the search has reached it.
+        """
+        # Other queued brokers that were reached from the same leader may be just as good an end of
+        # the path, so offer all of them.
+        targets = [
+            broker_id
+            for broker_id in (holder, *queue)
+            if previous[broker_id] == previous[holder]
+            and len(self._partitions_led_by[broker_id]) <= target_count_max
+        ]
+        while (giver := previous[holder]) is not None:
+            self._pass_leadership(giver, targets)
+            holder = giver
+            targets = [giver]
 
     def _pass_leadership(self, source: int, targets: list[int]) -> None:
         """Pass one of ``source``'s leaderships to one of ``targets``, so that a topic is evened out most.

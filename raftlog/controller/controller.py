@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import Mapping
+from collections.abc import Mapping, Set
 from dataclasses import dataclass, field
 from typing import Any, Final, Protocol
 
@@ -192,11 +192,7 @@ class Controller:
                 await self._processes.start(action)
             processes = await self._processes.observe()
 
-        # The observer sends these findings to the brokers with its next poll, so that the brokers can report
-        # them to clients.
-        self._observer.former_data = list(processes.former_data)
-        self._observer.removed_folders = list(processes.removed_folders)
-        self._observer.gone_brokers = sorted(processes.gone)
+        self._pass_findings_to_observer(processes)
         image, observed = await self._observe(self._observer, processes)
         self._away_since_ms = observed.away_since_ms
         # Forget the brokers that no longer count as restarting.
@@ -208,23 +204,34 @@ class Controller:
         )
 
         tracker = self._observer.tracker
-        before = self.view
+        previous_view = self.view
         # Unary plus copies the counter of replicas per broker, without the brokers that have none.
         self.view = ClusterView(image, observed, at=self._loop.time(), replicas=+tracker.held)
-        log_changes(logger, before, self.view)
+        log_changes(logger, previous_view, self.view)
 
         actions = await self._decide_actions(image, observed)
-        # The cluster counts as idle while there is nothing to do, no replica is moving, and neither the
-        # metadata nor the leaders have changed. ``idle_since`` is the time at which that began.
+        self._update_idle_since(image, has_actions=bool(actions))
+
+        await self._execute_actions(image, actions)
+        return actions
+
+    def _pass_findings_to_observer(self, processes: ObservedProcesses) -> None:
+        """Let the observer's next poll carry these findings to the brokers, which report them to clients."""
+        self._observer.former_data = list(processes.former_data)
+        self._observer.removed_folders = list(processes.removed_folders)
+        self._observer.gone_brokers = sorted(processes.gone)
+
+    def _update_idle_since(self, image: MetadataState, *, has_actions: bool) -> None:
+        """Record since when there has been nothing to do, no moving replica, and no change of the metadata or
+        of the leaders.
+        """
+        tracker = self._observer.tracker
         has_changed = self.decided_at_index != image.applied_index or tracker.is_outdated
-        if actions or has_changed or tracker.unconverged():
+        if has_actions or has_changed or tracker.unconverged():
             self.idle_since = None
         elif self.idle_since is None:
             self.idle_since = self._loop.time()
         self.decided_at_index = image.applied_index
-
-        await self._execute_actions(image, actions)
-        return actions
 
     async def plan(self) -> list[PlannedMove]:
         """Return all moves that the cluster currently needs, most urgent first.
@@ -278,32 +285,11 @@ class Controller:
         running = poll.responding | (poll.heard - processes.gone)
         now_ms = self._now_ms()
 
-        # A starting broker does not count as away, because a replacement would take just as long to start. A
-        # broker that has stopped for a node restart counts as away only once its node is gone, since other
-        # workloads may delay the node's shutdown.
         stopping = {
             broker_id for node in processes.nodes.values() if node.is_stopping for broker_id in node.disks
         }
-        away_since_ms = {}
-        for broker_id in poll.image.brokers:
-            if broker_id in running:
-                continue
-            if broker_id in processes.starting or broker_id in stopping:
-                away_since_ms[broker_id] = now_ms
-            else:
-                away_since_ms[broker_id] = self._away_since_ms.get(broker_id, now_ms)
-
-        # A broker whose node restarts is marked as draining, but keeps its replicas as long as it is in this
-        # set.
-        restarting = frozenset(
-            broker_id
-            for broker_id, since_ms in self._restarting_since_ms.items()
-            if broker_id in poll.image.brokers and poll.image.brokers[broker_id].draining
-            # A node that keeps draining for a long time is being retired, so its replicas are copied.
-            if broker_id not in running
-            or broker_id in stopping
-            or now_ms - since_ms < self._policy.replace_after_ms
-        )
+        away_since_ms = self._find_away_brokers(poll.image, running, processes.starting | stopping, now_ms)
+        restarting = self._find_restarting_brokers(poll.image, running, stopping, now_ms)
 
         return poll.image, ObservedCluster(
             nodes=processes.nodes,
@@ -318,6 +304,35 @@ class Controller:
             # This is the number of brokers that the previous pass intended to keep.
             size=self._intended_broker_count,
             restarting=restarting,
+        )
+
+    def _find_away_brokers(
+        self, image: MetadataState, running: Set[int], excused: Set[int], now_ms: int
+    ) -> dict[int, int]:
+        """Return since when each broker that is not running has been away.
+
+        The time of the ``excused`` brokers starts again with each pass. Those are the starting brokers,
+        because a replacement would take just as long to start, and the brokers whose node is stopping for a
+        restart, because other workloads may delay its shutdown.
+        """
+        return {
+            broker_id: now_ms if broker_id in excused else self._away_since_ms.get(broker_id, now_ms)
+            for broker_id in image.brokers
+            if broker_id not in running
+        }
+
+    def _find_restarting_brokers(
+        self, image: MetadataState, running: Set[int], stopping: Set[int], now_ms: int
+    ) -> frozenset[int]:
+        """Return the brokers that are draining only for a node restart, and so keep their replicas."""
+        return frozenset(
+            broker_id
+            for broker_id, since_ms in self._restarting_since_ms.items()
+            if broker_id in image.brokers and image.brokers[broker_id].draining
+            # A node that keeps draining for a long time is being retired, so its replicas are copied.
+            if broker_id not in running
+            or broker_id in stopping
+            or now_ms - since_ms < self._policy.replace_after_ms
         )
 
     async def _decide_actions(self, image: MetadataState, observed: ObservedCluster) -> list[Action]:

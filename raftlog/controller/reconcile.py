@@ -403,17 +403,9 @@ def _brokers_to_join(
     nodes_needed = ceil((policy.brokers or 0) / policy.brokers_per_node)
     usable = eligible_nodes(machines, brokers_on_node.keys(), at_least=nodes_needed)
 
-    # If the user has not fixed the number of brokers, it follows from the nodes. Load can raise it, as far as
-    # the nodes have room.
     wanted = policy.brokers
     if wanted is None:
-        baseline = baseline_broker_count(usable, policy.brokers_per_node, len(staying))
-        room = policy.brokers_per_node * len(usable)
-        wanted = max(baseline, min(_brokers_needed_for_load(observed, work), room))
-        if len({node.disks for node in usable}) == 1:
-            # If the nodes share their directories, the number of nodes does not determine the number of
-            # brokers, so keep the current number.
-            wanted = max(wanted, intended_broker_count(image, states, observed.size))
+        wanted = _automatic_broker_count(image, observed, policy, states, work, usable, len(staying))
     if len(staying) >= wanted or observed.is_joining:
         return
 
@@ -424,6 +416,29 @@ def _brokers_to_join(
     for node_id in dict.fromkeys(chosen):
         if brokers_on_node[node_id] < per_node_max:
             yield JoinBroker(node_id)
+
+
+def _automatic_broker_count(
+    image: MetadataState,
+    observed: ObservedCluster,
+    policy: Policy,
+    states: Mapping[int, BrokerState],
+    work: Work,
+    usable: Sequence[Node],
+    staying_count: int,
+) -> int:
+    """Return how many brokers the cluster should have if the user has not fixed that number.
+
+    The number follows from the ``usable`` nodes. Load can raise it, as far as the nodes have room.
+    """
+    baseline = baseline_broker_count(usable, policy.brokers_per_node, staying_count)
+    room = policy.brokers_per_node * len(usable)
+    wanted = max(baseline, min(_brokers_needed_for_load(observed, work), room))
+    if len({node.disks for node in usable}) == 1:
+        # If the nodes share their directories, the number of nodes does not determine the number of
+        # brokers, so keep the current number.
+        wanted = max(wanted, intended_broker_count(image, states, observed.size))
+    return wanted
 
 
 def _staying_brokers(
@@ -470,10 +485,7 @@ def nodes_without_brokers(image: MetadataState, observed: ObservedCluster, polic
     if wanted_brokers is None:
         hosts = [node for node in staying if node.id in eligible]
         wanted_brokers = baseline_broker_count(hosts, policy.brokers_per_node, len(image.brokers))
-    has_missing_node = any(
-        broker.node_id not in observed.nodes and broker.broker_id not in returned and not broker.draining
-        for broker in image.brokers.values()
-    )
+    reason_for_eligible_nodes = _why_no_broker_joins(image, observed, policy, returned, wanted_brokers)
 
     reasons = {}
     for node in observed.nodes.values():
@@ -486,16 +498,31 @@ def nodes_without_brokers(image: MetadataState, observed: ObservedCluster, polic
                 f"worker group {node.group.name!r} is autoscaled, and only its minimum of "
                 f"{node.group.min_nodes} nodes get brokers, so that the autoscaler can remove the others"
             )
-        elif len(image.brokers) < wanted_brokers:
-            reason = "a broker is about to join"
-        elif has_missing_node:
-            reason = "a broker's node is missing, and a new broker joins only once replace_after has passed"
-        elif policy.brokers is not None:
-            reason = f"the cluster was started with a fixed number of brokers ({policy.brokers})"
         else:
-            reason = "the cluster has enough brokers; more join when its data or load require it"
+            reason = reason_for_eligible_nodes
         reasons[node.id] = reason
     return reasons
+
+
+def _why_no_broker_joins(
+    image: MetadataState,
+    observed: ObservedCluster,
+    policy: Policy,
+    returned: Collection[int],
+    wanted_brokers: int,
+) -> str:
+    """Explain why a node that could run a broker has none."""
+    has_missing_node = any(
+        broker.node_id not in observed.nodes and broker.broker_id not in returned and not broker.draining
+        for broker in image.brokers.values()
+    )
+    if len(image.brokers) < wanted_brokers:
+        return "a broker is about to join"
+    if has_missing_node:
+        return "a broker's node is missing, and a new broker joins only once replace_after has passed"
+    if policy.brokers is not None:
+        return f"the cluster was started with a fixed number of brokers ({policy.brokers})"
+    return "the cluster has enough brokers; more join when its data or load require it"
 
 
 def intended_broker_count(image: MetadataState, states: Mapping[int, BrokerState], before: int) -> int:
@@ -564,34 +591,40 @@ def _retire_surplus_brokers(
     if len({node.disks for node in nodes}) <= 1:
         return  # nodes that share their directories are one machine, however the brokers are spread
 
-    on_node: dict[str, list[int]] = {}
+    brokers_by_node: dict[str, list[int]] = {}
     for broker in image.brokers.values():
         if not broker.draining:
-            on_node.setdefault(broker.node_id, []).append(broker.broker_id)
-    per_node_max = _brokers_per_node_max(image, policy, nodes, on_node)
+            brokers_by_node.setdefault(broker.node_id, []).append(broker.broker_id)
+    per_node_max = _brokers_per_node_max(image, policy, nodes, brokers_by_node)
 
     # Finish an earlier retirement: remove a drained broker if its node has enough brokers without it.
     for broker_id, state in states.items():
         is_empty = broker_id not in work.held and broker_id not in observed.voters
-        staying_on_same_node = on_node.get(image.brokers[broker_id].node_id, ())
+        staying_on_same_node = brokers_by_node.get(image.brokers[broker_id].node_id, ())
         if state is BrokerState.DRAINING and is_empty and len(staying_on_same_node) >= per_node_max:
             yield RemoveEmptyBroker(broker_id)
 
     # Until a broker has registered, the metadata may name a node on which it does not run. A drain is not
     # undone, so count a broker only if its node also reports its data.
-    confirmed = [node.disks.intersection(on_node.get(node.id, ())) for node in nodes]
+    confirmed = [node.disks.intersection(brokers_by_node.get(node.id, ())) for node in nodes]
     # Broker ids increase, so the highest id on a node belongs to its newest broker.
     surplus = [max(brokers) for brokers in confirmed if len(brokers) > per_node_max]
     is_stable = not observed.is_joining and len(nodes) == len(observed.nodes)
     if not surplus or not is_stable or set(states.values()) != {BrokerState.ALIVE}:
         return
 
-    # Drain only if enough brokers remain for every topic's replicas, or the drain could never finish. If the
-    # number of brokers is fixed, a replacement will join on another node, so count it too.
+    if _has_brokers_to_spare(image, policy, broker_count=len(states)):
+        yield DrainBroker(max(surplus))
+
+
+def _has_brokers_to_spare(image: MetadataState, policy: Policy, *, broker_count: int) -> bool:
+    """Return whether one broker fewer is enough for every topic's replicas, so that a drain can finish.
+
+    If the number of brokers is fixed, a replacement will join on another node, and counts too.
+    """
     partitions = (partition for topic in image.topics.values() for partition in topic.partitions)
     replicas_max = max((len(partition.replicas) for partition in partitions), default=1)
-    if max(len(states) - 1, policy.brokers or 0) >= replicas_max:
-        yield DrainBroker(max(surplus))
+    return max(broker_count - 1, policy.brokers or 0) >= replicas_max
 
 
 def _brokers_per_node_max(
@@ -643,21 +676,21 @@ def current_assignments(
     """
     assignments = []
     internal_factor = internal_replication(image.topics.values())
-    alive = sum(state is BrokerState.ALIVE for state in states.values())
-    staying = sum(state in STAYING_STATES for state in states.values())
+    alive_count = sum(state is BrokerState.ALIVE for state in states.values())
+    staying_count = sum(state in STAYING_STATES for state in states.values())
     leaving = _draining_brokers_without_user_topics(image)
 
     for topic in image.topics.values():
-        wanted = internal_factor if topic.internal else REPLICATION_AUTO
+        default_factor = internal_factor if topic.internal else REPLICATION_AUTO
         for index, partition in enumerate(topic.partitions):
             brokers = tuple(broker_id for _, broker_id in partition.replicas)
             # A topic without a replication factor of its own grows towards the default as brokers become
             # available, and does not shrink when they go away.
-            factor = topic.replication or max(len(brokers), min(wanted, alive))
+            factor = topic.replication or max(len(brokers), min(default_factor, alive_count))
             # Users cannot lower the factor of an internal topic. If only such topics are left on the draining
             # brokers, lower it here as far as necessary, or the drain could never finish.
             if topic.internal and leaving.intersection(brokers):
-                factor = min(factor, max(staying, 1))
+                factor = min(factor, max(staying_count, 1))
             leader_report = leader_row(partition, observed.led)
             if leader_report is None and any(
                 states.get(broker_id) is BrokerState.LOST for broker_id in brokers
@@ -769,20 +802,7 @@ def _assignments(
     work: Work,
 ) -> Iterator[AssignReplicas]:
     """Yield the most urgent assignment changes that fit within the policy's limits."""
-    copies = _CopyBudget(policy)
-    leader_changes_left = policy.leader_changes_max * max(1, len(states) // 10)
-
-    # The moves that are already in flight use up a part of both limits.
-    for partition in work.unconverged:
-        # A partition that has not converged is either still copying replicas, or has the right replicas and
-        # is waiting for its preferred leader. Each ``row`` is the report of a partition's leader.
-        if (row := unfinished_move(partition, observed.led)) is not None:
-            receivers = [
-                broker_id for replica_id, broker_id in partition.replicas if replica_id not in row.voters
-            ]
-            copies.add(partition.hosts[row.replica_id], receivers, row.bytes)
-        elif leader_row(partition, observed.led) is not None:
-            leader_changes_left -= 1
+    copies, leader_changes_left = _remaining_budgets(observed, policy, states, work)
 
     # While leaderships have to leave a draining broker, only the copies that replace lost replicas start.
     leaders_first = any(_moves_leader_first(move, states) for move in work.moves)
@@ -809,6 +829,26 @@ def _assignments(
             if copies.has_room(*copy, is_urgent=move.reason in _URGENT_REASONS):
                 copies.add(*copy)
                 yield _assign(image, move, move.brokers)
+
+
+def _remaining_budgets(
+    observed: ObservedCluster, policy: Policy, states: Mapping[int, BrokerState], work: Work
+) -> tuple[_CopyBudget, int]:
+    """Return what the moves in flight have left of the limits on replica copies and on leader changes."""
+    copies = _CopyBudget(policy)
+    leader_changes_left = policy.leader_changes_max * max(1, len(states) // 10)
+
+    for partition in work.unconverged:
+        # A partition that has not converged is either still copying replicas, or has the right replicas and
+        # is waiting for its preferred leader. Each ``row`` is the report of a partition's leader.
+        if (row := unfinished_move(partition, observed.led)) is not None:
+            receivers = [
+                broker_id for replica_id, broker_id in partition.replicas if replica_id not in row.voters
+            ]
+            copies.add(partition.hosts[row.replica_id], receivers, row.bytes)
+        elif leader_row(partition, observed.led) is not None:
+            leader_changes_left -= 1
+    return copies, leader_changes_left
 
 
 def _moves_leader_first(move: Move, states: Mapping[int, BrokerState]) -> bool:

@@ -37,7 +37,7 @@ async def create_missing(session: Session, names: Sequence[str]) -> Mapping[str,
 
     denied = [name for name in names if creation_denial(session, name) is not None]
     errors.update(dict.fromkeys(denied, ErrorCode.topic_authorization_failed))
-    wanted = set(names) - {*denied, *_KAFKA_INTERNAL_TOPICS}
+    to_create = set(names) - {*denied, *_KAFKA_INTERNAL_TOPICS}
     semaphore = asyncio.Semaphore(_CONCURRENCY_MAX)
 
     async def create(name: str) -> None:
@@ -60,7 +60,7 @@ async def create_missing(session: Session, names: Sequence[str]) -> Mapping[str,
 
     try:
         async with asyncio.timeout(_TIMEOUT_S):
-            await asyncio.gather(*map(create, sorted(wanted)))
+            await asyncio.gather(*map(create, sorted(to_create)))
     except TimeoutError:
         pass  # Clients retry the topics that are still missing.
     return errors

@@ -96,12 +96,16 @@ class FetchedBatches:
         last_batch = None
         # A Kafka client skips a producer's records until it sees an abort marker. If there is no marker, it
         # would skip the producer's later transactions too, so such aborted batches are not sent at all.
-        unmarked = [transaction for transaction in aborted if isinstance(transaction, UnmarkedAbort)]
+        aborts_without_marker = [
+            transaction for transaction in aborted if isinstance(transaction, UnmarkedAbort)
+        ]
         for batch in batches_in(frames):
             # Compaction and offset gaps leave batches without records, which some Kafka clients cannot
             # handle. A skipped batch still advances ``next_offset``.
             has_no_records = len(batch) == BATCH_HEADER_BYTES
-            if has_no_records or (unmarked and is_aborted(BatchHeader.parse(batch), unmarked)):
+            if has_no_records or (
+                aborts_without_marker and is_aborted(BatchHeader.parse(batch), aborts_without_marker)
+            ):
                 last_batch = batch
                 continue
             if len(batch) > bytes_left and (found or not self._at_least_one):
@@ -130,7 +134,7 @@ class FetchedBatches:
             start = BatchHeader.parse(next(batches_in(frames))).base_offset
             for transaction in aborted:
                 producer_id, first_offset, marker_offset = transaction
-                if first_offset < end and marker_offset >= start and transaction not in unmarked:
+                if first_offset < end and marker_offset >= start and transaction not in aborts_without_marker:
                     self._aborted_transactions.add((producer_id, first_offset))
         return True
 

@@ -43,10 +43,10 @@ async def describe_log_dirs(session: Session, request: Any) -> Any:
     if refusal is not None:
         return response_to(request, error_code=error_code(refusal))
 
-    # ``wanted`` stays None if the request is for all topics.
-    wanted = None
+    # ``requested`` stays None if the request is for all topics.
+    requested = None
     if request.topics is not None:
-        wanted = {entry.topic: set(entry.partitions) for entry in request.topics}
+        requested = {entry.topic: set(entry.partitions) for entry in request.topics}
 
     rows_by_topic: dict[str, list[dict[str, Any]]] = defaultdict(list)
     for replica in session.replicas:
@@ -55,7 +55,7 @@ async def describe_log_dirs(session: Session, request: Any) -> Any:
         # deleted.
         if spec.topic not in session.image.topics:
             continue
-        if wanted is not None and spec.partition not in wanted.get(spec.topic, ()):
+        if requested is not None and spec.partition not in requested.get(spec.topic, ()):
             continue
         lag = 0
         if isinstance(replica, PartitionReplica):
@@ -179,14 +179,14 @@ async def list_partition_reassignments(session: Session, request: Any) -> Any:
     session.check(Operation.DESCRIBE, Resource.CLUSTER)
     topics = session.image.topics
     # Map each requested topic to its requested partitions. None stands for all of them.
-    wanted: dict[str, Any] = dict.fromkeys(topics)
+    requested: dict[str, Any] = dict.fromkeys(topics)
     if request.topics is not None:
-        wanted = {
+        requested = {
             entry.name: set(entry.partition_indexes) for entry in request.topics if entry.name in topics
         }
 
     rows = []
-    for name, indexes in wanted.items():
+    for name, indexes in requested.items():
         moving = [
             {
                 "partition_index": index,
@@ -207,12 +207,7 @@ async def describe_topic_partitions(session: Session, request: Any) -> Any:
     denied_names = {
         name for name in requested_names if session.refusal(Operation.DESCRIBE, Resource.TOPIC, name)
     }
-    visible = (
-        name
-        for name, topic in session.image.topics.items()
-        if not topic.internal and session.allows(Operation.DESCRIBE, Resource.TOPIC, name)
-    )
-    names = sorted(requested_names or visible)
+    names = sorted(requested_names or _visible_topic_names(session))
 
     # The cursor of a follow-up request says where the previous response stopped.
     cursor_topic = ""
@@ -241,19 +236,32 @@ async def describe_topic_partitions(session: Session, request: Any) -> Any:
         first = cursor_partition if name == cursor_topic else 0
         indexes = range(first, min(first + partitions_left, len(topic.partitions)))
         partitions_left -= len(indexes)
-        rows.append(
-            {
-                "name": name,
-                "topic_id": UUID(bytes=topic.topic_id),
-                "is_internal": topic.internal,
-                "partitions": [_describe_partition(session, topic, index, alive) for index in indexes],
-                "topic_authorized_operations": authorized_operations(session, Resource.TOPIC, name),
-            }
-        )
+        rows.append(_describe_topic(session, topic, indexes, alive))
         if indexes.stop < len(topic.partitions):
             next_cursor = {"topic_name": name, "partition_index": indexes.stop}
             break
     return response_to(request, topics=rows, next_cursor=next_cursor)
+
+
+def _visible_topic_names(session: Session) -> list[str]:
+    """Return the topics that the client may describe, without the internal ones."""
+    return [
+        name
+        for name, topic in session.image.topics.items()
+        if not topic.internal and session.allows(Operation.DESCRIBE, Resource.TOPIC, name)
+    ]
+
+
+def _describe_topic(session: Session, topic: Topic, indexes: range, alive: set[int]) -> dict[str, Any]:
+    """Return the DescribeTopicPartitions entry for these partitions of a topic."""
+    name = topic.name
+    return {
+        "name": name,
+        "topic_id": UUID(bytes=topic.topic_id),
+        "is_internal": topic.internal,
+        "partitions": [_describe_partition(session, topic, index, alive) for index in indexes],
+        "topic_authorized_operations": authorized_operations(session, Resource.TOPIC, name),
+    }
 
 
 def _describe_partition(session: Session, topic: Topic, index: int, alive: set[int]) -> dict[str, Any]:
@@ -275,21 +283,21 @@ async def describe_quorum(session: Session, request: Any) -> Any:
     """Describe the metadata Raft group under Kafka's name for it, ``__cluster_metadata``."""
     session.check(Operation.DESCRIBE, Resource.CLUSTER)
     # Collect each live broker's own report on its replica of the metadata log.
-    rows: dict[int, ReplicaRow] = {}
+    replica_by_broker: dict[int, ReplicaRow] = {}
 
     async def ask(broker_id: int) -> None:
         with contextlib.suppress(RaftlogError):
             status = await session.ask(broker_id, BrokerStatusRequest([METADATA_TOPIC]), timeout=2.0)
-            rows.update((broker_id, row) for row in status.replicas)
+            replica_by_broker.update((broker_id, row) for row in status.replicas)
 
     await asyncio.gather(*map(ask, session.alive_brokers()))
     # A deposed leader may still report itself as the leader, so prefer the one with the highest term.
-    leader = max(rows.values(), key=lambda row: (row.role == "leader", row.term), default=None)
+    leader = max(replica_by_broker.values(), key=lambda row: (row.role == "leader", row.term), default=None)
     if leader is None or leader.role != "leader":
         return response_to(request, error_code=ErrorCode.leader_not_available)
 
     def state(broker_id: int) -> dict[str, Any]:
-        end = rows[broker_id].last_index + 1 if broker_id in rows else -1
+        end = replica_by_broker[broker_id].last_index + 1 if broker_id in replica_by_broker else -1
         times = dict.fromkeys(("last_fetch_timestamp", "last_caught_up_timestamp"), -1)
         return {"replica_id": broker_id, "log_end_offset": end, **times}
 

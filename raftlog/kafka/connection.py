@@ -216,7 +216,10 @@ class KafkaConnection(asyncio.BufferedProtocol):
             return
         if self._listener.tls.is_required and not self.is_encrypted:
             self.close(TLS_REQUIRED)
-        # A client that presents a TLS certificate is authenticated as the user that it names.
+        self._log_in_with_certificate(transport)
+
+    def _log_in_with_certificate(self, transport: asyncio.BaseTransport) -> None:
+        """Authenticate the client as the user that its TLS certificate names, if it has presented one."""
         certificate = client_certificate(transport)
         if certificate is not None:
             try:
@@ -360,17 +363,7 @@ class KafkaConnection(asyncio.BufferedProtocol):
 
         # After SaslHandshake version 0, the client sends its login messages without request headers.
         if self._session.expects_raw_sasl_tokens:
-            # A raw SASL token with its length prefix is the body of a SaslAuthenticate v0 request.
-            body = memoryview(_LENGTH.pack(len(frame)) + frame)
-            call = _Call(
-                APIS[_AUTHENTICATE],
-                version=0,
-                correlation=0,
-                body=body,
-                size=len(frame) + REQUEST_BYTES,
-                is_raw_token=True,
-            )
-            self._enqueue(call)
+            self._enqueue_raw_sasl_token(frame)
             return
 
         key, version, correlation, client_id_length = _HEADER.unpack_from(frame)
@@ -406,6 +399,19 @@ class KafkaConnection(asyncio.BufferedProtocol):
         # The last argument is the memory that the request holds. REQUEST_BYTES is the overhead of its
         # objects.
         self._enqueue(_Call(api, version, correlation, frame[position:], len(frame) + REQUEST_BYTES))
+
+    def _enqueue_raw_sasl_token(self, frame: memoryview) -> None:
+        # A raw SASL token with its length prefix is the body of a SaslAuthenticate v0 request.
+        body = memoryview(_LENGTH.pack(len(frame)) + frame)
+        call = _Call(
+            APIS[_AUTHENTICATE],
+            version=0,
+            correlation=0,
+            body=body,
+            size=len(frame) + REQUEST_BYTES,
+            is_raw_token=True,
+        )
+        self._enqueue(call)
 
     def _enqueue(self, call: _Call) -> None:
         if call.api.name in _WORK_APIS:

@@ -114,8 +114,11 @@ def _validation_error(request: Any) -> str:
     if "" in (request.instance_id, request.rack_id):
         return "the instance id and the rack id must be null or a non-empty string"
 
-    if epoch != JOIN_EPOCH:
-        return ""
+    return _join_validation_error(request) if epoch == JOIN_EPOCH else ""
+
+
+def _join_validation_error(request: Any) -> str:
+    """Return the reason why a joining member's request is invalid, or "" if it is valid."""
     if request.rebalance_timeout < timedelta(0):
         return "a joining member must send its rebalance timeout"
     if request.topic_partitions is None or request.topic_partitions:
@@ -134,27 +137,7 @@ async def _heartbeat(
     group_id = request.group_id
     group = replica.check_serving().groups.get(group_id)
     member = None if group is None else group.members.get(member_id)
-    # The client omits the fields that have not changed, so those are taken from the member's stored state.
-    rebalance_timeout_ms = request.rebalance_timeout // timedelta(milliseconds=1)
-    if rebalance_timeout_ms <= 0:
-        rebalance_timeout_ms = REBALANCE_TIMEOUT_MS if member is None else member.rebalance_timeout_ms
-
-    spec = replica.log.spec
-    heartbeat = GroupHeartbeatRequest(
-        spec.topic_id,
-        spec.partition,
-        group_id,
-        member_id=member_id,
-        member_epoch=request.member_epoch,
-        # raftlog's own members report the revision of the assignment that they have applied. A Kafka client
-        # reports the partitions that it owns instead (``owned`` below), so the stored revision is passed.
-        revision=0 if member is None else member.revision,
-        topics=_subscription(session, member, request),
-        session_timeout_ms=SESSION_TIMEOUT_MS,
-        rebalance_timeout_ms=min(rebalance_timeout_ms, REBALANCE_TIMEOUT_MAX_MS),
-        client_id=session.client_id,
-        assignor=request.server_assignor or "uniform",
-    )
+    heartbeat = _translate_heartbeat(session, replica, request, member_id, member)
 
     response_future: asyncio.Future[GroupHeartbeatResponse] = asyncio.get_running_loop().create_future()
     done = partial(settle, response_future)
@@ -173,16 +156,49 @@ async def _heartbeat(
     member = None if staged_group is None else staged_group.members.get(member_id)
     response = await response_future
 
-    expression = getattr(request, "subscribed_topic_regex", None)
-    is_subscribing = request.subscribed_topic_names is not None or expression is not None
-    is_complete = request.topic_partitions is not None and is_subscribing
-    if response.assigned is None and member is not None and is_complete:
+    if response.assigned is None and member is not None and _has_all_fields(request):
         # A heartbeat with all fields set means that the client has restarted or missed a response, so send
         # the assignment again.
         return response, member.assigned
     if request.member_epoch < 0:  # The member is leaving.
         return response, None
     return response, response.assigned
+
+
+def _translate_heartbeat(
+    session: Session, replica: GroupReplica, request: Any, member_id: str, member: Member | None
+) -> GroupHeartbeatRequest:
+    """Convert a Kafka client's heartbeat to raftlog's own request.
+
+    The client omits the fields that have not changed, so those are taken from ``member``, its stored state.
+    """
+    rebalance_timeout_ms = request.rebalance_timeout // timedelta(milliseconds=1)
+    if rebalance_timeout_ms <= 0:
+        rebalance_timeout_ms = REBALANCE_TIMEOUT_MS if member is None else member.rebalance_timeout_ms
+
+    spec = replica.log.spec
+    return GroupHeartbeatRequest(
+        spec.topic_id,
+        spec.partition,
+        request.group_id,
+        member_id=member_id,
+        member_epoch=request.member_epoch,
+        # raftlog's own members report the revision of the assignment that they have applied. A Kafka client
+        # reports the partitions that it owns instead, so the stored revision is passed.
+        revision=0 if member is None else member.revision,
+        topics=_subscription(session, member, request),
+        session_timeout_ms=SESSION_TIMEOUT_MS,
+        rebalance_timeout_ms=min(rebalance_timeout_ms, REBALANCE_TIMEOUT_MAX_MS),
+        client_id=session.client_id,
+        assignor=request.server_assignor or "uniform",
+    )
+
+
+def _has_all_fields(request: Any) -> bool:
+    """Return whether a heartbeat lists both the member's subscription and the partitions that it owns."""
+    expression = getattr(request, "subscribed_topic_regex", None)
+    is_subscribing = request.subscribed_topic_names is not None or expression is not None
+    return request.topic_partitions is not None and is_subscribing
 
 
 def _subscription(session: Session, member: Member | None, request: Any) -> tuple[str, ...]:

@@ -141,7 +141,7 @@ async def wait_for_leaders(session: Session, name: str, timeout: float) -> None:
     loop = asyncio.get_running_loop()
     deadline = loop.time() + min(timeout, _LEADERS_TIMEOUT_S)
     topic = session.image.topics.get(name)
-    missing = set(range(len(topic.partitions))) if topic is not None else set()
+    partitions_without_leader = set(range(len(topic.partitions))) if topic is not None else set()
 
     # A leader counts as serving once it answers a query for the earliest offset without an error.
     async def ask(broker_id: int, topic_id: bytes, indexes: list[int]) -> None:
@@ -149,11 +149,13 @@ async def wait_for_leaders(session: Session, name: str, timeout: float) -> None:
         with contextlib.suppress(RaftlogError):
             response = await session.ask(broker_id, ListOffsetsRequest(queries), timeout=_LEADERS_TIMEOUT_S)
             answers = zip(indexes, response.answers, strict=True)
-            missing.difference_update(index for index, answer in answers if answer.error is None)
+            partitions_without_leader.difference_update(
+                index for index, answer in answers if answer.error is None
+            )
 
-    while topic is not None and missing and loop.time() < deadline:
+    while topic is not None and partitions_without_leader and loop.time() < deadline:
         partitions_by_leader: dict[int, list[int]] = defaultdict(list)
-        for index in missing:
+        for index in partitions_without_leader:
             leader = session.leaders.find(topic.topic_id, index)
             if leader is not None:
                 _, broker_id = leader
@@ -161,6 +163,6 @@ async def wait_for_leaders(session: Session, name: str, timeout: float) -> None:
         await asyncio.gather(
             *(ask(broker_id, topic.topic_id, indexes) for broker_id, indexes in partitions_by_leader.items())
         )
-        if missing:
+        if partitions_without_leader:
             await asyncio.sleep(_RETRY_S / 5)
             topic = session.image.topic_by_id(topic.topic_id)

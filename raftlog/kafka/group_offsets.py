@@ -109,26 +109,7 @@ async def _commit(
     If ``refusal`` is set, all partitions fail with it. ``commit`` stores the offsets in the group's
     coordinator, and ``code_of`` turns its errors into Kafka's codes.
     """
-    offsets = list[GroupOffset]()
-    in_transaction = hasattr(request, "transactional_id")
-    rows: list[tuple[Any, list[dict[str, Any]]]] = []
-    refusals = topic_denials(session, Operation.READ, request.topics, refusal)
-    for topic, refused in zip(request.topics, refusals, strict=True):
-        partitions = []
-        for entry in topic.partitions:
-            offset_or_code: GroupOffset | ErrorCode
-            if refused is not None:
-                offset_or_code = error_code(refused)
-            else:
-                offset_or_code = _read_offset(session, topic, entry, in_transaction=in_transaction)
-
-            if isinstance(offset_or_code, ErrorCode):
-                code = offset_or_code
-            else:
-                code = ErrorCode.none
-                offsets.append(offset_or_code)
-            partitions.append({"partition_index": entry.partition_index, "error_code": code})
-        rows.append((topic, partitions))
+    offsets, rows = _validate_offsets(session, request, refusal)
 
     name = MemberName(getattr(request, "member_id", ""), getattr(request, "group_instance_id", None))
     try:
@@ -143,6 +124,33 @@ async def _commit(
     return response_to(
         request, topics=[{**_topic_identity(topic), "partitions": partitions} for topic, partitions in rows]
     )
+
+
+def _validate_offsets(
+    session: Session, request: Any, refusal: PermissionDenied | None
+) -> tuple[list[GroupOffset], list[tuple[Any, list[dict[str, Any]]]]]:
+    """Return the valid offsets of a commit request, and each topic with a response entry per partition."""
+    offsets = list[GroupOffset]()
+    in_transaction = hasattr(request, "transactional_id")
+    rows: list[tuple[Any, list[dict[str, Any]]]] = []
+    refusals = topic_denials(session, Operation.READ, request.topics, refusal)
+    for topic, topic_refusal in zip(request.topics, refusals, strict=True):
+        partitions = []
+        for entry in topic.partitions:
+            offset_or_code: GroupOffset | ErrorCode
+            if topic_refusal is not None:
+                offset_or_code = error_code(topic_refusal)
+            else:
+                offset_or_code = _read_offset(session, topic, entry, in_transaction=in_transaction)
+
+            if isinstance(offset_or_code, ErrorCode):
+                code = offset_or_code
+            else:
+                code = ErrorCode.none
+                offsets.append(offset_or_code)
+            partitions.append({"partition_index": entry.partition_index, "error_code": code})
+        rows.append((topic, partitions))
+    return offsets, rows
 
 
 def _read_offset(session: Session, topic: Any, row: Any, *, in_transaction: bool) -> GroupOffset | ErrorCode:
@@ -211,21 +219,9 @@ async def _fetch(
     unstable: set[Key] = set()
     error = ErrorCode.none
     try:
-        session.check(Operation.DESCRIBE, Resource.GROUP, group_id)
-        replica = find_group(session, group_id)
-        # A transaction may have ended before its marker has reached this log. Write such markers first, so
-        # that its offsets are visible.
-        await session.outcomes.catch_up_groups(replica, (group_id,))
-        await replica.confirm_leadership()
-        _check_member(replica, group_id, *member)
-        # A topic that is still being restored from the archive has no valid offsets yet, so make the client
-        # retry.
-        if topics and session.image.restores:
-            for topic in topics:
-                session.image.check_complete(_topic_id(session, topic) or b"")
-        offsets = replica.machine.offsets.get(group_id, {})
-        # An offset is unstable while an open transaction may still change it.
-        unstable = replica.machine.pending_keys(group_id) if require_stable else set()
+        offsets, unstable = await _read_committed_offsets(
+            session, group_id, topics, member, require_stable=require_stable
+        )
     except RaftlogError as refused:
         error = group_error(refused)
 
@@ -261,6 +257,34 @@ async def _fetch(
                 partitions = [{**row, "error_code": error or error_code(refusal)} for row in partitions]
             rows.append({**_topic_identity(topic), "partitions": partitions})
     return {"error_code": error, "topics": rows}
+
+
+async def _read_committed_offsets(
+    session: Session,
+    group_id: str,
+    topics: Collection[Any] | None,
+    member: tuple[str | None, int],
+    *,
+    require_stable: bool,
+) -> tuple[Mapping[Key, Offset], set[Key]]:
+    """Return a group's up-to-date offsets and, with ``require_stable``, the partitions whose offset an open
+    transaction may still change.
+    """
+    session.check(Operation.DESCRIBE, Resource.GROUP, group_id)
+    replica = find_group(session, group_id)
+    # A transaction may have ended before its marker has reached this log. Write such markers first, so
+    # that its offsets are visible.
+    await session.outcomes.catch_up_groups(replica, (group_id,))
+    await replica.confirm_leadership()
+    _check_member(replica, group_id, *member)
+    # A topic that is still being restored from the archive has no valid offsets yet, so make the client
+    # retry.
+    if topics and session.image.restores:
+        for topic in topics:
+            session.image.check_complete(_topic_id(session, topic) or b"")
+    offsets = replica.machine.offsets.get(group_id, {})
+    unstable = replica.machine.pending_keys(group_id) if require_stable else set()
+    return offsets, unstable
 
 
 def _all_topics(

@@ -186,18 +186,7 @@ async def list_groups(session: Session, request: Any) -> Any:
     states = {state.lower() for state in getattr(request, "states_filter", ())}
     types = {group_type.lower() for group_type in getattr(request, "types_filter", ())}
 
-    # Only a leader has ``staged`` state.
-    leading = [
-        replica
-        for replica in session.replicas
-        if isinstance(replica, GroupReplica) and replica.staged is not None
-    ]
-    errors = await asyncio.gather(
-        *(replica.confirm_leadership() for replica in leading), return_exceptions=True
-    )
-    # If a replica is no longer the leader, another broker lists its groups.
-    serving = [replica for replica, error in zip(leading, errors, strict=True) if error is None]
-
+    serving = await _confirmed_coordinators(session)
     rows = [row for replica in serving for row in _list(replica)]
     if not types or SHARE in types:
         listed_ids = {row["group_id"] for row in rows}
@@ -215,6 +204,18 @@ async def list_groups(session: Session, request: Any) -> Any:
         return may_see_all or session.allows(Operation.DESCRIBE, Resource.GROUP, row["group_id"])
 
     return response_to(request, groups=[row for row in rows if is_shown(row)])
+
+
+async def _confirmed_coordinators(session: Session) -> list[GroupReplica]:
+    """Return this broker's group coordinators whose leadership a quorum has just confirmed."""
+    leading = [
+        replica for replica in session.replicas if isinstance(replica, GroupReplica) and replica.is_serving
+    ]
+    errors = await asyncio.gather(
+        *(replica.confirm_leadership() for replica in leading), return_exceptions=True
+    )
+    # If a replica is no longer the leader, another broker lists its groups.
+    return [replica for replica, error in zip(leading, errors, strict=True) if error is None]
 
 
 def _list(replica: GroupReplica) -> Iterable[dict[str, str]]:

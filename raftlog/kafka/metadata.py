@@ -26,6 +26,7 @@ from raftlog.kafka.session import Session
 from raftlog.net.frames import Buffer
 from raftlog.security.acls import Operation, Resource
 from raftlog.state.image import Topic
+from raftlog.state.metadata import MetadataState
 from raftlog.util.names import validate_topic_name
 
 _NO_ID: Final = UUID(int=0)
@@ -58,29 +59,35 @@ async def metadata(session: Session, request: Any) -> list[Buffer]:
     requested = request.topics
     # A request for all topics has a null list, or an empty one in version 0.
     if requested is not None and (requested or request.__version__ > 0):
-        topics_found, refused = await _find(
+        topics_found, rejected_topics = await _find(
             session, requested, getattr(request, "allow_auto_topic_creation", True)
         )
         # Some clients retry a missing or denied topic in a tight loop, so slow those responses down.
-        if any(rejected.code is not ErrorCode.leader_not_available for rejected in refused):
+        if any(rejected.code is not ErrorCode.leader_not_available for rejected in rejected_topics):
             await session.throttle_error_responses()
-        return [_Writer(session, request).write(topics_found, refused)]
+        return [_Writer(session, request).write(topics_found, rejected_topics)]
 
+    return [_encode_all_topics(session, request)]
+
+
+def _encode_all_topics(session: Session, request: Any) -> bytes:
+    """Encode the response to a request for all topics, from the shared cache if the client may see all."""
     writer = _Writer(session, request)
     topics = [topic for topic in session.image.topics.values() if not topic.internal]
     if not session.access.is_unrestricted(session.client):
         visible = [topic for topic in topics if _may_see(session, topic.name)]
         # Such a response is specific to this client, so it is not cached.
         if writer.wants_operations or len(visible) < len(topics):
-            return [writer.write(visible, [])]
+            return writer.write(visible, [])
 
     # The response for all topics is expensive to encode, so clients share it until the cluster changes.
     state = (session.image.applied_index, session.leaders.revision, writer.alive)
+    response: bytes
     cached_state, response = session.shared.get(writer.cache_key, (None, b""))
     if cached_state != state:
         response = writer.write(topics, [])
         session.shared[writer.cache_key] = state, response
-    return [response]
+    return response
 
 
 async def deny_requested_topics(session: Session, request: Any) -> list[Buffer] | None:
@@ -121,41 +128,58 @@ async def _find(
     errors for the rest.
     """
     image = session.image
-    found: dict[str, Topic] = {}
-    # ``errors`` has the missing topics by name, which may still be created. ``refused`` has the final errors.
-    errors: dict[str, ErrorCode] = {}
-    refused: list[_Rejected] = []
+    topics_by_name: dict[str, Topic] = {}
+    # Topics that are missing by name may still be created, so their errors are not final yet.
+    missing_errors: dict[str, ErrorCode] = {}
+    rejected: list[_Rejected] = []
     for entry, refusal in zip(asked, topic_denials(session, Operation.DESCRIBE, asked), strict=True):
         topic_id = _requested_id(entry)
         if refusal is not None:
-            refused.append(_Rejected(ErrorCode.topic_authorization_failed, entry.name, topic_id))
+            rejected.append(_Rejected(ErrorCode.topic_authorization_failed, entry.name, topic_id))
             continue
         if entry.name is not None:
             topic = image.topics.get(entry.name)
             if topic is None:
-                errors[entry.name] = missing_topic_error(entry.name)
+                missing_errors[entry.name] = missing_topic_error(entry.name)
         else:
             topic = image.topic_by_id(topic_id)
             if topic is None:
-                refused.append(_Rejected(ErrorCode.unknown_topic_id, topic_id=topic_id))
+                rejected.append(_Rejected(ErrorCode.unknown_topic_id, topic_id=topic_id))
         if topic is not None:
-            found[topic.name] = topic
+            topics_by_name[topic.name] = topic
 
-    missing = [name for name, error in errors.items() if error is ErrorCode.unknown_topic_or_partition]
-    if may_create and missing:
-        failed = await create_missing(session, missing)
-        for name in missing:
-            topic = image.topics.get(name)
-            if topic is not None:
-                found[name] = topic
-                del errors[name]
-            else:
-                # If the topic was created but is not in this broker's metadata yet, LEADER_NOT_AVAILABLE
-                # makes the client retry.
-                errors[name] = failed.get(name, ErrorCode.leader_not_available)
+    if may_create:
+        await _create_missing_topics(session, image, missing_errors, topics_by_name)
 
-    refused += [_Rejected(error, name) for name, error in errors.items()]
-    return found.values(), refused
+    rejected += [_Rejected(error, name) for name, error in missing_errors.items()]
+    return topics_by_name.values(), rejected
+
+
+async def _create_missing_topics(
+    session: Session,
+    image: MetadataState,
+    missing_errors: dict[str, ErrorCode],
+    topics_by_name: dict[str, Topic],
+) -> None:
+    """Try to create the unknown topics in ``missing_errors``, and move those that then exist to
+    ``topics_by_name``.
+    """
+    missing = [
+        name for name, error in missing_errors.items() if error is ErrorCode.unknown_topic_or_partition
+    ]
+    if not missing:
+        return
+
+    failed = await create_missing(session, missing)
+    for name in missing:
+        topic = image.topics.get(name)
+        if topic is not None:
+            topics_by_name[name] = topic
+            del missing_errors[name]
+        else:
+            # If the topic was created but is not in this broker's metadata yet, LEADER_NOT_AVAILABLE
+            # makes the client retry.
+            missing_errors[name] = failed.get(name, ErrorCode.leader_not_available)
 
 
 def _may_see(session: Session, name: str) -> bool:

@@ -388,10 +388,10 @@ def _parse_verifiers(name: str, changes: Sequence[tuple[int, Any]]) -> dict[str,
 async def describe_client_quotas(session: Session, request: Any) -> Any:
     """List the quotas of the users and client ids that match a filter (KIP-546)."""
     session.check(Operation.DESCRIBE_CONFIGS, Resource.CLUSTER)
-    wanted = {component.entity_type: component for component in request.components}
-    if len(wanted) < len(request.components):
+    filter_by_kind = {component.entity_type: component for component in request.components}
+    if len(filter_by_kind) < len(request.components):
         raise ProtocolError("the quota filter names an entity type more than once")
-    for kind, component in wanted.items():
+    for kind, component in filter_by_kind.items():
         _check_kind(kind)
         if component.match_type not in (_EXACT, _DEFAULT, _SPECIFIED):
             raise ProtocolError(f"the quota filter has the unknown match type {component.match_type}")
@@ -399,11 +399,11 @@ async def describe_client_quotas(session: Session, request: Any) -> Any:
     def is_chosen(entity: Mapping[str, str]) -> bool:
         # An entity maps "user", "client-id" or both to a name, which is "" for the default. A strict filter
         # must name all of its types, and _SPECIFIED matches any name.
-        if request.strict and len(entity) != len(wanted):
+        if request.strict and len(entity) != len(filter_by_kind):
             return False
         return all(
             kind in entity and (component.match_type == _SPECIFIED or entity[kind] == (component.match or ""))
-            for kind, component in wanted.items()
+            for kind, component in filter_by_kind.items()
         )
 
     entries = [

@@ -205,10 +205,10 @@ def _find_settings(session: Session, resource: Any) -> tuple[Iterable[Setting], 
         return topic_settings(topic.config, replicas), _SOURCE_TOPIC
     if kind == GROUP:
         _check_group(name)
-        given = session.image.group_settings.get(name, {})
+        explicit_settings = session.image.group_settings.get(name, {})
         rows = (
-            Setting(setting_name, value, default, is_set=setting_name in given, kind=setting_kind)
-            for setting_name, value, default, setting_kind in setting_rows(given)
+            Setting(setting_name, value, default, is_set=setting_name in explicit_settings, kind=setting_kind)
+            for setting_name, value, default, setting_kind in setting_rows(explicit_settings)
         )
         return rows, _SOURCE_GROUP
     if kind == BROKER and name == "":
@@ -249,11 +249,11 @@ class _Writer:
     ) -> bytes:
         """Encode the entry for one resource, with the requested settings sorted by name."""
         flexible = self.is_flexible
-        wanted = resource.configuration_keys
+        requested_names = resource.configuration_keys
         rows = [
             self._setting(setting, source)
             for setting in sorted(settings)
-            if not wanted or setting.name in wanted
+            if not requested_names or setting.name in requested_names
         ]
 
         failed = {} if error is None else failure(error)
@@ -494,6 +494,6 @@ def _changed_value(topic: Topic, change: Any) -> str | None:
     if name not in lists:
         raise ConfigError(f"cannot append to or subtract from {name}, because it is not a list")
     items = (lists[name] or "").split(",")
-    given = [item.strip() for item in value.split(",")]
-    kept = [item for item in items if item and item not in given]
-    return ",".join(kept + given if operation == _APPEND else kept)
+    changed_items = [item.strip() for item in value.split(",")]
+    other_items = [item for item in items if item and item not in changed_items]
+    return ",".join(other_items + changed_items if operation == _APPEND else other_items)

@@ -191,9 +191,9 @@ async def acknowledge(session: Session, share: ShareSession, request: Any) -> Ou
         await session.cut_participant.released()
 
     # Start all partitions before waiting for any, so that they are replicated concurrently.
-    waiting: dict[PartitionKey, asyncio.Future[Any]] = {}
+    pending: dict[PartitionKey, asyncio.Future[Any]] = {}
     outcomes: dict[PartitionKey, Outcome] = {}
-    for place, batches in batches_by_partition.items():
+    for partition_key, batches in batches_by_partition.items():
         try:
             acknowledged = Acknowledgements(batches, renews=renews)
             if acknowledged.renewed and not settings.renews:
@@ -202,19 +202,21 @@ async def acknowledge(session: Session, share: ShareSession, request: Any) -> Ou
                     "cannot renew locks, because the group's share.renew.acknowledge.enable is false",
                 )
             if settings.dead_letters and acknowledged.rejected:
-                await _dead_letter_rejected(session, share, place, acknowledged)
+                await _dead_letter_rejected(session, share, partition_key, acknowledged)
             # The result of this future is the offsets that the member has lost in the meantime.
-            waiting[place] = _settle(session, share, place, acknowledged, settings.lock_ms)
+            pending[partition_key] = _settle(session, share, partition_key, acknowledged, settings.lock_ms)
         except RaftlogError as error:
-            outcomes[place] = _outcome(error)
+            outcomes[partition_key] = _outcome(error)
 
-    for place, settled in waiting.items():
+    for partition_key, settled in pending.items():
         try:
             lost_offsets = await settled
         except RaftlogError as error:
-            outcomes[place] = _outcome(error)
+            outcomes[partition_key] = _outcome(error)
         else:
-            outcomes[place] = Outcome(ErrorCode.invalid_record_state if lost_offsets else ErrorCode.none)
+            outcomes[partition_key] = Outcome(
+                ErrorCode.invalid_record_state if lost_offsets else ErrorCode.none
+            )
     return outcomes
 
 
@@ -251,7 +253,7 @@ def _settle(
             "the group"
         )
 
-    answered: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
+    outcome: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
     try:
         queue.acknowledge(
             share.member_id,
@@ -259,7 +261,7 @@ def _settle(
             acknowledged.released,
             acknowledged.renewed,
             limit_ms,
-            partial(settle, answered),
+            partial(settle, outcome),
         )
     # The member does not hold all of these records. Kafka has one code for records that were never delivered,
     # and another for those whose lock is gone.
@@ -270,7 +272,7 @@ def _settle(
                 "cannot acknowledge these records, because they have not been delivered yet",
             ) from error
         raise refusal("invalid_record_state", error.message) from error
-    return answered
+    return outcome
 
 
 def _outcome(error: RaftlogError) -> Outcome:

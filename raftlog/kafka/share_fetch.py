@@ -48,6 +48,7 @@ from raftlog.kafka.share_sessions import (
     OPEN_EPOCH,
     PartitionKey,
     ShareSession,
+    ShareSessions,
     check_member,
     requested_partitions,
     sessions_of,
@@ -87,19 +88,9 @@ async def share_fetch(session: Session, request: Any) -> Any:
     """Apply a member's acknowledgements, and deliver new records to it."""
     sessions = sessions_of(session)
     epoch = request.share_session_epoch
+    is_renewal = getattr(request, "is_renew_ack", False)
     try:
-        check_member(session, request.group_id, request.member_id)
-        is_renewal = getattr(request, "is_renew_ack", False)
-        if is_renewal and (request.max_wait or request.min_bytes or request.max_bytes or request.max_records):
-            raise ProtocolError(
-                "a request that renews locks cannot fetch records, so its wait time and limits must be 0"
-            )
-        if epoch == OPEN_EPOCH:
-            if any(row.acknowledgement_batches for topic in request.topics for row in topic.partitions):
-                raise ProtocolError("a request that opens a share session must not contain acknowledgements")
-            share = sessions.open(session, request)
-        else:
-            share = sessions.advance(session, request, epoch)
+        share = _open_or_advance_session(session, sessions, request, is_renewal=is_renewal)
     except RaftlogError as error:
         code = session_error(error)
         if code == ErrorCode.share_session_limit_reached:
@@ -107,14 +98,7 @@ async def share_fetch(session: Session, request: Any) -> Any:
             await asyncio.wait([session.gone], timeout=request.max_wait.total_seconds())
         return response_to(request, error_code=code, error_message=error.message)
 
-    # The share session remembers its partitions (``places``), so a request lists only those to add and to
-    # forget.
-    if epoch != CLOSE_EPOCH:
-        share.places.update(dict.fromkeys(requested_partitions(request.topics)))
-    if epoch != OPEN_EPOCH:
-        for place in requested_partitions(request.forgotten_topics_data):
-            share.places.pop(place, None)
-
+    _update_partitions(share, request)
     acknowledging = asyncio.ensure_future(acknowledge(session, share, request))
     # Let the acknowledgements run first, so that released records can be delivered again in this response.
     await asyncio.sleep(0)
@@ -126,6 +110,34 @@ async def share_fetch(session: Session, request: Any) -> Any:
     if epoch == CLOSE_EPOCH:
         sessions.close(share)
     return _encode(session, share, rows, acknowledged)
+
+
+def _open_or_advance_session(
+    session: Session, sessions: ShareSessions, request: Any, *, is_renewal: bool
+) -> ShareSession:
+    """Validate a ShareFetch request, and return the share session that it opens or continues."""
+    epoch = request.share_session_epoch
+    check_member(session, request.group_id, request.member_id)
+    if is_renewal and (request.max_wait or request.min_bytes or request.max_bytes or request.max_records):
+        raise ProtocolError(
+            "a request that renews locks cannot fetch records, so its wait time and limits must be 0"
+        )
+    if epoch != OPEN_EPOCH:
+        return sessions.advance(session, request, epoch)
+
+    if any(row.acknowledgement_batches for topic in request.topics for row in topic.partitions):
+        raise ProtocolError("a request that opens a share session must not contain acknowledgements")
+    return sessions.open(session, request)
+
+
+def _update_partitions(share: ShareSession, request: Any) -> None:
+    """Add and forget the partitions that a request lists. The share session remembers all the others."""
+    epoch = request.share_session_epoch
+    if epoch != CLOSE_EPOCH:
+        share.places.update(dict.fromkeys(requested_partitions(request.topics)))
+    if epoch != OPEN_EPOCH:
+        for place in requested_partitions(request.forgotten_topics_data):
+            share.places.pop(place, None)
 
 
 class _Acquisition:
@@ -189,16 +201,20 @@ class _Acquisition:
                     if rows:
                         await asyncio.wait([interrupted], timeout=_ERROR_BACKOFF_S)
 
-                timer = self._loop.call_at(self._end, self.wake)
-                try:
-                    await self._wake_future
-                finally:
-                    timer.cancel()
+                await self._sleep_until_woken()
             return {}
         finally:
             interrupted.remove_done_callback(self._wake_on_interrupt)
             for queue in self._queues:
                 queue.waiters.pop(self, None)
+
+    async def _sleep_until_woken(self) -> None:
+        """Wait until records may be available, another request arrives, or the wait time is over."""
+        timer = self._loop.call_at(self._end, self.wake)
+        try:
+            await self._wake_future
+        finally:
+            timer.cancel()
 
     def _find_errors(self) -> Iterator[tuple[PartitionKey, _Row]]:
         for place in self._share.places:
@@ -214,16 +230,7 @@ class _Acquisition:
         """Acquire the available records if they reach ``min_bytes``, or if the wait is over. Return the
         partitions that have records or errors.
         """
-        rows: dict[PartitionKey, _Row] = {}
-        opened: list[tuple[PartitionKey, PartitionReplica, Deliveries]] = []
-        for place in list(self._share.places):
-            try:
-                replica = find_leader(self._session, place)
-                queue = await self._open(replica, place)
-            except RaftlogError as error:
-                rows[place] = _Row(_reading_error(error))
-            else:
-                opened.append((place, replica, queue))
+        opened, rows = await self._open_queues()
 
         # ``measure`` returns the size of the next batches that a queue could deliver, without locking them.
         # If they are too small, acquire nothing, so that the request keeps waiting.
@@ -258,6 +265,22 @@ class _Acquisition:
                 del self._share.places[place]
                 self._share.places[place] = None
         return rows
+
+    async def _open_queues(
+        self,
+    ) -> tuple[list[tuple[PartitionKey, PartitionReplica, Deliveries]], dict[PartitionKey, _Row]]:
+        """Return the group's queue in each of the session's partitions, and error rows where that fails."""
+        rows: dict[PartitionKey, _Row] = {}
+        opened: list[tuple[PartitionKey, PartitionReplica, Deliveries]] = []
+        for place in list(self._share.places):
+            try:
+                replica = find_leader(self._session, place)
+                queue = await self._open(replica, place)
+            except RaftlogError as error:
+                rows[place] = _Row(_reading_error(error))
+            else:
+                opened.append((place, replica, queue))
+        return opened, rows
 
     async def _open(self, replica: PartitionReplica, place: PartitionKey) -> Deliveries:
         """Return the group's queue in this partition, creating it at the offset given by the group's settings
@@ -320,28 +343,28 @@ class _Acquisition:
         rules = DeliveryRules(
             settings.attempts_max, self._rounds_up_to_batch, exceeds=self._is_empty, write_dead_letters=writer
         )
-        given = await queue.give(member_id, allowance.wanted, self._bytes_left, settings.lock_ms, rules)
-        if given is None:
+        delivery = await queue.give(member_id, allowance.wanted, self._bytes_left, settings.lock_ms, rules)
+        if delivery is None:
             return None
         if self._share.is_over:  # The share session ended during the read.
-            queue.take_back(member_id, given.tasks)
+            queue.take_back(member_id, delivery.tasks)
             return None
 
         # The last batch would exceed this member's limit, so leave its remaining records to other members.
-        if given.tasks.size > allowance.hard_limit:
-            kept = given.tasks.first(allowance.hard_limit)
-            queue.take_back(member_id, given.tasks.without(kept))
-            given = given._replace(tasks=kept)
+        if delivery.tasks.size > allowance.hard_limit:
+            within_limit = delivery.tasks.first(allowance.hard_limit)
+            queue.take_back(member_id, delivery.tasks.without(within_limit))
+            delivery = delivery._replace(tasks=within_limit)
 
-        part.left -= given.tasks.size
+        part.left -= delivery.tasks.size
         self._is_empty = False
-        records = list(batches_in(given.frames))
+        records = list(batches_in(delivery.frames))
         size = sum(map(len, records))
-        self._records_left -= given.tasks.size
+        self._records_left -= delivery.tasks.size
         self._bytes_left -= size
         self._session.use_quota(FETCHED, size)
         replica.traffic.bytes_out += size
-        return _Row(ErrorCode.none, records, list(self._ranges(given, records)))
+        return _Row(ErrorCode.none, records, list(self._ranges(delivery, records)))
 
     def _ranges(self, given: DeliveredTasks, records: Sequence[Buffer]) -> Iterator[tuple[int, int, int]]:
         """Yield the acquired offsets as ranges with the same delivery count.
@@ -397,13 +420,13 @@ def _encode(
     for topic_id, partitions in topics.items():
         head += topic_id + length(len(partitions), True)
         for partition in partitions:
-            place = topic_id, partition
-            row = rows.get(place, _Row())
-            outcome = outcomes.get(place, Outcome())
+            partition_key = topic_id, partition
+            row = rows.get(partition_key, _Row())
+            outcome = outcomes.get(partition_key, Outcome())
             leader = -1
             term = -1
             if ErrorCode.not_leader_or_follower in (row.code, outcome.code):
-                term, leader = session.leaders.find(*place) or (-1, -1)
+                term, leader = session.leaders.find(*partition_key) or (-1, -1)
                 leaders.append(leader)
 
             head += I32.pack(partition) + I16.pack(row.code) + text(None, True)

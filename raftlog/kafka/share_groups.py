@@ -42,18 +42,7 @@ async def share_group_heartbeat(session: Session, request: Any) -> Any:
     """Handle a heartbeat with which a member joins, stays in or leaves a share group."""
     topics = request.subscribed_topic_names
     try:
-        check_member(session, request.group_id, request.member_id)
-        for name in topics or ():
-            session.check(Operation.DESCRIBE, Resource.TOPIC, name)
-        if not request.group_id or request.rack_id == "":
-            raise ProtocolError("the group id and the rack id must not be empty")
-        if request.member_epoch < LEAVE_EPOCH:
-            raise ProtocolError(
-                f"member epoch {request.member_epoch} is invalid: it must be at least {LEAVE_EPOCH}"
-            )
-        if request.member_epoch == JOIN_EPOCH and not topics:
-            raise ProtocolError("a joining member must send its subscribed topic names")
-
+        _check_heartbeat(session, request)
         replica = find_share_coordinator(session, request.group_id)
         settings = GroupSettings(session.image.group_settings.get(request.group_id, {}))
         heartbeat = ShareHeartbeat(
@@ -79,6 +68,22 @@ async def share_group_heartbeat(session: Session, request: Any) -> Any:
         heartbeat_interval=timedelta(milliseconds=interval_ms),
         assignment=None if assigned is None else {"topic_partitions": assignment_rows(assigned)},
     )
+
+
+def _check_heartbeat(session: Session, request: Any) -> None:
+    """Raise unless the request is well-formed, and the client has the permissions for it."""
+    topics = request.subscribed_topic_names
+    check_member(session, request.group_id, request.member_id)
+    for name in topics or ():
+        session.check(Operation.DESCRIBE, Resource.TOPIC, name)
+    if not request.group_id or request.rack_id == "":
+        raise ProtocolError("the group id and the rack id must not be empty")
+    if request.member_epoch < LEAVE_EPOCH:
+        raise ProtocolError(
+            f"member epoch {request.member_epoch} is invalid: it must be at least {LEAVE_EPOCH}"
+        )
+    if request.member_epoch == JOIN_EPOCH and not topics:
+        raise ProtocolError("a joining member must send its subscribed topic names")
 
 
 async def share_group_describe(session: Session, request: Any) -> Any:
@@ -154,20 +159,22 @@ async def describe_share_group_offsets(session: Session, request: Any) -> Any:
         except RaftlogError as error:
             return {"group_id": group_id, "error_code": group_error(error), "error_message": str(error)}
 
-        by_place = {(row.topic_id, row.partition): row for row in queues}
-        wanted = group.topics
+        queue_by_partition = {(row.topic_id, row.partition): row for row in queues}
+        requested = group.topics
         # The request names no topics, so describe all that the members subscribe to or that the group has
         # state for.
-        if wanted is None:
+        if requested is None:
             share_group = replica.shares.find(group_id, session.now_ms()) or ShareGroup()
             subscribed = {name for member in share_group.members.values() for name in member.topics}
             with_queues = {
-                topic.name for topic_id, _ in by_place if (topic := session.image.topic_by_id(topic_id))
+                topic.name
+                for topic_id, _ in queue_by_partition
+                if (topic := session.image.topic_by_id(topic_id))
             }
-            wanted = _all_partitions(session, sorted(subscribed | with_queues))
+            requested = _all_partitions(session, sorted(subscribed | with_queues))
         else:
-            wanted = [(entry.topic_name, entry.partitions) for entry in wanted]
-        return {"group_id": group_id, "topics": _describe_topics(session, wanted, by_place)}
+            requested = [(entry.topic_name, entry.partitions) for entry in requested]
+        return {"group_id": group_id, "topics": _describe_topics(session, requested, queue_by_partition)}
 
     return response_to(request, groups=await serve_distinct(request.groups, describe))
 

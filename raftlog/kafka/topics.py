@@ -74,23 +74,16 @@ async def create_topics(session: Session, request: Any) -> Any:
                     "num_partitions and replication_factor must be -1 when assignments are given"
                 )
             problem = _check_placement(session, assignment)
-            if not problem and [*range(len(wanted.assignments))] != sorted(placement):
+            is_numbered_consecutively = [*range(len(wanted.assignments))] == sorted(placement)
+            if not problem and not is_numbered_consecutively:
                 problem = "assignments must number the partitions consecutively from 0, without duplicates"
             if problem:
                 return _refusal(ErrorCode.invalid_replica_assignment, problem)
             partitions = len(assignment)
             replicas = len(assignment[0])
 
-        if partitions != _DEFAULT and not 0 < partitions <= TOPIC_PARTITIONS_MAX:
-            return _refusal(
-                ErrorCode.invalid_partitions,
-                f"the number of partitions must be 1 to {TOPIC_PARTITIONS_MAX}, got {partitions}",
-            )
-        if replicas != _DEFAULT and replicas < 1:
-            return _refusal(
-                ErrorCode.invalid_replication_factor,
-                f"the replication factor must be at least 1, got {replicas}",
-            )
+        if (invalid := _invalid_count_row(partitions, replicas)) is not None:
+            return invalid
 
         return await _create(
             session,
@@ -107,6 +100,21 @@ async def create_topics(session: Session, request: Any) -> Any:
 
     rows = await serve_each(request.topics, lambda topic: {"name": topic.name}, create)
     return response_to(request, topics=rows)
+
+
+def _invalid_count_row(partitions: int, replicas: int) -> Row | None:
+    """Return the error entry if a new topic's number of partitions or replicas is out of range."""
+    if partitions != _DEFAULT and not 0 < partitions <= TOPIC_PARTITIONS_MAX:
+        return _refusal(
+            ErrorCode.invalid_partitions,
+            f"the number of partitions must be 1 to {TOPIC_PARTITIONS_MAX}, got {partitions}",
+        )
+    if replicas != _DEFAULT and replicas < 1:
+        return _refusal(
+            ErrorCode.invalid_replication_factor,
+            f"the replication factor must be at least 1, got {replicas}",
+        )
+    return None
 
 
 def _check_placement(session: Session, assignment: Sequence[tuple[int, ...]]) -> str:

@@ -55,14 +55,14 @@ async def list_transactions(session: Session, request: Any) -> Any:
             and (not pattern or matches(pattern, row.transactional_id))
         )
 
-    wanted: list[TransactionRow] = []
+    listed: list[TransactionRow] = []
     for replica in session.replicas.coordinators():
         spec = replica.log.spec
         try:
             check_expressions([pattern or ""])
             response = await replica.describe(DescribeTransactionsRequest(spec.topic_id, spec.partition))
             now_ms = replica.leader_time_ms()
-            wanted += [
+            listed += [
                 row
                 for row in response.transactions
                 if is_wanted(row, now_ms)
@@ -82,7 +82,7 @@ async def list_transactions(session: Session, request: Any) -> Any:
                 "producer_id": row.producer_id,
                 "transaction_state": _STATES[row.state],
             }
-            for row in wanted
+            for row in listed
         ],
     )
 
@@ -93,8 +93,8 @@ async def describe_transactions(session: Session, request: Any) -> Any:
     async def describe(name: str) -> dict[str, Any]:
         try:
             session.check(Operation.DESCRIBE, Resource.TRANSACTIONAL_ID, name)
-            place = find_transaction_partition(session, name)
-            response, _ = await session.call(DescribeTransactionsRequest(*place, [name]))
+            coordinator_log = find_transaction_partition(session, name)
+            response, _ = await session.call(DescribeTransactionsRequest(*coordinator_log, [name]))
         except RaftlogError as error:
             return _state(name, error_code=coordinator_error(session, error, request.__version__))
 
@@ -226,13 +226,13 @@ async def _abort(session: Session, replica: PartitionReplica, identity: Identity
 
     ``identity`` is the producer's id and epoch, which must match those of the open transaction.
     """
-    opened = replica.machine.open.get(identity.producer_id)
-    if opened is not None and opened.epoch > identity.epoch:
+    open_transaction = replica.machine.open.get(identity.producer_id)
+    if open_transaction is not None and open_transaction.epoch > identity.epoch:
         raise ProducerFenced(
-            f"cannot abort the transaction: producer {identity.producer_id} has epoch {opened.epoch} in "
-            f"{replica.name}, got {identity.epoch}"
+            f"cannot abort the transaction: producer {identity.producer_id} has epoch "
+            f"{open_transaction.epoch} in {replica.name}, got {identity.epoch}"
         )
-    if opened is None or opened.epoch != identity.epoch:
+    if open_transaction is None or open_transaction.epoch != identity.epoch:
         raise InvalidTransaction(
             f"cannot abort the transaction: {replica.name} has no open transaction of producer "
             f"{identity.producer_id} with epoch {identity.epoch}"
@@ -246,7 +246,7 @@ async def _abort(session: Session, replica: PartitionReplica, identity: Identity
     if owner is None or (owner.producer_id, owner.epoch) != identity:
         hanging = HangingTransaction(replica.log.spec.topic_id, replica.log.spec.partition, *identity)
 
-    place = find_transaction_partition(session, name)
-    request = AbortTransactionRequest(*place, name, hanging)
+    coordinator_log = find_transaction_partition(session, name)
+    request = AbortTransactionRequest(*coordinator_log, name, hanging)
     # No retries here, because tools retry themselves.
-    await session.router.send_to_leader(place, request, retry_for_s=0, timeout=ASK_TIMEOUT_S)
+    await session.router.send_to_leader(coordinator_log, request, retry_for_s=0, timeout=ASK_TIMEOUT_S)

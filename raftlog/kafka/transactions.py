@@ -227,8 +227,10 @@ async def end_txn(session: Session, request: Any) -> Any:
         session.check(Operation.WRITE, Resource.TRANSACTIONAL_ID, name)
         if not name:
             return response_to(request, error_code=ErrorCode.invalid_request)
-        place = find_transaction_partition(session, name)
-        end_request = EndTransactionRequest(*place, name, *identity, request.committed, classic=is_classic)
+        coordinator_log = find_transaction_partition(session, name)
+        end_request = EndTransactionRequest(
+            *coordinator_log, name, *identity, request.committed, classic=is_classic
+        )
         response, _ = await session.call(end_request)
         if not is_classic:
             next_identity = {"producer_id": response.producer_id, "producer_epoch": response.epoch}

@@ -54,21 +54,20 @@ def on_deadline(node: Node, late_ms: int, heard_ms: MemberTime, answered_ms: Mem
         answered_ms: Returns the time up to which a member has processed this node's messages. Any message
             sent until then that still has no response will never get one.
     """
-    # A broker counts as alive if it was heard from after this time.
-    since = node.alive_since_ms
+    alive_since_ms = node.alive_since_ms
     if awaits_vote_responses(node, heard_ms, answered_ms):
-        waits = True
+        keeps_waiting = True
     elif node.leader:
-        waits = heard_ms(node.leader) > since and _keep_following_slow_leader(node, heard_ms, answered_ms)
+        is_broker_alive = heard_ms(node.leader) > alive_since_ms
+        keeps_waiting = is_broker_alive and _keep_following_slow_leader(node, heard_ms, answered_ms)
     else:
         # There is no leader. Wait for the replica that is expected to win, such as the one that this node
         # voted for, while its broker is alive.
         node.broker_heard_ms = heard_ms(node.expected_winner) if node.expected_winner != node.id else 0
-        waits = node.broker_heard_ms > since and _expected_winner_has_time(
-            node, answered_ms(node.expected_winner)
-        )
+        is_broker_alive = node.broker_heard_ms > alive_since_ms
+        keeps_waiting = is_broker_alive and _expected_winner_has_time(node, answered_ms(node.expected_winner))
 
-    if waits:
+    if keeps_waiting:
         node.arm_election()
     elif late_ms > node.config.heartbeat_ms and node.leader and not node.timer_extended_after_stall:
         node.timer_extended_after_stall = True
@@ -103,11 +102,11 @@ def awaits_vote_responses(node: Node, heard_ms: MemberTime, answered_ms: MemberT
     if node.role is not Role.CANDIDATE and node.role is not Role.PRE_CANDIDATE:
         return False
 
-    since = node.alive_since_ms
+    alive_since_ms = node.alive_since_ms
     unanswered_voters = [
         voter
         for voter in sorted(voter_ids(node.confs.current) - node.votes.keys() - {node.id})
-        if heard_ms(voter) > since
+        if heard_ms(voter) > alive_since_ms
     ]
     voters_to_ask_again = [
         voter for voter in unanswered_voters if answered_ms(voter) >= node.vote_requested_ms
@@ -395,8 +394,8 @@ def handle_vote_response(node: Node, message: VoteResponse) -> None:
             return
         # A granted pre-vote carries the term in which this node would campaign, and a rejected one the
         # current term.
-        expected = node.term + 1 if message.granted else node.term
-        if node.role is not Role.PRE_CANDIDATE or message.term != expected:
+        expected_term = node.term + 1 if message.granted else node.term
+        if node.role is not Role.PRE_CANDIDATE or message.term != expected_term:
             return
     elif node.role is not Role.CANDIDATE:
         return

@@ -40,13 +40,12 @@ def handle_append(node: Node, message: AppendRequest) -> None:
         # checked. However, a leader that lost entries in a power failure may lack committed ones. This
         # follower therefore acknowledges only the entries that this message proves to match.
         committed_count = log.commit - prev_index
-        # ``shown`` is the number of the message's entries that are already committed here.
-        shown = min(committed_count, len(entries))
-        shown_term = entries[shown - 1].term if shown else prev_term
-        if log.term(prev_index + shown) not in (None, shown_term):
+        committed_in_message = min(committed_count, len(entries))
+        last_committed_term = entries[committed_in_message - 1].term if committed_in_message else prev_term
+        if log.term(prev_index + committed_in_message) not in (None, last_committed_term):
             raise LogDiverged(
-                f"the Raft logs have diverged: entry {prev_index + shown} is committed here, but leader "
-                f"{message.sender} has a different entry at that index"
+                f"the Raft logs have diverged: entry {prev_index + committed_in_message} is committed here, "
+                f"but leader {message.sender} has a different entry at that index"
             )
         prev_crc = entries[committed_count - 1].crc if len(entries) >= committed_count else UNKNOWN_CRC
         entries = entries[committed_count:]
@@ -100,11 +99,11 @@ def _merge(node: Node, entries: tuple[Entry, ...]) -> None:
         for entry in entries:
             if log.term(entry.index) != entry.term:
                 break
-            known = log.crc(entry.index)
-            if known not in (UNKNOWN_CRC, entry.crc):
+            own_crc = log.crc(entry.index)
+            if own_crc not in (UNKNOWN_CRC, entry.crc):
                 raise LogDiverged(
                     f"the Raft logs have diverged: entry {entry.index} of term {entry.term} has crc "
-                    f"{known:08x} on this replica, but {entry.crc:08x} on leader {node.leader}"
+                    f"{own_crc:08x} on this replica, but {entry.crc:08x} on leader {node.leader}"
                 )
             first_new += 1
         else:

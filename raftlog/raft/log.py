@@ -203,9 +203,9 @@ class RaftLog:
         """Remove the entries from ``index`` on, none of which may be committed."""
         ensure(self.commit < index <= self.last_index, self.commit, index, self.last_index)
         # ``offset`` is the index of the first entry in memory.
-        at = index - self.offset
-        removed = self._entries[at:]
-        del self._entries[at:]
+        slot = index - self.offset
+        removed = self._entries[slot:]
+        del self._entries[slot:]
         self.memory_bytes -= _memory_of(removed)
 
         # Drop the runs of terms that began in the removed entries.
@@ -261,21 +261,20 @@ class RaftLog:
         ensure(first_index <= self.applied + 1, first_index, self.applied)
         prev_term = self.term(first_index - 1)
         assert prev_term is not None
-        known = self.crc(first_index - 1)
-        ensure(known in (UNKNOWN_CRC, prev_crc), known, prev_crc)
+        own_crc = self.crc(first_index - 1)
+        ensure(own_crc in (UNKNOWN_CRC, prev_crc), own_crc, prev_crc)
 
-        # ``offset`` is the index of the first entry in memory, so this is the number of dropped entries that
-        # are in memory.
-        drop = first_index - self.offset
-        if drop > 0:
-            self.memory_bytes -= _memory_of(self._entries[:drop])
-            self._before_memory_time_ms = self._entries[drop - 1].leader_time_ms
-            del self._entries[:drop]
+        # ``offset`` is the index of the first entry in memory.
+        dropped_count = first_index - self.offset
+        if dropped_count > 0:
+            self.memory_bytes -= _memory_of(self._entries[:dropped_count])
+            self._before_memory_time_ms = self._entries[dropped_count - 1].leader_time_ms
+            del self._entries[:dropped_count]
             self.offset = first_index
 
         # Terms are stored as runs. Keep the run that contains the new first entry, and let it start there.
-        keep = bisect_right(self._run_starts, first_index) - 1
-        del self._run_starts[:keep], self._run_terms[:keep]
+        first_kept_run = bisect_right(self._run_starts, first_index) - 1
+        del self._run_starts[:first_kept_run], self._run_terms[:first_kept_run]
         if first_index > self.last_index:
             self._run_starts.clear()
             self._run_terms.clear()

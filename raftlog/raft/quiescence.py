@@ -50,9 +50,9 @@ def quiesce_if_idle(node: Node) -> bool:
     True if it has quiesced.
     """
     # The group is idle while neither the log nor the number of ReadIndex rounds grows.
-    seen = (node.log.last_index, node.reads.round)
-    if seen != node.last_activity:
-        node.last_activity = seen
+    activity = (node.log.last_index, node.reads.round)
+    if activity != node.last_activity:
+        node.last_activity = activity
         node.idle_since_ms = node.now_ms
 
     quiet_after_ms = node.config.quiet_after_ms
@@ -63,13 +63,13 @@ def quiesce_if_idle(node: Node) -> bool:
     ):
         return False
 
-    last = node.log.last_index
+    last_index = node.log.last_index
     for progress in node.progress.values():
         if progress.connected:
             node.messages.append(
-                Heartbeat(progress.id, node.id, node.term, last, node.reads.round, quiet=True)
+                Heartbeat(progress.id, node.id, node.term, last_index, node.reads.round, quiet=True)
             )
-            progress.commit_sent = last
+            progress.commit_sent = last_index
     node.quiesce()
     return True
 

@@ -117,17 +117,7 @@ class RawNode:
         """
         node = self._node
         if message.term < node.term:
-            if isinstance(message, AppendRequest | Heartbeat | InstallSnapshot):
-                # The sender is the leader of an older term. That can happen if leases kept it in office while
-                # this node campaigned and raised its own term. Respond with the higher term, which makes the
-                # sender step down. This node can then follow a new leader or be elected.
-                node.messages.append(
-                    AppendResponse(message.sender, node.id, node.term, index=0, rejected=True)
-                )
-            elif isinstance(message, VoteRequest):
-                node.messages.append(
-                    VoteResponse(message.sender, node.id, node.term, granted=False, pre=message.pre)
-                )
+            self._respond_to_stale_message(message)
             return False
 
         # Terms serve as Kafka's leader epochs, which are int32, so a message with a higher term is ignored.
@@ -152,6 +142,19 @@ class RawNode:
         is_from_leader = isinstance(message, AppendRequest | Heartbeat | InstallSnapshot)
         node.become_follower(message.term, message.sender if is_from_leader else 0)
         return True
+
+    def _respond_to_stale_message(self, message: Message) -> None:
+        """Tell a leader or a candidate of an older term about the current term."""
+        node = self._node
+        if isinstance(message, AppendRequest | Heartbeat | InstallSnapshot):
+            # The sender is the leader of an older term. That can happen if leases kept it in office while
+            # this node campaigned and raised its own term. Respond with the higher term, which makes the
+            # sender step down. This node can then follow a new leader or be elected.
+            node.messages.append(AppendResponse(message.sender, node.id, node.term, index=0, rejected=True))
+        elif isinstance(message, VoteRequest):
+            node.messages.append(
+                VoteResponse(message.sender, node.id, node.term, granted=False, pre=message.pre)
+            )
 
     def tick(
         self,

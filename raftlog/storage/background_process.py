@@ -50,10 +50,10 @@ async def run_in_process(open_disk: Callable[[Path], Disk], root: Path, work: Wo
     """
     loop = asyncio.get_running_loop()
     output: asyncio.Future[bytes] = loop.create_future()
-    call = _ChildProcess([str(root), _name(open_disk), _name(work)], request)
+    child = _ChildProcess([str(root), _name(open_disk), _name(work)], request)
 
     def serve() -> None:
-        response = call.run()
+        response = child.run()
         with contextlib.suppress(RuntimeError):  # The event loop has been closed in the meantime.
             loop.call_soon_threadsafe(_settle, output, response)
 
@@ -62,13 +62,13 @@ async def run_in_process(open_disk: Callable[[Path], Disk], root: Path, work: Wo
     try:
         data = await shield(output)
     except asyncio.CancelledError:
-        call.kill()
+        child.kill()
         await output  # Wait for the child to exit, because it may write files until then.
         raise
 
-    if call.problem:
+    if child.problem:
         raise RaftlogError(
-            f"{work.__qualname__}: the child process exited without a response: {call.problem}"
+            f"{work.__qualname__}: the child process exited without a response: {child.problem}"
         )
     response = msgspec.msgpack.decode(data, type=_Response)
     if response.error is not None:

@@ -99,15 +99,15 @@ class DiskSpace:
         The reserve is a preallocated file that is released when the device fills up. Without it, the broker
         rejects records.
         """
-        delay = self._retry_s
+        backoff_s = self._retry_s
         while True:
             if self._has_reserve:
-                delay = self._retry_s
+                backoff_s = self._retry_s
                 timeout_s = _CHECK_INTERVAL_S
             else:
                 # Records are being rejected, so check again soon, with a backoff.
-                delay = min(2 * delay, self._retry_s_max)
-                timeout_s = delay
+                backoff_s = min(2 * backoff_s, self._retry_s_max)
+                timeout_s = backoff_s
             try:
                 async with asyncio.timeout(timeout_s):
                     await self._wake.wait()

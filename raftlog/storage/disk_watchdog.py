@@ -113,8 +113,8 @@ class DiskWatchdog:
         oldest = next(iter(self._in_flight.values()), None)
         problem = ""
         if oldest is not None:
-            began, description = oldest
-            if self._ticks - began >= OVERDUE_S:
+            first_tick, description = oldest
+            if self._ticks - first_tick >= OVERDUE_S:
                 problem = description
 
         if problem != self.problem:

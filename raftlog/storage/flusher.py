@@ -282,10 +282,8 @@ class Flusher:
                 await self._seal_if_due(log, log.segment_of(log.flushed_index))
 
             target = log.flushable_index
-            # If the disk cannot read the segment's last page, nothing can be appended, and
-            # ``_hold_or_end_segment`` may postpone (hold) this log's flush and schedule a retry.
-            # ``_must_wait`` is True until that retry is due or flushing becomes urgent. This call does not
-            # sleep until then: it leaves the loop, and a later flush writes the remaining entries.
+            # The loop also ends while the flush is postponed because the disk cannot read the segment's last
+            # page. A later flush then writes the remaining entries.
             while log.flushed_index < target and not log.removed and not self._must_wait(log):
                 try:
                     await self._flush_some(log, target)
@@ -298,10 +296,15 @@ class Flusher:
                 return
 
             await self._write_snapshots(log)
-            segment = log.segment_of(max(log.flushed_index, log.first_index))
-            has_unsaved_index = segment.end_position > segment.index_saved_position
-            if save_index and has_unsaved_index and segment.header_written and not segment.sealed:
-                await self._save_index(segment)
+            if save_index:
+                await self._save_index_of_last_segment(log)
+
+    async def _save_index_of_last_segment(self, log: ReplicaLog) -> None:
+        """Write the index file of the segment that is being appended to, unless it is up to date."""
+        segment = log.segment_of(max(log.flushed_index, log.first_index))
+        has_unsaved_index = segment.end_position > segment.index_saved_position
+        if has_unsaved_index and segment.header_written and not segment.sealed:
+            await self._save_index(segment)
 
     async def _write_snapshots(self, log: ReplicaLog) -> None:
         """Write the pending snapshots up to the flushed index.
@@ -310,17 +313,17 @@ class Flusher:
         only speeds up restarts, and is removed when there is a newer one.
         """
         replica_id = log.spec.replica_id
-        written = [index for index in sorted(log.pending_snapshots) if index <= log.flushed_index]
-        for index in written:
+        writable_indexes = [index for index in sorted(log.pending_snapshots) if index <= log.flushed_index]
+        for index in writable_indexes:
             await write_snapshot(self._disk, replica_id, log.pending_snapshots[index])
             del log.pending_snapshots[index]
             insort(log.snapshots, index)
 
-        if not written:
+        if not writable_indexes:
             return
 
         # Earlier calls have pruned the snapshots below ``pruned_snapshot_index``, so skip those.
-        first_unchecked = bisect_left(log.snapshots, min(written[0], log.pruned_snapshot_index))
+        first_unchecked = bisect_left(log.snapshots, min(writable_indexes[0], log.pruned_snapshot_index))
         *older, newest = log.snapshots[first_unchecked:]
         for index in older:
             if index >= log.first_index and not log.is_segment_end(index) and log.has_snapshot(index):
@@ -366,11 +369,11 @@ class Flusher:
 
     async def _write(self, writes: list[Write]) -> None:
         """Write and sync the data in small chunks, so that the journal's (WAL's) syncs are not held up."""
-        part: list[Write] = []
+        chunk: list[Write] = []
         size = 0
         for write in writes:
-            if part and size + _size(write) > PART_BYTES:
-                await self._disk.write(part, sync=False)
+            if chunk and size + _size(write) > PART_BYTES:
+                await self._disk.write(chunk, sync=False)
                 # Pause between chunks to let the journal use the device, unless the flush is falling behind.
                 may_pause = (
                     not self._closing
@@ -378,13 +381,13 @@ class Flusher:
                 )
                 if may_pause:
                     await asyncio.sleep(_PAUSE_S)
-                part = []
+                chunk = []
                 size = 0
-            part.append(write)
+            chunk.append(write)
             size += _size(write)
 
-        if part:
-            await self._disk.write(part)  # This sync covers all chunks, because they go to the same file.
+        if chunk:
+            await self._disk.write(chunk)  # This sync covers all chunks, because they go to the same file.
 
     def _next_batch(self, log: ReplicaLog, first: int, last: int) -> list[Entry]:
         tail = log.tail
@@ -470,17 +473,10 @@ class Flusher:
         is_empty = segment.last_index < segment.base_index
         now = loop.time()
 
-        # ``hold`` is None at the first failure. Otherwise it says since when the flush has been waiting.
-        if hold is None:
-            # The page may lie after the flushed entries, where only large entries have been written. Move
-            # those to the journal, cut off their pages, and retry at once.
-            await self._journal.stop_direct_writes(log)
-            kept_bytes = 0 if is_empty else round_up_to_page(segment.end_position)
-            if await self._disk.file_size(segment.path) > kept_bytes:
-                segment.header_written = not is_empty
-                await self._disk.truncate(await segment.open(self._disk), kept_bytes)
+        if hold is None:  # This is the first failure.
+            await self._cut_off_unflushed_pages(log, segment, is_empty=is_empty)
             if not log.removed:
-                self._holds[replica_id] = _Hold(now, now)
+                self._holds[replica_id] = _Hold(now, now)  # Retry at once.
         elif now - hold.since < HOLD_S_MAX and not self._is_urgent:
             # The delay equals the time waited so far, so it doubles with each retry.
             delay = max(now - hold.since, _HOLD_RETRY_S_MIN)
@@ -496,6 +492,17 @@ class Flusher:
         else:
             del self._holds[replica_id]
             await self._end_segment(log, segment)
+
+    async def _cut_off_unflushed_pages(self, log: ReplicaLog, segment: Segment, *, is_empty: bool) -> None:
+        """Truncate the segment's file after its flushed entries, because the unreadable page may lie there.
+
+        Only large entries have been written to those pages. They are moved to the journal first.
+        """
+        await self._journal.stop_direct_writes(log)
+        kept_bytes = 0 if is_empty else round_up_to_page(segment.end_position)
+        if await self._disk.file_size(segment.path) > kept_bytes:
+            segment.header_written = not is_empty
+            await self._disk.truncate(await segment.open(self._disk), kept_bytes)
 
     async def _end_segment(self, log: ReplicaLog, segment: Segment) -> None:
         """Seal a segment whose last page is unreadable, and move the log's unflushed entries to a new one."""
@@ -548,25 +555,24 @@ def _segment_writes(log: ReplicaLog, segment: Segment, entries: list[Entry]) -> 
     if not segment.header_written:
         writes.append(Write(segment.file, 0, (segment.header.encode(),)))
 
-    # A run is a series of adjacent entries that become one write.
-    run: list[Buffer] = []
+    adjacent_frames: list[Buffer] = []
     run_position = 0
     start = entries[0].index - log.tail.first_index
     directly_written = log.directly_written
     positions = log.tail.positions[start : start + len(entries)]
     for entry, position in zip(entries, positions, strict=True):
         is_written = entry.index in directly_written
-        if run and (is_written or position + len(entry.frame) - run_position > PART_BYTES):
-            writes.append(Write(segment.file, run_position, run))
-            run = []
+        if adjacent_frames and (is_written or position + len(entry.frame) - run_position > PART_BYTES):
+            writes.append(Write(segment.file, run_position, adjacent_frames))
+            adjacent_frames = []
         if is_written:
             continue
-        if not run:
+        if not adjacent_frames:
             run_position = position
-        run.append(entry.frame)
+        adjacent_frames.append(entry.frame)
 
-    if run:
-        writes.append(Write(segment.file, run_position, run))
+    if adjacent_frames:
+        writes.append(Write(segment.file, run_position, adjacent_frames))
     return writes
 
 

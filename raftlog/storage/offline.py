@@ -81,14 +81,18 @@ async def read_offline(disk: Disk, *, metadata_only: bool = False) -> OfflineSto
     # These are the journal positions that the broker's process left in shared memory, if they are still
     # there.
     confirmed = await recall_confirmed(disk, manifest)
-    wanted = manifest
+    manifest_to_recover = manifest
     if metadata_only:
         metadata_specs = tuple(
             spec for spec in manifest.replicas if spec.replica_id == identity.metadata_replica
         )
-        wanted = msgspec.structs.replace(manifest, replicas=metadata_specs)
+        manifest_to_recover = msgspec.structs.replace(manifest, replicas=metadata_specs)
     directory = await recover_directory(
-        disk, config=StorageConfig(), manifest=wanted, disk_id=identity.disk_id, confirmed=confirmed
+        disk,
+        config=StorageConfig(),
+        manifest=manifest_to_recover,
+        disk_id=identity.disk_id,
+        confirmed=confirmed,
     )
 
     unusable: dict[int, UnusableReplica] = {}

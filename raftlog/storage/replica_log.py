@@ -330,9 +330,9 @@ class ReplicaLog:
 
         may_write_directly = self._allows_direct_writes and not self._direct_barrier
         direct_bytes = self.config.direct_bytes if may_write_directly else _NO_DIRECT_WRITES
-        direct = self._append_entries(entries, direct_bytes)
+        direct_segments = self._append_entries(entries, direct_bytes)
         self._pending_appends.append((first_index, entries[-1].index))
-        return dropped_bytes, direct
+        return dropped_bytes, direct_segments
 
     def direct_location(self, index: int) -> FrameLocation | None:
         """Return the segment and file position of a large entry, which is written directly to its segment

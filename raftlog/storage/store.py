@@ -375,19 +375,7 @@ class BrokerStore:
         try:
             # A lack of free space does not prevent a clean stop, but any other fault does.
             if self._faults.keys() <= {_DISK_SPACE}:
-                await self._flusher.close()
-                # An empty checkpoint only waits until all queued appends are durable, so that they can be
-                # flushed.
-                await self._journal.checkpoint(())
-                await self.flush_largest_logs()
-                await self._journal.checkpoint(self.logs.values())
-                await self._journal.files.release_unneeded()
-                await self._journal.close()
-                # The steps above may have met a new fault.
-                if self._faults.keys() <= {_DISK_SPACE}:
-                    await self._store_manifest(clean=True)
-                    # After a clean stop, the journal positions in shared memory are no longer needed.
-                    self._disk.forget()
+                await self._stop_cleanly()
             else:
                 await self._flusher.close()
                 await self._journal.close()
@@ -395,6 +383,21 @@ class BrokerStore:
             self._set_fault("close", error)
         finally:
             await self._release()
+
+    async def _stop_cleanly(self) -> None:
+        """Make everything durable, and record a clean stop unless that has met a fault."""
+        await self._flusher.close()
+        # An empty checkpoint only waits until all queued appends are durable, so that they can be flushed.
+        await self._journal.checkpoint(())
+        await self.flush_largest_logs()
+        await self._journal.checkpoint(self.logs.values())
+        await self._journal.files.release_unneeded()
+        await self._journal.close()
+        # The steps above may have met a new fault.
+        if self._faults.keys() <= {_DISK_SPACE}:
+            await self._store_manifest(clean=True)
+            # After a clean stop, the journal positions in shared memory are no longer needed.
+            self._disk.forget()
 
     async def flush_largest_logs(self) -> None:
         """Flush the logs with the most unflushed data, so that the next startup has little to re-read.
@@ -512,6 +515,30 @@ class BrokerStore:
         self._losses = await find_losses(self._disk, manifest, directory)
 
         await self._open_logs(manifest, directory)
+        self._create_journal_and_flusher(directory)
+
+        for log in self.logs.values():
+            self._flusher.on_recovered(log)
+            await self._flusher.finish_sealing(log)
+
+        # The second write of the manifest below clears ``dropped_end`` again.
+        await self._store_manifest(dropped_end=dropped_end)
+        # note_confirmed() overwrites the journal positions that the previous process left in shared memory.
+        # They are the only evidence of lost writes, so the affected replicas must be in the manifest first.
+        self._journal.note_confirmed()
+        if dropped_end:
+            await self._store_manifest()
+        # Earlier builds kept this file as long as no sync had failed. It is no longer used.
+        if manifest.has_sound_marker:
+            await self._disk.remove(SOUND_PATH)
+
+        self._journal.start()
+        self._flusher.start()
+        await self._disk_space.start()
+
+    def _create_journal_and_flusher(self, directory: RecoveredDirectory) -> None:
+        """Create, but do not start, the flusher and a journal that continues after the recovered files."""
+        scan = directory.scan
         needed = self._needed_journal_entries(directory)
         self._journal = Journal(
             disk=self._disk,
@@ -535,30 +562,11 @@ class BrokerStore:
             on_unreadable=self.damage.add_damaged_segment,
         )
 
-        for log in self.logs.values():
-            self._flusher.on_recovered(log)
-            await self._flusher.finish_sealing(log)
-
-        # The second write of the manifest below clears ``dropped_end`` again.
-        await self._store_manifest(dropped_end=dropped_end)
-        # note_confirmed() overwrites the journal positions that the previous process left in shared memory.
-        # They are the only evidence of lost writes, so the affected replicas must be in the manifest first.
-        self._journal.note_confirmed()
-        if dropped_end:
-            await self._store_manifest()
-        # Earlier builds kept this file as long as no sync had failed. It is no longer used.
-        if manifest.has_sound_marker:
-            await self._disk.remove(SOUND_PATH)
-
-        self._journal.start()
-        self._flusher.start()
-        await self._disk_space.start()
-
     async def _open_logs(self, manifest: Manifest, directory: RecoveredDirectory) -> None:
         """Bring the files into a durable, consistent state, and create the log of each intact replica."""
         scan = directory.scan
         # After a crash of the process alone, recovery may have read writes that are only in the page cache.
-        in_doubt = not (manifest.clean or self.rebooted)
+        may_have_unsynced_writes = not (manifest.clean or self.rebooted)
 
         # A newest journal file without a valid header was never completed, and is removed.
         unfinished = None
@@ -566,7 +574,7 @@ class BrokerStore:
             unfinished = scan.files.pop()
         # Write everything that may not be on the device to a new file, because from now on it counts as
         # durable.
-        if in_doubt or scan.is_doubtful:
+        if may_have_unsynced_writes or scan.is_doubtful:
             unrecovered = self.damage.unrecovered.values()
             await rewrite_unsynced(
                 self._disk, scan, replicas=directory.intact, unrecovered=unrecovered, source=directory.frames
@@ -577,7 +585,7 @@ class BrokerStore:
             await self._disk.remove(unfinished.path)
 
         for replica in directory.intact:
-            if in_doubt:
+            if may_have_unsynced_writes:
                 await truncate_unsynced(self._disk, replica)
             for path in replica.unreferenced_files:
                 await self._disk.remove(path)
@@ -669,11 +677,11 @@ class BrokerStore:
 
         for index in replica.damaged_snapshots:
             self.damage.add_damaged_snapshot(replica.spec.replica_id, index)
-        for index, place in replica.locations.items():
+        for index, location in replica.locations.items():
             segment = log.segment_of(index)
             # A large entry need not be written again if it already lies where the log now places it.
-            if place == (segment.base_index, segment.base_offset, log.tail.position_of(index)):
-                log.set_direct_location(index, place)
+            if location == (segment.base_index, segment.base_offset, log.tail.position_of(index)):
+                log.set_direct_location(index, location)
         return log
 
     def _make_log(

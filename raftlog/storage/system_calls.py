@@ -110,15 +110,19 @@ def write_all(
             _sync_data(fd, path)
         return
 
+    _sync_concurrently(paths, helpers)
+
+
+def _sync_concurrently(paths: dict[int, str], helpers: ThreadPoolExecutor) -> None:
+    """Sync the first file in this thread and the others in ``helpers``. ``paths`` is keyed by descriptor."""
     (fd, path), *others = paths.items()
     other_syncs: list[Future[None]] = []
     try:
         other_syncs.extend(helpers.submit(_sync_data, *other) for other in others)
         _sync_data(fd, path)
     finally:
-        wait(
-            other_syncs
-        )  # Wait even after an error, because the caller may close the descriptors afterwards.
+        # Wait even after an error, because the caller may close the descriptors afterwards.
+        wait(other_syncs)
     for future in other_syncs:
         future.result()
 
@@ -274,16 +278,16 @@ def open_file(root: Path, path: str, create: bool, allocate: int) -> int:
     With ``create``, a missing file is created durably. A file that is smaller than ``allocate`` bytes is
     preallocated to that size.
     """
-    full = root / path
+    full_path = root / path
     with _storage_errors(path):
         try:
-            fd = os.open(full, os.O_RDWR | os.O_CLOEXEC)
+            fd = os.open(full_path, os.O_RDWR | os.O_CLOEXEC)
             created = False
         except FileNotFoundError:
             if not create:
                 raise
-            _make_folder(root, full.parent)
-            fd = os.open(full, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, _FILE_MODE)
+            _make_folder(root, full_path.parent)
+            fd = os.open(full_path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, _FILE_MODE)
             created = True
 
         try:
@@ -298,14 +302,14 @@ def open_file(root: Path, path: str, create: bool, allocate: int) -> int:
                         raise
                     raise _sync_error(error, path) from error
             if created:
-                _sync_folder(full.parent)
+                _sync_folder(full_path.parent)
         except BaseException:  # Close the descriptor, and then re-raise.
             os.close(fd)
             # Remove the new file. Otherwise the next attempt would find that it exists, and would skip
             # syncing its folder.
             if created:
                 with contextlib.suppress(OSError):
-                    full.unlink()
+                    full_path.unlink()
             raise
     return fd
 
@@ -325,10 +329,10 @@ def truncate(fd: int, path: str, size: int) -> None:
 
 def replace_file(root: Path, path: str, data: bytes) -> None:
     """Replace a file atomically and durably, by writing a temporary file and renaming it."""
-    full = root / path
-    temp_path = full.with_name(full.name + ".new")
+    full_path = root / path
+    temp_path = full_path.with_name(full_path.name + ".new")
     with _storage_errors(path, allow_missing=False):
-        _make_folder(root, full.parent)
+        _make_folder(root, full_path.parent)
         try:
             temp_path.unlink(missing_ok=True)  # Do not reuse a file that an earlier failed sync left behind.
             fd = os.open(temp_path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, _FILE_MODE)
@@ -337,12 +341,12 @@ def replace_file(root: Path, path: str, data: bytes) -> None:
                 portable_calls.sync(fd)
             finally:
                 os.close(fd)
-            os.replace(temp_path, full)
+            os.replace(temp_path, full_path)
         except OSError:
             with contextlib.suppress(OSError):
                 temp_path.unlink()
             raise
-        _sync_folder(full.parent)
+        _sync_folder(full_path.parent)
 
 
 def exists(root: Path, path: str) -> bool:

@@ -113,21 +113,21 @@ def read_with_filler(read: ReadAt, position: int, size: int) -> bytes:
 
     # Some page cannot be read. Read page by page, to get all the others.
     parts: list[bytes] = []
-    ranges: list[range] = []
+    unreadable: list[range] = []
     end = position + size
     while position < end:
-        wanted = min(end - position, PAGE_BYTES - position % PAGE_BYTES)
-        part = _try_read(read, position, wanted)
+        size_in_page = min(end - position, PAGE_BYTES - position % PAGE_BYTES)
+        part = _try_read(read, position, size_in_page)
         if part is None:
-            part = _FILLER[:wanted]
-            ranges.append(range(position, position + wanted))
+            part = _FILLER[:size_in_page]
+            unreadable.append(range(position, position + size_in_page))
         parts.append(part)
-        if len(part) < wanted:
+        if len(part) < size_in_page:
             break
-        position += wanted
+        position += size_in_page
 
     marked = _PartlyUnreadable(b"".join(parts))
-    marked.ranges = ranges
+    marked.ranges = unreadable
     return marked
 
 

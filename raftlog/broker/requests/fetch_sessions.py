@@ -80,7 +80,10 @@ class FetchSessions:
             self._answer(session, request, reply)
             return
 
-        sessions = self._sessions_of(connection)
+        sessions = self._connections.get(connection)
+        if sessions is None:
+            budget = PartitionBudget(CONNECTION_MAX, self._budget)
+            sessions = self._connections[connection] = _ConnectionSessions(budget)
         existing_session = sessions.by_number.get(request.session)
         session = existing_session or FetchSession(
             find, self._spawn, self._counters, request.isolation, budget=sessions.budget, refused=refused
@@ -100,13 +103,6 @@ class FetchSessions:
         elif existing_session is not None and session.is_empty:
             del sessions.by_number[request.session]
             sessions.budget.take(-1)
-
-    def _sessions_of(self, connection: Hashable) -> _ConnectionSessions:
-        sessions = self._connections.get(connection)
-        if sessions is None:
-            budget = PartitionBudget(CONNECTION_MAX, self._budget)
-            sessions = self._connections[connection] = _ConnectionSessions(budget)
-        return sessions
 
     def _answer(self, session: FetchSession, request: FetchRequest, reply: Reply) -> None:
         for number, wanted in enumerate(request.partitions, request.first):

@@ -376,14 +376,14 @@ class Journal:
             write.buffers.insert(0, header)
             file_position = 0
         assert file.file is not None
-        part = Write(file.file, file_position, write.buffers)
+        journal_part = Write(file.file, file_position, write.buffers)
         syncs_earlier_writes = write.sync and self._unsynced_writes.due is not None
         # Syncing the files of earlier writes, or opening a segment for a large entry (``direct``), takes
         # several disk operations, and so a task.
         if syncs_earlier_writes or (write.direct and not write.segments_are_open):
-            self._start_task(partial(self._write_in_steps, file, part, write, now))
+            self._start_task(partial(self._write_in_steps, file, journal_part, write, now))
         else:
-            parts = [part, *write.direct_writes()] if write.direct else [part]
+            parts = [journal_part, *write.direct_writes()] if write.direct else [journal_part]
             self._disk.begin_commit(parts, partial(self._written, file, parts, write, now), write.sync)
 
     def _written(
@@ -524,12 +524,12 @@ class Journal:
             if not log.removed:
                 self._files.on_checkpoint(log.spec.replica_id, index)
 
-        items = self._appends_in_flight
+        appends = self._appends_in_flight
         self._appends_in_flight = []
         # Count the appends of each replica. They are reported as durable with the next sync, which may be
         # this one.
         counts = self._unsynced_writes.appends
-        for item in items:
+        for item in appends:
             self.pending_bytes -= item.size
             replica_id = item.log.spec.replica_id
             counts[replica_id] = counts.get(replica_id, 0) + 1
@@ -550,7 +550,7 @@ class Journal:
             if not waiter.done():
                 waiter.set_result(None)
         self._busy = False
-        for item in items:
+        for item in appends:
             self._call_back(item.done, None)
         if self._queue or self._has_due_work() or self._sync_mark_due or self._closing:
             self._schedule_advance()
@@ -569,7 +569,7 @@ class Journal:
         self._disk.remember(Confirmed(WRITES_UNTRUSTED, self._synced_position).encode())
         self._on_fault(error)
 
-        items = self._appends_in_flight + self._queue
+        appends = self._appends_in_flight + self._queue
         self._appends_in_flight = []
         self._queue = []
         self.pending_bytes = 0
@@ -577,7 +577,7 @@ class Journal:
         self._running_waiters = []
         self._waiters = []
 
-        for item in items:
+        for item in appends:
             self._call_back(item.done, error)
         for waiter in waiters:
             if not waiter.done():

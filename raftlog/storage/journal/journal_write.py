@@ -106,12 +106,12 @@ class JournalWrite:
         for entry in entries:
             frame = entry.frame
             if direct is not None and entry.index in direct:
-                place = log.direct_location(entry.index)
+                location = log.direct_location(entry.index)
                 # A later append in the same write may have replaced this entry. In that case, do not write it
                 # to the segment, because its position there now belongs to another entry.
-                if place is not None and log.tail.at(entry.index) is entry:
-                    self.direct.append((log, direct[entry.index], place.position, frame))
-                    record = encode_entry_ref(position, replica_id, entry, place)
+                if location is not None and log.tail.at(entry.index) is entry:
+                    self.direct.append((log, direct[entry.index], location.position, frame))
+                    record = encode_entry_ref(position, replica_id, entry, location)
                     buffers.append(record)
                     position += len(record)
                     continue

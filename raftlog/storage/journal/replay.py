@@ -128,11 +128,11 @@ class ReplicaReplay:
         else:
             # The record only refers to a large entry in a segment. ENTRY_REF_AGAIN repeats the reference to
             # one that was already synced.
-            header, place = decode_entry_ref(record.body)
+            header, location = decode_entry_ref(record.body)
             synced = kind == RecordKind.ENTRY_REF_AGAIN
             self._add_entry(
                 JournaledEntry(
-                    record.position, sequence, header=header, frame=None, location=place, synced=synced
+                    record.position, sequence, header=header, frame=None, location=location, synced=synced
                 )
             )
 
@@ -192,12 +192,14 @@ class ReplicaReplay:
 
         # Follow the CRC chain from the checkpoint. Of two entries with the same predecessor, the later one
         # wins.
-        successors = {(entry.header.index, entry.header.prev_crc): entry for run in runs for entry in run}
+        entry_by_predecessor = {
+            (entry.header.index, entry.header.prev_crc): entry for run in runs for entry in run
+        }
         chain: list[JournaledEntry] = []
-        successor = successors.get((checkpoint.index + 1, checkpoint.crc))
+        successor = entry_by_predecessor.get((checkpoint.index + 1, checkpoint.crc))
         while successor is not None:
             chain.append(successor)
-            successor = successors.get((successor.header.index + 1, successor.header.crc))
+            successor = entry_by_predecessor.get((successor.header.index + 1, successor.header.crc))
         if not runs[-1]:
             return chain
 
@@ -270,22 +272,28 @@ async def replay_consistent(scan: JournalScan, source: ReferencedFrames) -> dict
     """
     while True:
         replicas = replay(scan)
-        # Find the position of the earliest reference whose entry is missing.
-        torn: int | None = None
-        for replica_id, replica in replicas.items():
-            for entry in replica.entries:
-                may_be_torn = (
-                    entry.location is not None and not entry.synced and entry.position >= scan.synced_position
-                )
-                is_earliest = torn is None or entry.position < torn
-                if may_be_torn and is_earliest and await source.read(replica_id, entry) is None:
-                    if error := source.unreadable.get((replica_id, entry.header.index)):
-                        raise error
-                    torn = entry.position
-
-        if torn is None:
+        torn_position = await _find_torn_reference(scan, replicas, source)
+        if torn_position is None:
             return replicas
-        scan.truncate(torn)
+        scan.truncate(torn_position)
+
+
+async def _find_torn_reference(
+    scan: JournalScan, replicas: dict[int, ReplayedReplica], source: ReferencedFrames
+) -> int | None:
+    """Return the journal position of the earliest unsynced reference whose entry is missing, or None."""
+    torn: int | None = None
+    for replica_id, replica in replicas.items():
+        for entry in replica.entries:
+            may_be_torn = (
+                entry.location is not None and not entry.synced and entry.position >= scan.synced_position
+            )
+            is_earliest = torn is None or entry.position < torn
+            if may_be_torn and is_earliest and await source.read(replica_id, entry) is None:
+                if error := source.unreadable.get((replica_id, entry.header.index)):
+                    raise error
+                torn = entry.position
+    return torn
 
 
 @dataclass(slots=True)

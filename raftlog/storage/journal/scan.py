@@ -259,19 +259,7 @@ def _add_file(scan: JournalScan, sequence: int, data: bytes, disk_id: bytes | No
         )
 
     if header is None or header.sequence != sequence:
-        # The file has no valid header. Either the file is new and the header was never written, or the header
-        # is corrupt. The file's SYNC_MARK records tell which is the case. A reused file also holds stale
-        # marks with lower positions, which are ignored.
-        base = scan.end
-        for at, record in find_records(data, 0, RecordKind.SYNC_MARK):
-            synced = decode_sync_mark(record.body)
-            if record.position >= base and synced > base:
-                scan.synced_position = max(scan.synced_position, synced)
-            # A mark that lies where its own position says belongs to this use of the file. It may show where
-            # the last synced write ended.
-            if record.position == base + at - FILE_HEADER_BYTES:
-                _note_write_end(scan, record)
-        scan.files.append(ScannedFile(sequence, data, base, base, header_valid=False))
+        _add_file_without_header(scan, sequence, data)
         return
 
     file = ScannedFile(sequence, data, header.base, header.base, header_valid=True)
@@ -284,11 +272,30 @@ def _add_file(scan: JournalScan, sequence: int, data: bytes, disk_id: bytes | No
             _note_write_end(scan, record)
 
     # Marks after the first invalid record still show how far the file had been synced.
-    for at, record in find_records(data, file.size, RecordKind.SYNC_MARK):
-        if record.position == file.base + at - FILE_HEADER_BYTES:
+    for file_position, record in find_records(data, file.size, RecordKind.SYNC_MARK):
+        if record.position == file.base + file_position - FILE_HEADER_BYTES:
             scan.synced_position = max(scan.synced_position, decode_sync_mark(record.body))
             _note_write_end(scan, record)
     scan.files.append(file)
+
+
+def _add_file_without_header(scan: JournalScan, sequence: int, data: bytes) -> None:
+    """Add a journal file that has no valid header to ``scan``.
+
+    Either the file is new and the header was never written, or the header is corrupt. The file's SYNC_MARK
+    records tell which is the case. A reused file also holds stale marks with lower positions, which are
+    ignored.
+    """
+    base = scan.end
+    for file_position, record in find_records(data, 0, RecordKind.SYNC_MARK):
+        synced = decode_sync_mark(record.body)
+        if record.position >= base and synced > base:
+            scan.synced_position = max(scan.synced_position, synced)
+        # A mark that lies where its own position says belongs to this use of the file. It may show where
+        # the last synced write ended.
+        if record.position == base + file_position - FILE_HEADER_BYTES:
+            _note_write_end(scan, record)
+    scan.files.append(ScannedFile(sequence, data, base, base, header_valid=False))
 
 
 def _note_write_end(scan: JournalScan, mark: Record) -> None:

@@ -63,7 +63,7 @@ def known_losses(manifest: Manifest, directory: RecoveredDirectory, boot_id: str
 
 async def find_losses(disk: Disk, manifest: Manifest, directory: RecoveredDirectory) -> SuspectReplicas:
     """Determine which replicas may have lost entries, and record them in the manifest."""
-    known = known_losses(manifest, directory, disk.boot_id)
+    certain_losses = known_losses(manifest, directory, disk.boot_id)
 
     # After a crash of the process alone, only the kernel knows whether the unsynced writes have reached the
     # device. It is asked below, so store the worst case first.
@@ -71,10 +71,24 @@ async def find_losses(disk: Disk, manifest: Manifest, directory: RecoveredDirect
     if not (manifest.clean or manifest.rebooted(disk.boot_id)):
         # Only replicas with deferred syncs are at risk. ``amnesiac`` has the replicas that may have lost
         # entries, and ``doubtful`` those among them for which that is only suspected.
-        suspects = manifest.deferred_sync_replicas - (known.amnesiac - known.doubtful)
-    worst_case = SuspectReplicas(known.amnesiac | suspects, known.doubtful - suspects)
+        suspects = manifest.deferred_sync_replicas - (certain_losses.amnesiac - certain_losses.doubtful)
+    worst_case = SuspectReplicas(certain_losses.amnesiac | suspects, certain_losses.doubtful - suspects)
 
-    dropped_end = directory.scan.dropped_end or manifest.dropped_end
+    await _store_suspects(disk, manifest, worst_case, directory.scan.dropped_end or manifest.dropped_end)
+    if not suspects:
+        return certain_losses
+    replicas = [replica for replica in directory.intact if replica.spec.replica_id in suspects]
+    if await _has_lost_writes(disk, directory.scan, replicas):
+        return worst_case
+    # Damaged replicas could not be checked, so assume that they lost writes.
+    damaged = suspects & {spec.replica_id for spec, _, _ in directory.damaged}
+    return SuspectReplicas(certain_losses.amnesiac | damaged, certain_losses.doubtful - damaged)
+
+
+async def _store_suspects(
+    disk: Disk, manifest: Manifest, worst_case: SuspectReplicas, dropped_end: int
+) -> None:
+    """Write these replicas and ``dropped_end`` to the manifest, unless it already has them."""
     is_listed = worst_case == SuspectReplicas(frozenset(manifest.amnesiac), frozenset(manifest.doubtful))
     if not is_listed or dropped_end != manifest.dropped_end:
         updated = msgspec.structs.replace(
@@ -84,14 +98,6 @@ async def find_losses(disk: Disk, manifest: Manifest, directory: RecoveredDirect
             doubtful=tuple(sorted(worst_case.doubtful)),
         )
         await store_manifest(disk, updated)
-    if not suspects:
-        return known
-    replicas = [replica for replica in directory.intact if replica.spec.replica_id in suspects]
-    if await _has_lost_writes(disk, directory.scan, replicas):
-        return worst_case
-    # Damaged replicas could not be checked, so assume that they lost writes.
-    damaged = suspects & {spec.replica_id for spec, _, _ in directory.damaged}
-    return SuspectReplicas(known.amnesiac | damaged, known.doubtful - damaged)
 
 
 async def _has_lost_writes(disk: Disk, scan: JournalScan, replicas: Iterable[RecoveredReplica]) -> bool:

@@ -14,7 +14,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import TypeAlias
 
@@ -134,12 +134,7 @@ async def recover_directory(
     if scan.is_doubtful:
         _salvage_hard_states(scan, replayed)
 
-    # Find out whether the journal has every acknowledged write. Earlier builds did not record their
-    # positions, but kept the file SOUND as long as no sync had failed.
-    if manifest.records_confirmed_position:
-        is_whole = confirmed is not None and confirmed.written <= scan.end
-    else:
-        is_whole = not manifest.has_sound_marker or await disk.exists(SOUND_PATH)
+    is_whole = await _has_all_acknowledged_writes(disk, manifest, scan, confirmed)
     last_indexes = {replica_id: replica.last_index for replica_id, replica in replayed.items()}
     directory = RecoveredDirectory(
         scan=scan, frames=source, intact=[], damaged=[], lost=[], is_whole=is_whole, last_indexes=last_indexes
@@ -159,6 +154,16 @@ async def recover_directory(
         except DamagedData as error:
             directory.damaged.append((spec, journaled, error))
     return directory
+
+
+async def _has_all_acknowledged_writes(
+    disk: Disk, manifest: Manifest, scan: JournalScan, confirmed: Confirmed | None
+) -> bool:
+    """Return whether the journal is known to have every write that the previous process acknowledged."""
+    if manifest.records_confirmed_position:
+        return confirmed is not None and confirmed.written <= scan.end
+    # Earlier builds did not record their positions, but kept the file SOUND as long as no sync had failed.
+    return not manifest.has_sound_marker or await disk.exists(SOUND_PATH)
 
 
 def _salvage_hard_states(scan: JournalScan, replayed: dict[int, ReplayedReplica]) -> None:
@@ -204,7 +209,7 @@ async def recover_replica(
     flushed = loaded.flushed
 
     # The tail consists of the entries that are only in the journal, after those flushed to segments.
-    tail, places, needed = await _load_tail(spec, replayed, flushed, source)
+    tail, locations, needed = await _load_tail(spec, replayed, flushed, source)
     last_entry = tail[-1] if tail else flushed
     snapshots = await _load_snapshots(disk, spec, segments[0].base_index, flushed.index)
     first_conf = await _first_conf(disk, spec, segments[0].base_index - 1, snapshots)
@@ -222,23 +227,7 @@ async def recover_replica(
     )
 
     volumes = await _load_volumes(disk, spec, loaded)
-    volume_paths = {
-        volume: volume_path(spec.replica_id, volume) for volume in volumes or () if volume.is_on_disk
-    }
-    # Files that the segments do not account for may still be volume files, or hold large entries of the tail.
-    # Only the rest are leftovers.
-    other_files = set(loaded.unreferenced_files)
-    missing_volumes = {volume for volume, path in volume_paths.items() if path not in other_files}
-
-    referenced = {
-        segment_path(spec.replica_id, place.base_index, place.base_offset) for place in places.values()
-    }
-    referenced.add(volume_list_path(spec.replica_id))
-    referenced.update(volume_paths.values())
-    leftovers = [path for path in loaded.unreferenced_files if path not in referenced]
-    if volumes is None:
-        # Without the list, it is unknown which volume files are needed, so all of them stay.
-        leftovers = [path for path in leftovers if not is_volume_name(path)]
+    missing_volumes, leftovers = _match_other_files(spec, loaded.unreferenced_files, volumes, locations)
 
     return RecoveredReplica(
         spec=spec,
@@ -247,13 +236,44 @@ async def recover_replica(
         segments=segments,
         snapshot=snapshots.newest,
         snapshots=snapshots.indexes,
-        locations=places,
+        locations=locations,
         needed=needed,
         unreferenced_files=leftovers,
         damaged_snapshots=snapshots.damaged,
         volumes=volumes,
         missing_volumes=missing_volumes,
     )
+
+
+def _match_other_files(
+    spec: ReplicaSpec,
+    paths: Sequence[str],
+    volumes: Sequence[Volume] | None,
+    locations: dict[int, FrameLocation],
+) -> tuple[set[Volume], list[str]]:
+    """Account for the files in a replica's folder that its segments do not explain.
+
+    They may be volume files, or hold the large entries at ``locations``. Only the rest are leftovers.
+
+    Returns:
+        The volumes whose files are missing, and the paths of the leftovers.
+    """
+    volume_paths = {
+        volume: volume_path(spec.replica_id, volume) for volume in volumes or () if volume.is_on_disk
+    }
+    other_files = set(paths)
+    missing_volumes = {volume for volume, path in volume_paths.items() if path not in other_files}
+
+    referenced = {
+        segment_path(spec.replica_id, place.base_index, place.base_offset) for place in locations.values()
+    }
+    referenced.add(volume_list_path(spec.replica_id))
+    referenced.update(volume_paths.values())
+    leftovers = [path for path in paths if path not in referenced]
+    if volumes is None:
+        # Without the list, it is unknown which volume files are needed, so all of them stay.
+        leftovers = [path for path in leftovers if not is_volume_name(path)]
+    return missing_volumes, leftovers
 
 
 async def _load_tail(
@@ -266,8 +286,8 @@ async def _load_tail(
         journal file.
     """
     tail: list[Entry] = []
-    places: dict[int, FrameLocation] = {}
-    needed: dict[int, int] = {}
+    locations: dict[int, FrameLocation] = {}
+    last_needed_by_file: dict[int, int] = {}
     last_index = flushed.index
     last_crc = flushed.crc
     for journaled in replayed.entries:
@@ -282,16 +302,18 @@ async def _load_tail(
         else:
             # The journal has only a reference to a large entry, whose bytes are in a segment.
             assert journaled.location is not None
-            places[header.index] = journaled.location
+            locations[header.index] = journaled.location
             frame = await source.read(spec.replica_id, journaled)
         if frame is None:
             raise _missing_frame(spec, journaled)
 
         tail.append(Entry.of(header, frame))
-        needed[journaled.sequence] = max(header.index, needed.get(journaled.sequence, 0))
+        last_needed_by_file[journaled.sequence] = max(
+            header.index, last_needed_by_file.get(journaled.sequence, 0)
+        )
         last_index = header.index
         last_crc = header.crc
-    return tail, places, needed
+    return tail, locations, last_needed_by_file
 
 
 async def _load_volumes(disk: Disk, spec: ReplicaSpec, loaded: LoadedSegments) -> tuple[Volume, ...] | None:

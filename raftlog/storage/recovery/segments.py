@@ -95,17 +95,7 @@ async def load_segments(
         if checkpoint.index >= first_index:
             first = await _first_segment(disk, config, spec, first_index)
             raise BrokenLog.at(first, "the segment is missing", {(checkpoint.index, checkpoint.crc)})
-        segments = [
-            Segment(
-                spec,
-                base_index=first_index,
-                base_offset=checkpoint.offset,
-                prev_term=checkpoint.term,
-                prev_crc=checkpoint.crc,
-                interval=config.index_interval_bytes,
-            )
-        ]
-        segments[0].last_leader_time_ms = checkpoint.leader_time_ms
+        segments = [_segment_after_checkpoint(spec, checkpoint, config)]
 
     last = segments[-1]
     flushed = Checkpoint(
@@ -118,19 +108,41 @@ async def load_segments(
         first_index=first_index,
     )
 
-    # A leftover is a file that is neither one of these segments nor a snapshot of this log. One that begins
-    # within the checkpointed entries is kept, because it might hold committed records.
+    return LoadedSegments(segments, flushed, _find_leftovers(folder, files, segments, checkpoint))
+
+
+def _segment_after_checkpoint(spec: ReplicaSpec, checkpoint: Checkpoint, config: StorageConfig) -> Segment:
+    """Build the empty first segment of a log that has no flushed entries."""
+    segment = Segment(
+        spec,
+        base_index=checkpoint.first_index,
+        base_offset=checkpoint.offset,
+        prev_term=checkpoint.term,
+        prev_crc=checkpoint.crc,
+        interval=config.index_interval_bytes,
+    )
+    segment.last_leader_time_ms = checkpoint.leader_time_ms
+    return segment
+
+
+def _find_leftovers(
+    folder: str, files: list[str], segments: list[Segment], checkpoint: Checkpoint
+) -> list[str]:
+    """Return the paths of the files that are neither one of these segments nor a snapshot of this log.
+
+    A file that begins within the checkpointed entries is kept, because it might hold committed records.
+    """
     used = {path for segment in segments for path in (segment.path, segment.index_path)}
     leftovers = []
     for name in files:
         path = f"{folder}/{name}"
         if (
             path not in used
-            and _is_unreferenced(name, first_index, flushed.index)
+            and _is_unreferenced(name, checkpoint.first_index, segments[-1].last_index)
             and not _is_covered(name, checkpoint)
         ):
             leftovers.append(path)
-    return LoadedSegments(segments, flushed, leftovers)
+    return leftovers
 
 
 async def _first_segment(disk: Disk, config: StorageConfig, spec: ReplicaSpec, base_index: int) -> Segment:
@@ -230,21 +242,25 @@ def _check_reaches_checkpoint(
     segments: list[Segment], first: SegmentName, checkpoint: Checkpoint, config: StorageConfig
 ) -> None:
     """Raise DamagedData unless the segments hold all entries that the checkpoint covers."""
-    reached = segments[-1] if segments else None
-    reached_index = first.base_index - 1 if reached is None else reached.last_index
+    last_segment = segments[-1] if segments else None
+    reached_index = first.base_index - 1 if last_segment is None else last_segment.last_index
     if reached_index < checkpoint.index:
-        assert reached is not None, "a missing or damaged file should have raised an error"
+        assert last_segment is not None, "a missing or damaged file should have raised an error"
         what = "the file is too short"
-        if reached.is_full:
+        if last_segment.is_full:
             what = "the segment is missing"
-            reached = _segment_after(reached, config)
-        raise BrokenLog.at(reached, what, {(checkpoint.index, checkpoint.crc)})
+            last_segment = _segment_after(last_segment, config)
+        raise BrokenLog.at(last_segment, what, {(checkpoint.index, checkpoint.crc)})
 
-    if reached is not None and reached.last_index == checkpoint.index and reached.last_crc != checkpoint.crc:
+    if (
+        last_segment is not None
+        and last_segment.last_index == checkpoint.index
+        and last_segment.last_crc != checkpoint.crc
+    ):
         raise DamagedData(
-            f"{reached.path}: the segment contradicts the journal: entry {checkpoint.index} has a "
+            f"{last_segment.path}: the segment contradicts the journal: entry {checkpoint.index} has a "
             "different checksum than the journal's checkpoint recorded",
-            path=reached.path,
+            path=last_segment.path,
             position=0,
         )
 
@@ -299,17 +315,7 @@ async def _load(
         head = await file.read(0, SEGMENT_HEADER_BYTES)
         header = _checked_header(head, path, spec=spec, name=name, previous=previous)
         if header is None:
-            if previous is None:
-                fresh = await _first_segment(disk, config, spec, base_index)
-            else:
-                fresh = Segment(
-                    spec,
-                    base_index=base_index,
-                    base_offset=base_offset,
-                    prev_term=previous.last_term,
-                    prev_crc=previous.last_crc,
-                    interval=config.index_interval_bytes,
-                )
+            fresh = await _expected_segment(disk, config, spec, name, previous)
             # The header holds nothing that is not known by now. If it is merely unreadable, the replica can
             # run, and only the reads of that page fail.
             if summary is None or not unreadable_ranges(head):
@@ -334,6 +340,23 @@ async def _load(
     # A full segment counts as sealed only if its index file covers all of its entries.
     segment.sealed = segment.is_full and segment.index_saved_position == segment.end_position
     return segment
+
+
+async def _expected_segment(
+    disk: Disk, config: StorageConfig, spec: ReplicaSpec, name: tuple[int, int], previous: Segment | None
+) -> Segment:
+    """Build an empty Segment object from what precedes it, for a file whose own header is unusable."""
+    base_index, base_offset = name
+    if previous is None:
+        return await _first_segment(disk, config, spec, base_index)
+    return Segment(
+        spec,
+        base_index=base_index,
+        base_offset=base_offset,
+        prev_term=previous.last_term,
+        prev_crc=previous.last_crc,
+        interval=config.index_interval_bytes,
+    )
 
 
 def _checked_header(

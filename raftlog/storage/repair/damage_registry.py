@@ -366,11 +366,11 @@ class DamageRegistry:
         log = self._logs.get(replica_id)
         # The replica is too damaged to run. If this attempt skips nothing new, another one would not help.
         if damaged is not None:
-            known = set(self.missing.get(replica_id, ()))
+            already_skipped = set(self.missing.get(replica_id, ()))
             skipped = await self._skip_lost_in_unrecovered(damaged, on_unreadable)
-            if known.issuperset(skipped):
+            if already_skipped.issuperset(skipped):
                 return False
-            await self._store_missing(replica_id, known.union(skipped))
+            await self._store_missing(replica_id, already_skipped.union(skipped))
             return True
 
         if log is None or not isinstance(damage, BrokenLog):
@@ -477,14 +477,14 @@ class DamageRegistry:
             return False
 
         if index == damaged.checkpoint.index:
-            follows = damaged.checkpoint.crc == snapshot.crc
+            continues_snapshot = damaged.checkpoint.crc == snapshot.crc
         else:
-            follows = bool(
+            continues_snapshot = bool(
                 await read_intact_frames(
                     self._disk, replica_id, index=index + 1, prev_crc=snapshot.crc, bytes_max=1
                 )
             )
-        if not follows:
+        if not continues_snapshot:
             return False
 
         await self._disk.replace_file(path, bytes(data))

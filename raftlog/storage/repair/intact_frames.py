@@ -230,11 +230,11 @@ async def _find_run(file: DiskFile, index: int, prev_crc: int, bytes_max: int) -
 
     async for position, data in _read_overlapping_chunks(file, SEGMENT_HEADER_BYTES):
         for match in header_pattern.finditer(data):
-            at = position + match.start()
+            frame_position = position + match.start()
             length = frame_length(data, match.start())
-            if await _is_valid_frame(file, at, data[match.start() :], length):
-                wanted = max(bytes_max, length)
-                return valid_run(await file.read(at, wanted), index, prev_crc, bytes_max)
+            if await _is_valid_frame(file, frame_position, data[match.start() :], length):
+                read_size = max(bytes_max, length)
+                return valid_run(await file.read(frame_position, read_size), index, prev_crc, bytes_max)
     return b""
 
 

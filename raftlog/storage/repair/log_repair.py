@@ -85,8 +85,8 @@ class LogRepair:
             CorruptFrame: The frames are corrupt, or do not follow the previous ones.
             StorageFull, StorageFailed: The disk is full or has failed.
         """
-        run = valid_run(data, self.index, self.prev_crc, len(data))
-        if not run:
+        valid_frames = valid_run(data, self.index, self.prev_crc, len(data))
+        if not valid_frames:
             raise CorruptFrame(
                 "cannot repair the log: the received data has no valid frame that follows entry "
                 f"{self.index - 1}"
@@ -97,19 +97,19 @@ class LogRepair:
             await self._disk.remove(self._path)
             self._file = await self._disk.open(self._path, create=True)
 
-        at = 0
-        while at < len(run) and not self._proven_size:
-            header = FrameHeader(run, at)
-            at += header.length
+        accepted_bytes = 0
+        while accepted_bytes < len(valid_frames) and not self._proven_size:
+            header = FrameHeader(valid_frames, accepted_bytes)
+            accepted_bytes += header.length
             self.index = header.index + 1
             self.prev_crc = header.crc
             # An anchor is an entry whose CRC was already known. Reaching one proves all frames so far, and no
             # more are needed.
             if (header.index, header.crc) in self._anchors:
-                self._proven_size = self._size + at
+                self._proven_size = self._size + accepted_bytes
 
-        await self._disk.write([Write(self._file, self._size, (run[:at],))], sync=False)
-        self._size += at
+        await self._disk.write([Write(self._file, self._size, (valid_frames[:accepted_bytes],))], sync=False)
+        self._size += accepted_bytes
 
     def discard_frames(self) -> None:
         """Discard the entries received so far, because they do not lead to an entry with a known CRC."""
@@ -175,19 +175,19 @@ class LogRepair:
         """Yield the collected frames (encoded entries), verifying them again because they were stored on
         disk.
         """
-        position = 0  # The file position at which ``data`` begins.
+        data_position = 0  # The file position at which ``data`` begins.
         data = b""
-        at = 0  # The position of the next frame in ``data``.
-        while position + at < self._proven_size:
-            unread = len(data) - at
+        frame_start = 0  # The position of the next frame in ``data``.
+        while data_position + frame_start < self._proven_size:
+            unread = len(data) - frame_start
             has_length = unread >= _LENGTH_FIELD_BYTES
-            wanted = min(frame_length(data, at), FRAME_BYTES_MAX) if has_length else READ_BYTES
-            if not has_length or unread < wanted:
+            needed_bytes = min(frame_length(data, frame_start), FRAME_BYTES_MAX) if has_length else READ_BYTES
+            if not has_length or unread < needed_bytes:
                 assert self._file is not None
-                position += at
-                at = 0
-                data = await self._file.read(position, max(wanted, READ_BYTES))
+                data_position += frame_start
+                frame_start = 0
+                data = await self._file.read(data_position, max(needed_bytes, READ_BYTES))
 
-            header = parse_frame(data, at)
-            yield memoryview(data)[at : at + header.length]
-            at += header.length
+            header = parse_frame(data, frame_start)
+            yield memoryview(data)[frame_start : frame_start + header.length]
+            frame_start += header.length

@@ -138,7 +138,7 @@ def _skip_lost_range(segment: Segment, following: Sequence[Entry]) -> MissingRec
         max_timestamp_before=segment.max_timestamp,
         prev_crc=segment.last_crc,
     )
-    part = MissingRecords(
+    lost_range = MissingRecords(
         base_index=segment.base_index,
         position=position,
         first_index=segment.last_index + 1,
@@ -158,7 +158,7 @@ def _skip_lost_range(segment: Segment, following: Sequence[Entry]) -> MissingRec
         max_timestamp_before=segment.max_timestamp,
         prev_crc=entry.prev_crc,
     )
-    return part
+    return lost_range
 
 
 async def _save_segment(

@@ -405,18 +405,21 @@ async def _skip_lost_range(
     """
     start = segment.end_position
     following, has_unproven = await _find_proven_frame(file, segment, end.index, known)
-    # ``after`` describes the last entry of the missing range, and so the state in which the scan continues.
     if following is not None:
         position, header = following
         offset = await _find_offset(file, position, header.index, end)
-        after = replace(end, index=header.index - 1, crc=header.prev_crc, offset=offset, position=position)
+        range_end = replace(
+            end, index=header.index - 1, crc=header.prev_crc, offset=offset, position=position
+        )
     else:
         # No later frame is proven, so the rest of the segment is lost. ``end.position`` is 0 if it is unknown
         # where in the file the segment ended.
-        after = end
+        range_end = end
         if not end.position:  # End the segment here, so that no further entry is appended to this file.
-            after = replace(end, position=max(await disk.file_size(file.path), start + FRAME_HEADER_BYTES))
-            segment.limit = after.position
+            range_end = replace(
+                end, position=max(await disk.file_size(file.path), start + FRAME_HEADER_BYTES)
+            )
+            segment.limit = range_end.position
 
     # The sparse index gets an item for the lost range, and below one for the entry after it, so that readers
     # can continue there.
@@ -429,25 +432,25 @@ async def _skip_lost_range(
         max_timestamp_before=segment.max_timestamp,
         prev_crc=segment.last_crc,
     )
-    part = MissingRecords(
+    lost_range = MissingRecords(
         base_index=segment.base_index,
         position=start,
         first_index=segment.last_index + 1,
-        last_index=after.index,
+        last_index=range_end.index,
         start_offset=segment.end_offset,
-        end_offset=after.offset,
+        end_offset=range_end.offset,
     )
-    segment.missing += (part,)
+    segment.missing += (lost_range,)
 
     # A lost range at the start of the segment has no earlier entry from which to take a term.
     if not segment.terms:  # The terms of the lost entries are unknown, so use the next known term.
         segment.last_term = end.term if following is None else header.term
         segment.terms.append((segment.last_index + 1, segment.last_term))
 
-    segment.last_index = after.index
-    segment.last_crc = after.crc
-    segment.end_offset = after.offset
-    segment.end_position = after.position
+    segment.last_index = range_end.index
+    segment.last_crc = range_end.crc
+    segment.end_offset = range_end.offset
+    segment.end_position = range_end.position
     if following is None:
         segment.last_term = end.term
         _, newest_term = segment.terms[-1]
@@ -455,10 +458,10 @@ async def _skip_lost_range(
             segment.terms.append((end.index, end.term))
     else:
         index.add(
-            position=after.position,
-            index=after.index + 1,
-            offset=after.offset,
+            position=range_end.position,
+            index=range_end.index + 1,
+            offset=range_end.offset,
             max_timestamp_before=segment.max_timestamp,
-            prev_crc=after.crc,
+            prev_crc=range_end.crc,
         )
     return has_unproven

@@ -156,20 +156,20 @@ class SegmentReader:
         # The sparse index gives the block that must contain the batch. A size of 1 reads only that block.
         data, frames, damage = await self._frames(segment, index, slot, 1)
 
-        for at, _, kind, entry_index in frames:
+        for frame_start, _, kind, entry_index in frames:
             if entry_index > limit_index:
                 return None
             if kind != FrameKind.BATCH:
                 continue
-            _, max_timestamp_ms = batch_fields(data, at)
+            _, max_timestamp_ms = batch_fields(data, frame_start)
             if max_timestamp_ms >= timestamp_ms:
-                return batch_base_offset(data, at)
+                return batch_base_offset(data, frame_start)
 
         if damage is not None:
-            for part in segment.missing:
-                if part.position == damage.position:
+            for lost_range in segment.missing:
+                if lost_range.position == damage.position:
                     # The timestamps of the lost records are unknown, so continue after them.
-                    return part.end_offset
+                    return lost_range.end_offset
             raise damage
         return None
 
@@ -276,17 +276,17 @@ def _select_frames(
     """
     begin = -1  # The position of the first selected entry, or -1 until one is found.
     end = 0
-    for at, after, kind, entry_index in frames:
+    for frame_start, frame_end, kind, entry_index in frames:
         if entry_index > limit_index:
             break
         if begin < 0:
             if kind != FrameKind.BATCH:
                 continue
-            next_offset, _ = batch_fields(data, at)
+            next_offset, _ = batch_fields(data, frame_start)
             if next_offset <= offset:
                 continue
-            begin = at
-        end = after
+            begin = frame_start
+        end = frame_end
 
     if begin >= 0:
         return [memoryview(data)[begin:end]]

@@ -60,25 +60,26 @@ def _take_frames(segment: Segment, data: bytes, position: int, upto_index: int, 
     """Add the entries that are completely contained in ``data`` to the segment, and return their total
     size.
     """
-    at = 0
-    while segment.last_index < upto_index and position + at < segment.limit:
-        unread = len(data) - at
-        is_incomplete = unread < FRAME_HEADER_BYTES or unread < min(frame_length(data, at), FRAME_BYTES_MAX)
+    frame_start = 0
+    while segment.last_index < upto_index and position + frame_start < segment.limit:
+        unread = len(data) - frame_start
+        lacks_header = unread < FRAME_HEADER_BYTES
+        is_incomplete = lacks_header or unread < min(frame_length(data, frame_start), FRAME_BYTES_MAX)
         # An incomplete entry is left for the next read. If ``final`` says that there is none, it is reported
         # as damage below.
         if is_incomplete and not final:
             break
 
         try:
-            header = parse_frame(data, at)
+            header = parse_frame(data, frame_start)
         except CorruptFrame as error:
-            raise BrokenLog.at(segment, describe_bad_frame(data, at, str(error))) from error
+            raise BrokenLog.at(segment, describe_bad_frame(data, frame_start, str(error))) from error
         if (header.index, header.prev_crc) != (segment.last_index + 1, segment.last_crc):
             raise BrokenLog.at(
                 segment,
                 "the frame does not follow the one before: its index or previous checksum does not match",
             )
 
-        segment.advance(header, header.length, data, at)
-        at += header.length
-    return at
+        segment.advance(header, header.length, data, frame_start)
+        frame_start += header.length
+    return frame_start

@@ -167,30 +167,34 @@ async def read_segment(
         position = segment.start_position
         index = segment.base_index
         crc = segment.prev_crc
-        wanted = read_bytes
+        read_size = read_bytes
         while position < segment.end_position:
-            data = await file.read(position, min(wanted, segment.end_position - position))
+            data = await file.read(position, min(read_size, segment.end_position - position))
             view = memoryview(data)
             frames = []
-            at = 0
-            while len(data) - at >= FRAME_HEADER_BYTES and at + frame_length(data, at) <= len(data):
-                header = _verify_frame(segment, data, at=at, position=position, index=index, prev_crc=crc)
+            frame_start = 0
+            while len(data) - frame_start >= FRAME_HEADER_BYTES:
+                if frame_start + frame_length(data, frame_start) > len(data):
+                    break  # The rest of this entry comes with the next read.
+                header = _verify_frame(
+                    segment, data, at=frame_start, position=position, index=index, prev_crc=crc
+                )
                 if header.kind == BATCH and index > after_index:
-                    frames.append(view[at : at + header.length])
-                at += header.length
+                    frames.append(view[frame_start : frame_start + header.length])
+                frame_start += header.length
                 index += 1
                 crc = header.crc
 
-            if not at:  # The next entry is either longer than what was read, or invalid.
+            if not frame_start:  # The next entry is either longer than what was read, or invalid.
                 frame_bytes = frame_length(data) if len(data) >= FRAME_HEADER_BYTES else 0
                 if not len(data) < frame_bytes <= min(FRAME_BYTES_MAX, segment.end_position - position):
                     what = describe_bad_frame(data, 0, "the frame is truncated or has an invalid length")
                     raise _damage_error(segment, position, what)
-                wanted = frame_bytes
+                read_size = frame_bytes
                 continue
 
-            position += at
-            wanted = _next_read_size(data, at, read_bytes)
+            position += frame_start
+            read_size = _next_read_size(data, frame_start, read_bytes)
             yield frames
     finally:
         file.close()
@@ -251,11 +255,11 @@ async def read_volume(disk: Disk, replica_id: int, volume: Volume) -> AsyncItera
 
             view = memoryview(data)
             frames = []
-            at = 0
-            while at < size:
-                end = at + frame_length(data, at)
-                frames.append(view[at:end])
-                at = end
+            frame_start = 0
+            while frame_start < size:
+                end = frame_start + frame_length(data, frame_start)
+                frames.append(view[frame_start:end])
+                frame_start = end
             slot = index.slot_after(slot, start + size)
             yield frames
     finally:

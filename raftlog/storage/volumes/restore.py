@@ -108,9 +108,9 @@ async def read_remains(
     intact_end = volume.base_offset
     while slot < len(positions) - 1:
         if index is not None and (part := await _find_part(index, slot, all_sources)):
-            for header, at in iter_frames(part, check=False):
-                intact_end, _ = batch_fields(part, at)
-                yield part[at : at + header.length]
+            for header, frame_start in iter_frames(part, check=False):
+                intact_end, _ = batch_fields(part, frame_start)
+                yield part[frame_start : frame_start + header.length]
             slot = index.slot_after(slot, positions[slot] + len(part))
             continue
 

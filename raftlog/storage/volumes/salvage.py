@@ -50,14 +50,14 @@ async def salvage_volume(
         if not writer.is_empty:
             # A volume file records the last Raft entry that it replaces. The new files together replace the
             # same entries as the damaged file, so give each of them the damaged file's values.
-            part = await writer.finish(volume.last_index, volume.last_term, volume.last_crc)
-            replacements.append(msgspec.structs.replace(part, last_batch_ms=time_ms, is_lost=is_lost))
-            await disk.rename(path, volume_path(spec.replica_id, part))
+            new_volume = await writer.finish(volume.last_index, volume.last_term, volume.last_crc)
+            replacements.append(msgspec.structs.replace(new_volume, last_batch_ms=time_ms, is_lost=is_lost))
+            await disk.rename(path, volume_path(spec.replica_id, new_volume))
             writer = VolumeWriter(
                 disk,
                 path,
                 spec,
-                base_offset=part.end_offset,
+                base_offset=new_volume.end_offset,
                 granule_bytes=config.volume_index_interval_bytes,
             )
 
