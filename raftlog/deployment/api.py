@@ -289,10 +289,15 @@ def choose_job(status: DeploymentStatus, replica: int, *, previous: bool) -> Job
     job = candidates[0]
     # Ray records a job's node only once it starts the command.
     if job.node_id is None:
-        failure = status.last_failure
-        reason = failure.error if failure is not None and failure.job_id == job.job_id else status.detail
+        reason = _why_not_started(status, job)
         raise RaftlogError(
             f"version {job.version} of {subject} has no output, because its command has not been started"
             + (f": {reason}" if reason else "")
         )
     return job
+
+
+def _why_not_started(status: DeploymentStatus, job: JobStatus) -> str:
+    """Return the error of a job that never ran its command, or else what the deployment is waiting for."""
+    failure = status.last_failure
+    return failure.error if failure is not None and failure.job_id == job.job_id else status.detail

@@ -170,20 +170,21 @@ def _predecessors(declaration: Declaration) -> list[int]:
     number = declaration.current
     while number in stored and number not in chain:
         chain.append(number)
-        if (previous := stored[number].previous) is None:
-            # Release 1.2 did not record the predecessor, so take the newest older version that has not
-            # failed.
-            previous = max(
-                (
-                    older
-                    for older, version in stored.items()
-                    if older < number and version.outcome != "failed"
-                ),
-                default=0,
-            )
-        number = previous
+        previous = stored[number].previous
+        # Release 1.2 did not record the predecessor.
+        number = _guess_predecessor(declaration, number) if previous is None else previous
     # The chain begins with the current version, which is not a target of a rollback.
     return chain[1:]
+
+
+def _guess_predecessor(declaration: Declaration, number: int) -> int:
+    """Return the newest stored version before ``number`` that has not failed, or 0 if there is none."""
+    candidates = (
+        version.number
+        for version in declaration.versions
+        if version.number < number and version.outcome != "failed"
+    )
+    return max(candidates, default=0)
 
 
 def _with_predecessor(declaration: Declaration, number: int) -> Declaration:

@@ -220,12 +220,21 @@ def check_program(program: Program) -> None:
     if type(program.replicas) is not int or not 1 <= program.replicas <= REPLICAS_MAX:
         raise ConfigError(f"replicas must be an integer from 1 to {REPLICAS_MAX}, got {program.replicas!r}")
 
+    _check_reservations(program)
+    _check_storable(program)
+
+
+def _check_reservations(program: Program) -> None:
+    """Raise ConfigError unless each resource that a program reserves has a valid amount."""
     amounts = {"num_cpus": program.num_cpus, "num_gpus": program.num_gpus, "memory": program.memory}
     amounts |= {f"resource {name!r}": amount for name, amount in program.resources.items()}
     for what, amount in amounts.items():
         if isinstance(amount, bool) or not isinstance(amount, int | float) or not 0 <= amount < float("inf"):
             raise ConfigError(f"{what} must be a number that is not negative, got {amount!r}")
 
+
+def _check_storable(program: Program) -> None:
+    """Raise ConfigError unless a program can be stored in a declaration, and be read from it again."""
     # The program is stored as JSON. Decoding it again checks the types, so that the supervisor cannot end up
     # with a declaration that it cannot read.
     try:

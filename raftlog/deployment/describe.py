@@ -53,17 +53,19 @@ async def measure_progress(client: ClusterClient, loops: Collection[LoopId]) -> 
     statuses = await with_all_statuses(client, described, queues, None, _TIMEOUT_S)
     groups = {group.name: group for group in statuses}
     # The lag of a queue is the number of its tasks that are waiting or running.
-    due = {(queue.topic, queue.group): queue.waiting + queue.running for queue in queues}
+    queue_lags = {(queue.topic, queue.group): queue.waiting + queue.running for queue in queues}
 
     progress: dict[LoopId, Progress] = {}
     for loop in loops:
         if loop.kind == "queue":
-            progress[loop] = Progress(next((due.get((topic, loop.group)) for topic in loop.topics), None))
+            progress[loop] = Progress(
+                next((queue_lags.get((topic, loop.group)) for topic in loop.topics), None)
+            )
         elif (group := groups.get(loop.group)) is not None:
             # A group's lag is unknown if it has no offsets yet, or if it mirrors Kafka and cannot measure its
             # lag.
-            is_known = group.offsets and group.doubt != LAG_UNKNOWN
-            progress[loop] = Progress(group.lag if is_known else None, group.processor)
+            has_known_lag = group.offsets and group.doubt != LAG_UNKNOWN
+            progress[loop] = Progress(group.lag if has_known_lag else None, group.processor)
     return progress
 
 
@@ -102,24 +104,7 @@ def status_of(
     shown = _shown_version(declaration, jobs, context.watch)
     stalled_ids = {group.id for group in shown.stalled}
     loops = tuple(_loop_statuses(declaration, shown.jobs, progress, stalled_ids))
-
-    if declaration.mode == "deleting":
-        state: State = "deleting"
-        detail = ""
-    elif changes.is_held(declaration, context.cluster_id):
-        state = "held"
-        detail = "the cluster was restored from its archive"
-    elif declaration.mode == "paused":
-        state = "paused"
-        detail = ""
-    elif rollout is not None:
-        state = "deploying"
-        detail = _deploy_detail(declaration, shown.jobs, jobs, context)
-    elif declaration.mode == "failed" or declaration.current is None:
-        state = "failed"
-        detail = ""
-    else:
-        state, detail = _state_of_active(shown, loops, context)
+    state, detail = _state_of(declaration, shown, loops, jobs, context)
 
     return DeploymentStatus(
         name=declaration.name,
@@ -140,6 +125,27 @@ def status_of(
     )
 
 
+def _state_of(
+    declaration: Declaration,
+    shown: _ShownVersion,
+    loops: Sequence[LoopStatus],
+    jobs: Mapping[str, Job],
+    context: decide.Context,
+) -> tuple[State, str]:
+    """Return a deployment's state, and a sentence that explains it or an empty string."""
+    if declaration.mode == "deleting":
+        return "deleting", ""
+    if changes.is_held(declaration, context.cluster_id):
+        return "held", "the cluster was restored from its archive"
+    if declaration.mode == "paused":
+        return "paused", ""
+    if declaration.rollout is not None:
+        return "deploying", _deploy_detail(declaration, shown.jobs, jobs, context)
+    if declaration.mode == "failed" or declaration.current is None:
+        return "failed", ""
+    return _state_of_active(shown, loops, context)
+
+
 def _shown_version(declaration: Declaration, jobs: Mapping[str, Job], watch: Watch) -> _ShownVersion:
     """Choose the version that may work now, or else the current one, or else the newest one."""
     number = decide.working_version(declaration) or declaration.current
@@ -157,8 +163,8 @@ def _state_of_active(
 ) -> tuple[State, str]:
     """Return the state and its explanation, for a deployment that should be running."""
     # A new consumer group is kept from starting if it seems to replace one of the previous version's groups.
-    if blocked := verdict.replacement(shown.version, shown.jobs):
-        return "stalled", blocked.why
+    if blocked_group := verdict.replacement(shown.version, shown.jobs):
+        return "stalled", blocked_group.why
 
     replicas = shown.version.program.replicas
     if shown.stalled and sum(job.state == "running" for job in shown.jobs) == replicas:

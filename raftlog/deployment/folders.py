@@ -66,12 +66,7 @@ def zip_folder(folder: Path, excludes: Sequence[str] = ()) -> bytes:
                 content = file.path.read_bytes()
                 digest.update(json.dumps([file.name, file.is_executable, len(content)]).encode())
                 digest.update(content)
-                entry = zipfile.ZipInfo(file.name)
-                permissions = 0o755 if file.is_executable else 0o644
-                entry.external_attr = (
-                    stat.S_IFREG | permissions
-                ) << 16  # Zip keeps the Unix mode in the upper half.
-                archive.writestr(entry, content, zipfile.ZIP_DEFLATED)
+                archive.writestr(_zip_entry(file), content, zipfile.ZIP_DEFLATED)
             archive.comment = digest.hexdigest().encode()
     except OSError as error:
         raise ConfigError(f"cannot package {str(error.filename or folder)!r}: {error.strerror}") from error
@@ -79,6 +74,14 @@ def zip_folder(folder: Path, excludes: Sequence[str] = ()) -> bytes:
     if buffer.tell() > ZIP_BYTES_MAX:
         raise _too_large(f"at most {ZIP_BYTES_MAX >> 20} MiB as a zip file", _mib(buffer.tell()), files)
     return buffer.getvalue()
+
+
+def _zip_entry(file: _File) -> zipfile.ZipInfo:
+    entry = zipfile.ZipInfo(file.name)
+    permissions = 0o755 if file.is_executable else 0o644
+    # Zip keeps the Unix mode in the upper half of the attributes.
+    entry.external_attr = (stat.S_IFREG | permissions) << 16
+    return entry
 
 
 def _files_within_limit(folder: Path, excludes: Sequence[str]) -> list[_File]:
@@ -116,14 +119,17 @@ def _list_files(folder: Path, excludes: Sequence[str]) -> Iterator[_File]:
         OSError: A folder or a ``.gitignore`` file cannot be read.
     """
     root = folder.resolve()
-    given = _Rules(root, GitIgnoreSpec.from_lines(excludes))
+    caller_rules = _Rules(root, GitIgnoreSpec.from_lines(excludes))
 
     def walk(current: Path, rules: list[_Rules], ancestors: set[Path]) -> Iterator[_File]:
         rules = [*rules, *_read_rules(current)]
         for path in sorted(current.iterdir()):
-            # ``given`` comes last, so that the caller's patterns take precedence. ``_is_environment``
-            # recognizes a virtual environment by the files in it.
-            if path.name in _EXCLUDED_NAMES or _is_ignored(path, [*rules, given]) or _is_environment(path):
+            # The caller's patterns come last, so that they take precedence.
+            if (
+                path.name in _EXCLUDED_NAMES
+                or _is_ignored(path, [*rules, caller_rules])
+                or _is_environment(path)
+            ):
                 continue
 
             name = _name_of(path, root)

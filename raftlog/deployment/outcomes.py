@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from raftlog.deployment.status import DeploymentStatus, DeployPoint, DeployTicket
+from raftlog.deployment.status import DeploymentStatus, DeployPoint, DeployTicket, VersionStatus
 from raftlog.deployment.wording import version_note
 from raftlog.errors import DeployFailed
 from raftlog.record.state_records import REPLAY_EFFECTS
@@ -53,7 +53,16 @@ def outcome_of(
         elif status.version is not None and status.new_version is None:
             sentences.append(_fate_of_old_version(status, stop_first or version.has_opened_gate))
         return DeployOutcome(status, number, has_failed=True, sentences=sentences)
+    return DeployOutcome(
+        status, number, has_failed=False, sentences=_success_sentences(status, ticket, version, point)
+    )
 
+
+def _success_sentences(
+    status: DeploymentStatus, ticket: DeployTicket, version: VersionStatus, point: DeployPoint
+) -> list[str]:
+    """Return the sentences that describe a deploy that has not failed."""
+    number = version.number
     sentences = [] if ticket.is_changed else ["nothing has changed"]
     if point.name:
         sentences.append(f"the restore point from before version {number} is {point.name}")
@@ -66,7 +75,7 @@ def outcome_of(
     # For a version that has not failed, ``error`` holds a warning.
     if ticket.is_changed and version.error:
         sentences.append(version.error)
-    return DeployOutcome(status, number, has_failed=False, sentences=sentences)
+    return sentences
 
 
 def _way_back(status: DeploymentStatus, point: DeployPoint, stop_first: bool, cluster: str) -> list[str]:

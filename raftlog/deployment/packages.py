@@ -33,7 +33,7 @@ from raftlog.record.types import Record, TopicPartition
 from raftlog.util.commands import shell_command
 
 if TYPE_CHECKING:
-    from raftlog.aio import Log
+    from raftlog.aio import Consumer, Log
 
 TOPIC: Final = CODE_TOPIC
 ZIP_BYTES_MAX: Final = 50 << 20
@@ -173,17 +173,17 @@ async def load_package(log: Log, ref: PackageRef) -> Package:
     """
     # The encrypted package is stored as several records, whose keys follow from its id and size.
     keys = _part_keys(ref.id, _part_count(ref.size))
-    wanted = set[bytes | None](keys)
+    missing_keys = set[bytes | None](keys)
     parts = {}
     async with aclosing(_read(log, _PARTS, ref.offset)) as records:
         async for record in records:
-            if record.key in wanted:
-                wanted.remove(record.key)
+            if record.key in missing_keys:
+                missing_keys.remove(record.key)
                 parts[record.key] = record.value or b""
-            if not wanted:
+            if not missing_keys:
                 break
 
-    if wanted:
+    if missing_keys:
         raise PackageUnreadable(f"the stored code is missing from the topic {TOPIC}")
     try:
         plaintext = AESGCM(ref.key).decrypt(_NONCE, b"".join(parts[key] for key in keys), ref.id.encode())
@@ -247,12 +247,7 @@ async def _read(log: Log, partition: TopicPartition, offset: int) -> AsyncGenera
             if offset:
                 ignore_missed_tombstones(consumer)
 
-            await consumer.seek_to_end(partition)
-            end = await consumer.position(partition)
-            await consumer.seek_to_beginning(partition)
-            if offset > await consumer.position(partition):
-                await consumer.seek(partition, min(offset, end))
-
+            end = await _seek_and_find_end(consumer, partition, offset)
             deadline = clock() + _READ_TIMEOUT_S
             while await consumer.position(partition) < end:
                 # Poll briefly: transaction markers advance the position, but do not make poll() return.
@@ -263,3 +258,13 @@ async def _read(log: Log, partition: TopicPartition, offset: int) -> AsyncGenera
                     raise RequestTimeout(
                         f"no record of {TOPIC} has arrived within {_READ_TIMEOUT_S:g} s", indeterminate=False
                     )
+
+
+async def _seek_and_find_end(consumer: Consumer[bytes], partition: TopicPartition, offset: int) -> int:
+    """Seek as close to ``offset`` as the partition's records allow, and return the end offset."""
+    await consumer.seek_to_end(partition)
+    end = await consumer.position(partition)
+    await consumer.seek_to_beginning(partition)
+    if offset > await consumer.position(partition):
+        await consumer.seek(partition, min(offset, end))
+    return end

@@ -71,8 +71,8 @@ class Group(NamedTuple):
             why = "its loop has ended or has stopped reporting"
         elif "running" not in states:
             why = "its loop has not started"
-        # ``moving`` describes a transfer of state to more partitions, and is usually empty. ``max`` picks one
-        # that is not.
+        # Most loops are not moving state to more partitions, and report an empty string. ``max`` picks the
+        # description of one that is.
         elif moving := max(loop.moving for loop in self.loops):
             why = f"its workers are stuck while {storable(moving)}"
         elif self.lacks_success and any(loop.late for loop in self.loops):
@@ -141,10 +141,10 @@ class Watcher:
             number: The version that is allowed to process records now.
             lags: The lag of each loop, as the supervisor has measured it.
         """
-        runs = [declaration.job_id(run) for run in declaration.runs if run.version == number]
+        job_ids = [declaration.job_id(run) for run in declaration.runs if run.version == number]
         rollout = declaration.rollout
         is_confirming = rollout is not None and rollout.phase == "confirming"
-        if number is None or not runs:
+        if number is None or not job_ids:
             self.watch = Watch()
             return
 
@@ -154,15 +154,9 @@ class Watcher:
             self._first_attempt = rollout.first_attempt
             self.watch = Watch()
 
-        live = [job for job_id in runs if (job := jobs.get(job_id)) is not None and job.is_live]
-        moving = max((loop.moving for job in live for loop in job.loops), default="")
-        # ``moving`` describes how far a pipeline stage has got with growing, during which no record is
-        # processed. All time limits therefore start again whenever that description changes.
-        has_moved = storable(moving) != self.watch.moving
-        # The previous update was at ``_began_at + watched_s``. A long gap since then is an outage of the
-        # supervisor, which must not be blamed on the program.
-        was_interrupted = now - self._began_at - self.watch.watched_s > _OUTAGE_S
-        if number != self.watch.version or was_interrupted or has_moved:
+        live_jobs = [job for job_id in job_ids if (job := jobs.get(job_id)) is not None and job.is_live]
+        state_move = storable(max((loop.moving for job in live_jobs for loop in job.loops), default=""))
+        if self._must_restart_timers(number, state_move, now):
             self._began_at = now
             self._counts = {}
             self.watch = Watch()
@@ -171,11 +165,47 @@ class Watcher:
         # is still checking that the version works (the "confirming" phase), the stored loops may be outdated,
         # so watch only the loops that actually report.
         expected = () if is_confirming else declaration.version(number).loops
-        reports = _reports_by_group(expected, live)
+        reports = _reports_by_group(expected, live_jobs)
 
+        watched_s = now - self._began_at
+        # A group that is new to this watch starts with a clean record, unless a deploy is waiting for its
+        # first progress.
+        groups = self._update_groups(
+            reports, live_jobs, lags, watched_s=watched_s, new_group_at_s=0.0 if is_confirming else watched_s
+        )
+        self.watch = Watch(number, watched_s, groups, state_move)
+
+    def _must_restart_timers(self, number: int, state_move: str, now: float) -> bool:
+        """Return whether the time since the groups' last progress must not be held against them.
+
+        ``state_move`` describes how far a pipeline stage has got with growing. No record is processed during
+        that, so the timers restart whenever the description changes.
+        """
+        # A long gap since the previous update is an outage of the supervisor, which must not be blamed on
+        # the program.
+        since_last_update_s = now - self._began_at - self.watch.watched_s
+        return (
+            number != self.watch.version or since_last_update_s > _OUTAGE_S or state_move != self.watch.moving
+        )
+
+    def _update_groups(
+        self,
+        reports: Mapping[LoopId, Mapping[str, list[LoopReport]]],
+        jobs: Sequence[Job],
+        lags: Mapping[LoopId, int | None],
+        *,
+        watched_s: float,
+        new_group_at_s: float,
+    ) -> tuple[Group, ...]:
+        """Store the counters in these reports, and return each group with the time of its last progress.
+
+        Args:
+            reports: The loops' reports, by group and job id.
+            watched_s: The time to record for a group that shows progress now.
+            new_group_at_s: The time to record for a group that is seen for the first time, and shows none.
+        """
         previous_counts = self._counts
         self._counts = {}
-        watched_s = now - self._began_at
         progress_at_s = {group.id: group.progress_at_s for group in self.watch.groups}
         groups = []
         for group_id, by_job in reports.items():
@@ -183,17 +213,13 @@ class Watcher:
             counts = {(job_id, group_id): _counts_of(job_loops) for job_id, job_loops in by_job.items()}
             self._counts |= counts
 
-            if _shows_progress(
-                loops, live, has_grown=_has_grown(counts, previous_counts), lag=lags.get(group_id)
-            ):
+            has_grown = _has_grown(counts, previous_counts)
+            if _shows_progress(loops, jobs, has_grown=has_grown, lag=lags.get(group_id)):
                 at_s = watched_s
             else:
-                # A group that is new to this watch starts with a clean record, unless a deploy is waiting for
-                # its first progress.
-                at_s = progress_at_s.get(group_id, 0.0 if is_confirming else watched_s)
+                at_s = progress_at_s.get(group_id, new_group_at_s)
             groups.append(Group(group_id, loops, at_s))
-
-        self.watch = Watch(number, watched_s, tuple(groups), storable(moving))
+        return tuple(groups)
 
 
 def _reports_by_group(

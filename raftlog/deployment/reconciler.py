@@ -92,9 +92,6 @@ class Reconciler:
         cluster_id: str,
         wall_ms: Callable[[], int],
     ) -> None:
-        # ``jobs`` has the jobs of each deployment, by its uid and then by job id. ``trouble`` is the error of
-        # the latest pass, if that has failed. ``obstacles`` says, by uid, why a deployment's job cannot be
-        # submitted yet.
         self.jobs: dict[str, dict[str, Job]] = {}
         self.trouble: RaftlogError | None = None
         self.obstacles: dict[str, str] = {}
@@ -203,18 +200,9 @@ class Reconciler:
             return Instruction("wait")
 
         declaration = stored.declaration
-        is_deploying = declaration.rollout is not None and declaration.rollout.phase != "confirming"
-        is_at_gate = any(loop.state == "at_gate" for loop in report.loops)
-        interval_s = REPORT_INTERVAL_S if declaration.rollout or is_at_gate else IDLE_REPORT_INTERVAL_S
-        if is_deploying and is_at_gate:
-            interval_s = _HANDOVER_INTERVAL_S
-
+        interval_s = _report_interval_s(declaration, report)
         if any(declaration.job_id(run) == job_id for run in declaration.runs):
-            # The last pass has decided which jobs may pass the gate. That decision holds only if it is
-            # recent, and the declaration has not changed since.
-            revision, open_gates = self._open_gates.get(declaration.name, (0, ()))
-            may_pass = revision == stored.revision and job_id in open_gates and self.is_current
-            if not may_pass:
+            if not self._may_pass_gate(stored, job_id):
                 return Instruction("wait", interval_s)
             jobs = self.jobs.get(declaration.uid, {}).values()
             # The guard blocks new consumer groups that would replace one of the previous version's groups. It
@@ -224,8 +212,15 @@ class Reconciler:
 
         # The job has no run. Stop it only if this declaration has issued its attempt number. Any other job
         # could belong to a declaration that this supervisor has not read yet.
-        is_old = report.job.uid == declaration.uid and report.job.attempt < declaration.next_attempt
-        return Instruction("stop" if is_old else "wait")
+        was_issued_here = report.job.uid == declaration.uid and report.job.attempt < declaration.next_attempt
+        return Instruction("stop" if was_issued_here else "wait")
+
+    def _may_pass_gate(self, stored: Stored, job_id: str) -> bool:
+        """Return whether a job may take records."""
+        # The last pass has decided which jobs may pass the gate. That decision holds only if it is
+        # recent, and the declaration has not changed since.
+        revision, open_gates = self._open_gates.get(stored.declaration.name, (0, ()))
+        return revision == stored.revision and job_id in open_gates and self.is_current
 
     async def stop_all(self) -> int:
         """Stop all jobs without consulting the brokers. Return how many have not ended yet."""
@@ -242,9 +237,9 @@ class Reconciler:
 
     async def _reconcile(self) -> tuple[float, bool]:
         """Make one pass. Return how long listing the jobs took, and whether a handover is in progress."""
-        before = self._store.known
-        # ``_unlisted`` has the jobs that are still being submitted. Copy it before the listing, or a job
-        # whose submission ends during the listing could be in neither.
+        stored_before_listing = self._store.known
+        # Copy the jobs that are still being submitted before the listing. Otherwise, a job whose submission
+        # ends during the listing could be in neither collection.
         unlisted = dict(self._unlisted)
         started_at = self._loop.time()
         listed = await self._ray_jobs.list()
@@ -256,21 +251,24 @@ class Reconciler:
 
         # A declaration that has changed during the listing waits for the next pass, since the list could lack
         # a job that was started under its previous revision.
-        settled = [entry for name, entry in stored.items() if before.get(name) == entry]
-        if len(settled) < len(stored):
+        unchanged = [entry for name, entry in stored.items() if stored_before_listing.get(name) == entry]
+        if len(unchanged) < len(stored):
             self._wakeup.set()
-        for entry in settled:
+        for entry in unchanged:
             await self._reconcile_one(entry)
 
-        uids = {entry.declaration.uid for entry in stored.values()}
-        for uid in self.jobs.keys() - uids:  # the deployment was deleted, or resumed after a restore
-            for job in self.jobs[uid].values():
-                self._request(self._ray_jobs.stop if job.is_live else self._delete, job)
-
+        self._remove_orphaned_jobs(stored)
         self._open_gates = {name: gates for name, gates in self._open_gates.items() if name in stored}
         self._passed_at = self._loop.time()
         rollouts = (entry.declaration.rollout for entry in self._store.known.values())
         return listing_s, any(rollout is not None and rollout.phase == "handing_over" for rollout in rollouts)
+
+    def _remove_orphaned_jobs(self, stored: dict[str, Stored]) -> None:
+        """Stop, and later delete, the jobs whose deployment has no declaration."""
+        uids = {entry.declaration.uid for entry in stored.values()}
+        for uid in self.jobs.keys() - uids:  # the deployment was deleted, or resumed after a restore
+            for job in self.jobs[uid].values():
+                self._request(self._ray_jobs.stop if job.is_live else self._delete, job)
 
     def _observe(self, jobs: Sequence[Job], stored: dict[str, Stored]) -> None:
         """Rebuild ``self.jobs`` from these jobs and the programs' reports, and update each deployment's
@@ -293,9 +291,9 @@ class Reconciler:
             for _, declaration in stored.values()
         }
         for _, declaration in stored.values():
-            own = self.jobs.get(declaration.uid, {})
+            own_jobs = self.jobs.get(declaration.uid, {})
             self._watchers[declaration.uid].update(
-                declaration, decide.working_version(declaration), jobs=own, lags=self.lags, now=now
+                declaration, decide.working_version(declaration), jobs=own_jobs, lags=self.lags, now=now
             )
 
     async def _reconcile_one(self, stored: Stored) -> None:
@@ -307,12 +305,12 @@ class Reconciler:
         name = declaration.name
         jobs = self.jobs.get(declaration.uid, {})
         context = self.context_of(declaration.uid)
-        changed = decide.next_declaration(declaration, jobs, context)
-        if changed != declaration:
+        next_declaration = decide.next_declaration(declaration, jobs, context)
+        if next_declaration != declaration:
             self._wakeup.set()
             with suppress(StaleDeclaration):  # a command has changed it, and the next pass decides again
-                await self._store.write(name, revision, changed)
-                _log_change(declaration, changed)
+                await self._store.write(name, revision, next_declaration)
+                _log_change(declaration, next_declaration)
             return
 
         actions = decide.actions_for(declaration, jobs, context.now_ms)
@@ -401,6 +399,15 @@ class Reconciler:
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
         self._tasks.create_task(work)
+
+
+def _report_interval_s(declaration: Declaration, report: ProgramReport) -> float:
+    """Return when a program should report again. The sooner it may be told to run, the shorter this is."""
+    awaits_handover = declaration.rollout is not None and declaration.rollout.phase != "confirming"
+    is_at_gate = any(loop.state == "at_gate" for loop in report.loops)
+    if awaits_handover and is_at_gate:
+        return _HANDOVER_INTERVAL_S
+    return REPORT_INTERVAL_S if declaration.rollout or is_at_gate else IDLE_REPORT_INTERVAL_S
 
 
 def unavailable(error: RaftlogError) -> RaftlogError:

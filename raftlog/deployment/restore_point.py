@@ -37,17 +37,12 @@ async def point_before(log: aio.Log, declaration: Declaration, *, is_new: bool) 
 
     try:
         async with asyncio.timeout(MARK_TIMEOUT_S):
-            points = await log.describe_points()
-            # A new point requires an archive that keeps restore points. ``marks`` are the names of existing
-            # points.
-            if not (points.keeps_points if is_new else name in points.marks):
-                return None
             if is_new:
-                # If a restore point with this name already exists, it is from an interrupted attempt at the
-                # same deploy. Remove the name from that point, and take a new point.
-                if name in points.marks:
-                    await log.unmark_point(name, missing_ok=True)
-                await log.mark_point(name, keep=points.keep_ms / 1000)
+                has_point = await _mark_new_point(log, name)
+            else:
+                has_point = name in (await log.describe_points()).marks
+            if not has_point:
+                return None
     except NeedsUpgrade:
         # The cluster's feature level is too low for restore points.
         return None
@@ -57,3 +52,17 @@ async def point_before(log: aio.Log, declaration: Declaration, *, is_new: bool) 
 
     loops = declaration.version(declaration.current).loops
     return DeployPoint(name, tuple(sorted({loop.owner for loop in loops if loop.kind == "process"})))
+
+
+async def _mark_new_point(log: aio.Log, name: str) -> bool:
+    """Take a restore point with this name. Return False if the archive does not keep restore points."""
+    points = await log.describe_points()
+    if not points.keeps_points:
+        return False
+
+    # If a restore point with this name already exists, it is from an interrupted attempt at the
+    # same deploy. Remove the name from that point, and take a new point.
+    if name in points.marks:
+        await log.unmark_point(name, missing_ok=True)
+    await log.mark_point(name, keep=points.keep_ms / 1000)
+    return True

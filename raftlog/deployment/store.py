@@ -53,17 +53,16 @@ class DeclarationStore:
                 self._index = await self._send(SetDeployment("", 0, None))
 
             image, _ = await self._observer.fetch_metadata()
-            # ``_index`` is the highest metadata index that this store has seen. An older image could lack a
-            # write.
+            # An image from before the newest index that this store has seen could lack a write.
             if image.applied_index < self._index:
                 raise Busy("the leader of the metadata is still catching up")
             self._index = image.applied_index
 
             known = {}
             for name, (revision, value) in image.deployments.items():
-                before = self.known.get(name)
-                if before is not None and before.revision == revision:
-                    known[name] = before
+                cached = self.known.get(name)
+                if cached is not None and cached.revision == revision:
+                    known[name] = cached
                 else:
                     known[name] = Stored(revision, decode(name, value))
             self.known = known

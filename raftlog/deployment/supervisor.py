@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Final
@@ -30,11 +30,12 @@ from raftlog.deployment.declaration import (
     check_name,
     check_program,
 )
+from raftlog.deployment.observed import Job
 from raftlog.deployment.progress import stored_id
 from raftlog.deployment.reconciler import Jobs, Reconciler, unavailable
 from raftlog.deployment.restore_point import point_before
 from raftlog.deployment.status import DeploymentStatus, DeployTicket
-from raftlog.deployment.store import DeclarationStore
+from raftlog.deployment.store import DeclarationStore, Stored
 from raftlog.errors import (
     ConfigError,
     DeploymentsUnavailable,
@@ -159,9 +160,8 @@ class Supervisor:
             This function runs again if the declaration changes before the result is stored.
             """
             nonlocal ticket
-            # The client has retried a request that was already applied. ``last_request`` is (id, version).
-            if declaration.last_request is not None and _is_repeated(declaration, request):
-                ticket = DeployTicket(declaration.last_request[1], is_changed=True)
+            if (repeated := _ticket_of_repeated(declaration, request)) is not None:
+                ticket = repeated
                 return declaration
 
             # The declaration may have changed while the package was being stored, so compare again.
@@ -200,9 +200,8 @@ class Supervisor:
 
         def change(declaration: Declaration) -> Declaration:
             nonlocal ticket
-            # The client has retried a request that was already applied. ``last_request`` is (id, version).
-            if declaration.last_request is not None and _is_repeated(declaration, request):
-                ticket = DeployTicket(declaration.last_request[1], is_changed=True)
+            if (repeated := _ticket_of_repeated(declaration, request)) is not None:
+                ticket = repeated
                 return declaration
 
             changes.check_may_deploy(declaration, replaces)
@@ -212,7 +211,8 @@ class Supervisor:
             longest_s = max(timeout_s, declaration.version(number).timeout_s)
             # The version that returns may always replace the consumer groups of the one before it.
             declaration = changes.with_options(declaration, number, longest_s, replaces_groups=True)
-            ticket = DeployTicket(number, number != declaration.current or declaration.rollout is not None)
+            is_changed = number != declaration.current or declaration.rollout is not None
+            ticket = DeployTicket(number, is_changed)
 
             # Choose the timeout of the rollback itself. If the user has asked for less than the default
             # (PREPARE_TIMEOUT_S), respect that. Otherwise allow at least the timeout with which the version
@@ -301,9 +301,8 @@ class Supervisor:
                     is_working = any(map(decide.may_be_working, jobs))
                     were_running |= is_working
                     declarations = [entry.declaration for entry in self._store.known.values()]
-                    if not is_working and not any(
-                        declaration.runs or declaration.rollout for declaration in declarations
-                    ):
+                    wants_jobs = any(declaration.runs or declaration.rollout for declaration in declarations)
+                    if not is_working and not wants_jobs:
                         return were_running
                     await reconciler.next_pass(at_once=False)
 
@@ -412,14 +411,7 @@ class Supervisor:
         only reported by a live job.
         """
         while True:
-            loops = {
-                loop for entry in self._store.known.values() for loop in describe.loops_of(entry.declaration)
-            }
-            jobs = (
-                job for own_jobs in self._reconciler.jobs.values() for job in own_jobs.values() if job.is_live
-            )
-            loops |= {stored_id(loop.id) for job in jobs for loop in job.loops if loop.id.group}
-
+            loops = _loops_to_measure(self._store.known, self._reconciler.jobs)
             try:
                 self._progress = await describe.measure_progress(self._client, loops)
             except RaftlogError as error:
@@ -474,8 +466,24 @@ class Supervisor:
                 logger.info("cannot delete unused packages yet: %s", error)
 
 
+def _loops_to_measure(stored: Mapping[str, Stored], jobs: Mapping[str, Mapping[str, Job]]) -> set[LoopId]:
+    """Return the loops with a consumer group that a declaration stores or that a live job reports."""
+    loops = {loop for entry in stored.values() for loop in describe.loops_of(entry.declaration)}
+    live_jobs = (job for own_jobs in jobs.values() for job in own_jobs.values() if job.is_live)
+    loops |= {stored_id(loop.id) for job in live_jobs for loop in job.loops if loop.id.group}
+    return loops
+
+
 def _is_repeated(declaration: Declaration, request: str) -> bool:
     return declaration.last_request is not None and declaration.last_request[0] == request
+
+
+def _ticket_of_repeated(declaration: Declaration, request: str) -> DeployTicket | None:
+    """If the client has retried a request that was already applied, return the response to it."""
+    if declaration.last_request is None or not _is_repeated(declaration, request):
+        return None
+    _, version = declaration.last_request
+    return DeployTicket(version, is_changed=True)
 
 
 def _check_timeout(timeout_s: float) -> None:

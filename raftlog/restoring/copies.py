@@ -88,19 +88,19 @@ class PartitionCopy:
             report(self.copied - copied_before)
             return response.end_offset - self._first
 
-        # ``_first`` is the offset that the first copied record gets. It is 1 instead of 0 for a pipeline's
-        # internal topic whose oldest records were deleted, so that the pipeline can still tell.
+        # The copied records start at offset 1 instead of 0 in a pipeline's internal topic whose oldest
+        # records were deleted, so that the pipeline can still tell.
         if self._first:
             # Fill offset 0 with a placeholder. The later requests move the start of the log beyond it.
             await send([encode_batch([b""], [b""], 0)], log_start=0)
 
         # A request without batches reports how many records an earlier attempt has already copied.
-        end = await send(())
+        copied_count = await send(())
         deadline = clock() + _PATIENCE_S
         while True:
             try:
-                async for batches in self._requests_from(end):
-                    end = await send(batches)
+                async for batches in self._requests_from(copied_count):
+                    copied_count = await send(batches)
                     deadline = clock() + _PATIENCE_S
                 break
             except ArchiveUnavailable:
@@ -112,11 +112,11 @@ class PartitionCopy:
         # counted.
         if self.last_batch is not None:
             last = renumbered(self.last_batch, BatchHeader.parse(self.last_batch), self._first + self.records)
-            end = await send([last]) - 1
+            copied_count = await send([last]) - 1
 
-        if end != self.records:
+        if copied_count != self.records:
             raise DamagedData(
-                f"the copy of {self.source} has {end} offsets, expected {self.records}",
+                f"the copy of {self.source} has {copied_count} offsets, expected {self.records}",
                 path=self._bucket.url,
                 position=0,
                 hint=f"run {shell_command('raftlog topics delete', view.topic, cluster=cluster.name)}, and "
@@ -130,29 +130,34 @@ class PartitionCopy:
         if end >= self.records:
             return
 
-        # ``start`` is an offset in the archived partition, and ``offset`` counts the records before it.
-        start = offset = 0
-        # An earlier attempt has copied some records. Skip the archived files that it has copied completely.
-        if end:
-            volume_ends = (volume.end_offset for volume in self.source.volumes)
-            records_below = await count_below(self._bucket, self.source, volume_ends)
-            copied_volumes = [
-                (volume_end, count) for volume_end, count in records_below.items() if count <= end
-            ]
-            start, offset = max(copied_volumes, default=(0, 0))
+        start_offset, record_number = await self._resume_point(end)
 
         batches: list[bytes] = []
         size = 0
-        async for header, data in read_batches(self._bucket, self.source, start):
+        async for header, data in read_batches(self._bucket, self.source, start_offset):
             if batches and (size + len(data) > _REQUEST_BYTES or len(batches) == RESTORED_BATCHES_MAX):
                 yield batches
                 batches = []
                 size = 0
-            if offset >= end:
-                batches.append(renumbered(data, header, self._first + offset))
+            if record_number >= end:
+                batches.append(renumbered(data, header, self._first + record_number))
                 size += len(data)
-            offset += header.record_count
+            record_number += header.record_count
         yield batches
+
+    async def _resume_point(self, copied_count: int) -> tuple[int, int]:
+        """Return the archived offset at which to begin reading, and the number of records before it.
+
+        This skips the archived files that an earlier attempt has copied completely.
+        """
+        if not copied_count:
+            return 0, 0
+        volume_ends = (volume.end_offset for volume in self.source.volumes)
+        records_below = await count_below(self._bucket, self.source, volume_ends)
+        copied_volumes = [
+            (volume_end, count) for volume_end, count in records_below.items() if count <= copied_count
+        ]
+        return max(copied_volumes, default=(0, 0))
 
 
 class TopicCopy:

@@ -10,6 +10,7 @@ the offsets until it has finished (see :mod:`raftlog.processing.stored_state.rew
 from __future__ import annotations
 
 import logging
+from collections.abc import Iterable
 from contextlib import suppress
 from datetime import UTC, datetime
 from functools import partial
@@ -94,20 +95,20 @@ class EmptyRewind(Rewind):
         positions = {group: await self._position_of(group) for group in layout.groups}
         # With "current", the offsets stay, so an internal topic must be kept if it still has unprocessed
         # records.
-        kept = await self._topics_to_keep(positions) if to == "current" else []
+        kept_topics = await self._topics_to_keep(positions) if to == "current" else []
         new_offsets = {group: await self._new_offsets(position, to) for group, position in positions.items()}
         new_offsets = {group: offsets for group, offsets in new_offsets.items() if offsets}
 
         # The steps cannot be one transaction, so check all permissions before changing anything. The first
         # group needs no check, because its commit is the first change.
-        emptied = [name for name in layout.topics if name in self._target.topics and name not in kept]
+        emptied = [name for name in layout.topics if name in self._target.topics and name not in kept_topics]
         await self._check_may_empty(emptied)
         await self._check_may_commit(list(new_offsets)[1:])
 
         # Commit the offsets with a marker that stops workers, empty the topics, and then commit them without
         # it.
         await self._commit_with_marker(new_offsets, to, require_point=require_point)
-        await self._empty_all(emptied, positions, kept)
+        await self._empty_all(emptied, positions, kept_topics)
         for group, offsets in new_offsets.items():
             await self._target.admin._commit(group, dict(offsets.items()), CALL_TIMEOUT_S)
 
@@ -228,35 +229,16 @@ class EmptyRewind(Rewind):
         the next stage's windows again. The records of a join's table do not count either, because the table
         is read again from its original topic.
         """
+        await self._check_has_current_position(positions)
+
         target = self._target
         kept = []
-        if any(target.topics[name].is_restoring for name in self._layout.topics if name in target.topics):
-            raise ConfigError(
-                f"group {self._group!r} has no current position, because its rewind to a point is unfinished",
-                hint="rewind it to any point, to a time, or to earliest",
-            )
-        # ``_unfinished`` is the destination of an earlier rewind that was interrupted, or None. Only a rewind
-        # to "current" has left the offsets where they were.
-        if self._unfinished not in (None, "current"):
-            raise ConfigError(
-                f"group {self._group!r} has no current position, because its rewind to {self._unfinished} is "
-                "unfinished",
-                hint="rewind it to any point, to a time, or to earliest",
-            )
-
-        # Workers may have stopped in the middle of moving a stage's state to a new number of partitions.
-        for group in positions:
-            if (move := move_in(await describe(target.cluster, group))) is not None:
-                raise ConfigError(
-                    f"group {self._group!r} has no current position: its workers stopped while {move}",
-                    hint="run the pipeline until the move is finished, or rewind it to a point, to a time, "
-                    "or to earliest",
-                )
-
-        read_to = {place: offset for position in positions.values() for place, offset in position.items()}
+        read_offsets = {
+            place: offset for position in positions.values() for place, offset in position.items()
+        }
         for stage in self._layout.stages:
             topic = internal_topic_of(stage)
-            if topic not in target.topics or not await has_records(target.cluster, topic, read_to):
+            if topic not in target.topics or not await has_records(target.cluster, topic, read_offsets):
                 continue
             progress = (await progress_now(target, stage, skips_invalid=True)).values()
             if any(stored.feeds_table for stored in progress):
@@ -269,6 +251,33 @@ class EmptyRewind(Rewind):
                 )
             kept.append(topic)
         return kept
+
+    async def _check_has_current_position(self, groups: Iterable[str]) -> None:
+        """Raise ConfigError if an unfinished rewind or move of state has left the pipeline without a
+        position.
+        """
+        target = self._target
+        if any(target.topics[name].is_restoring for name in self._layout.topics if name in target.topics):
+            raise ConfigError(
+                f"group {self._group!r} has no current position, because its rewind to a point is unfinished",
+                hint="rewind it to any point, to a time, or to earliest",
+            )
+        # Of the rewinds that can be interrupted, only one to "current" leaves the offsets where they were.
+        if self._unfinished not in (None, "current"):
+            raise ConfigError(
+                f"group {self._group!r} has no current position, because its rewind to {self._unfinished} is "
+                "unfinished",
+                hint="rewind it to any point, to a time, or to earliest",
+            )
+
+        # Workers may have stopped in the middle of moving a stage's state to a new number of partitions.
+        for group in groups:
+            if (move := move_in(await describe(target.cluster, group))) is not None:
+                raise ConfigError(
+                    f"group {self._group!r} has no current position: its workers stopped while {move}",
+                    hint="run the pipeline until the move is finished, or rewind it to a point, to a time, "
+                    "or to earliest",
+                )
 
     def _partitions_of(self, group: str, sources: list[str], kept: list[str]) -> int:
         """Return the number of partitions for a stage's own topics, or 0 if each keeps its size.

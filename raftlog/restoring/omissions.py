@@ -40,24 +40,25 @@ async def later_topics(target: Target, name: str, last_cuts: Mapping[bytes, Cut]
     """
     # ``last_cuts`` has the last cluster snapshot of each later topic, by topic id. Some of those topics may
     # already have been restored under another name.
-    copies = {restore.source_id: topic for topic, restore in target.restores.items() if restore.is_complete}
+    restored_names = {
+        restore.source_id: topic for topic, restore in target.restores.items() if restore.is_complete
+    }
     warnings = []
     for topic_id, cut in last_cuts.items():
         archived = await ArchivedTopics.read(target.bucket, cut)
-        # This is the name under which the later topic can be restored next to this one.
-        side = side_name(name, topic_id)
+        side_by_side_name = side_name(name, topic_id)
         if archived.origin_of(topic_id) is not None:
             # This topic was only a copy from an earlier restore, and the user has deleted it to undo that
             # restore. The user does not want its records, so no warning is needed.
             continue
 
-        later = TopicCopy(target.bucket, archived, name, side)
+        later = TopicCopy(target.bucket, archived, name, side_by_side_name)
         await later.load()
         if later.records:
-            restore = target.command("raftlog topics restore", name, from_=cut.number, as_=side)
-            remedy = f"To append them, run {restore} and {append_command(target, side, name)}"
-            if topic_id in copies:
-                remedy = f"They are in topic {copies[topic_id]!r}"
+            restore = target.command("raftlog topics restore", name, from_=cut.number, as_=side_by_side_name)
+            remedy = f"To append them, run {restore} and {append_command(target, side_by_side_name, name)}"
+            if topic_id in restored_names:
+                remedy = f"They are in topic {restored_names[topic_id]!r}"
             warnings.append(
                 f"the topic lacks the {later.records:,} record(s) of a later topic of that name. {remedy}. "
                 "Readers of that later topic get them a second time once they are appended"

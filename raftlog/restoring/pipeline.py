@@ -120,8 +120,8 @@ class PipelineRewind(Rewind):
                 + f"; {REPLAY_EFFECTS}",
             )
 
-        # Every pipeline stores its input positions (its progress) with its state. Without them, the topic is
-        # not ours.
+        # Every pipeline stores its input positions with its state. Without them, the topic is not a
+        # pipeline's.
         state = self._copies.get(state_topic_of(self._group))
         if state is not None and state.records and not self._stages[0].progress:
             raise StateMismatch(
@@ -199,12 +199,12 @@ class PipelineRewind(Rewind):
             first = 0
             end = await OffsetFinder(cluster, READ_UNCOMMITTED).find(view, OFFSET_LATEST)
             if topic is not None and view.index < len(topic.partitions):
-                then = await self._archived.partition(topic, view.index, "read_committed")
+                partition_then = await self._archived.partition(topic, view.index, "read_committed")
                 # Find the offset in the present topic that corresponds to the restore point. There is none if
                 # the topic has been recreated since. ``first`` then stays 0, so all records count as new.
                 with suppress(OffsetOutOfRange):
                     # Records from the oldest transaction that was open at the point onwards count as new.
-                    old_offset = then.undecided_from
+                    old_offset = partition_then.undecided_from
                     translated = await lineage.translate(place, topic.topic_id, [old_offset])
                     first = translated[old_offset]
             if first < end:

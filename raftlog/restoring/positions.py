@@ -171,22 +171,26 @@ class Lineage:
                     f"topic {name!r} has been deleted and created again, so the point's offsets do not apply",
                     hint="choose a later point, or delete the new topic and restore the old one",
                 )
-            if origin.cut not in self._cuts:
-                try:
-                    _, cut = await resolve_point(target.bucket, origin.cut, target.cluster.runtime.wall_ms())
-                except DataNotFound as error:
-                    raise OffsetOutOfRange(
-                        f"topic {name!r} was restored from point {origin.cut}, which has expired, so its "
-                        "earlier offsets cannot be translated",
-                        hint="choose a point after that restore",
-                    ) from error
-                self._cuts[origin.cut] = await ArchivedTopics.read(target.bucket, cut)
-
-            archived = self._cuts[origin.cut]
+            archived = await self._topics_at_origin(name, origin.cut)
             chain.insert(0, (archived, origin.source_id))
             current_id = origin.source_id
             origin = archived.origin_of(current_id)
         return chain
+
+    async def _topics_at_origin(self, name: str, cut_number: int) -> ArchivedTopics:
+        """Return the topics of the restore point from which the topic ``name`` was restored."""
+        target = self._target
+        if cut_number not in self._cuts:
+            try:
+                _, cut = await resolve_point(target.bucket, cut_number, target.cluster.runtime.wall_ms())
+            except DataNotFound as error:
+                raise OffsetOutOfRange(
+                    f"topic {name!r} was restored from point {cut_number}, which has expired, so its "
+                    "earlier offsets cannot be translated",
+                    hint="choose a point after that restore",
+                ) from error
+            self._cuts[cut_number] = await ArchivedTopics.read(target.bucket, cut)
+        return self._cuts[cut_number]
 
     async def translate(self, place: TopicPartition, topic_id: bytes, offsets: list[int]) -> dict[int, int]:
         """Map offsets in the topic with this id to offsets in the present topic of the same name.

@@ -11,6 +11,7 @@ offsets.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
 
@@ -75,6 +76,16 @@ def _reader_at_point(group: ArchivedGroup | None, keys: list[tuple[bytes, int]])
     return _Reader(offsets, is_native=is_native, is_processor=group.is_processor)
 
 
+def _writes_tables(offsets: Iterable[GroupOffset]) -> bool:
+    """Return whether any of these offsets was committed by a table sink."""
+    return any(row.metadata.startswith(TABLES_PREFIX) for row in offsets)
+
+
+def _has_moved(then: dict[int, GroupOffset], now: dict[int, GroupOffset]) -> bool:
+    """Return whether a group has another offset in some partition than it had at the restore point."""
+    return any(index not in then or then[index].offset != row.offset for index, row in now.items())
+
+
 class Readers:
     """Decides where the groups that read a deleted topic continue when it is restored under its original
     name.
@@ -116,13 +127,13 @@ class Readers:
                 "point, newer groups get none, and their outputs may lack or repeat records"
             )
 
-        groups = await self._archived.coordinators.groups()
-        present = await self._target.admin.groups()
+        groups_at_point = await self._archived.coordinators.groups()
+        present_groups = await self._target.admin.groups()
         # Fail if Kafka consumers are still running, because they would read the restored topic from their old
         # offsets. If the topic already exists, an interrupted restore is being resumed, and its first attempt
         # has made this check.
         if self._copy.name not in self._target.topics:
-            await self._check_no_kafka_members(present)
+            await self._check_no_kafka_members(present_groups)
         if self._target.serves_kafka:
             self.warnings.append(
                 "every Kafka producer and consumer that has used the deleted topic must be restarted, even "
@@ -130,8 +141,8 @@ class Readers:
                 "before the restore, and start them after it"
             )
 
-        for name in sorted({*groups, *present}):
-            await self._consider(name, groups.get(name))
+        for name in sorted({*groups_at_point, *present_groups}):
+            await self._consider(name, groups_at_point.get(name))
         self.offsets = {name: {} for name in self._readers}
         await in_parallel(self._translate, self._copy.partitions)
 
@@ -180,7 +191,7 @@ class Readers:
         has_state = (
             state_topic_of(name) in self._archived.topics or state_topic_of(name) in self._target.topics
         )
-        has_tables = any(row.metadata.startswith(TABLES_PREFIX) for row in offsets_then.values())
+        has_tables = _writes_tables(offsets_then.values())
 
         # A plain consumer group goes back to its offsets at the restore point. A group that is newer, or that
         # writes outputs, state or tables, keeps its latest offsets, so that it processes no record twice.
@@ -197,33 +208,35 @@ class Readers:
         if not reader.offsets:
             return
 
-        # Prepare the command that the warnings below suggest.
-        pipeline = pipeline_of_stage(name) or name
-        if group is None:
-            rewind = self._target.command("raftlog groups rewind", pipeline, to="earliest")
-        else:
-            rewind = self._target.command(
-                "raftlog groups rewind", pipeline, to_point=self._archived.cut.number
-            )
         if has_state and not await self._load_unmoved_progress(name, reader):
-            if pipeline not in self.to_rewind:
-                self.warnings.append(
-                    f"the state of pipeline {pipeline!r} has changed since this point, so it cannot continue "
-                    f"until you run {rewind}; {REPLAY_EFFECTS}"
-                )
-            self.to_rewind.add(pipeline)
+            self._require_rewind(name, group)
             return
 
         self._readers[name] = reader
-        has_moved = any(
-            index not in offsets_then or offsets_then[index].offset != row.offset
-            for index, row in reader.offsets.items()
-        )
-        if has_moved and reader.is_processor and not has_tables and not self._has_all_records:
+        skips_records = reader.is_processor and not has_tables and not self._has_all_records
+        if skips_records and _has_moved(offsets_then, reader.offsets):
+            rewind = self._rewind_command(name, group)
             self.warnings.append(
                 f"group {name!r} has committed since this point, and continues after the records that it has "
                 f"processed; to take it back to the point, run {rewind}; {REPLAY_EFFECTS}"
             )
+
+    def _require_rewind(self, name: str, group: ArchivedGroup | None) -> None:
+        """Note that the pipeline of a group cannot continue until it is rewound, and warn of that once."""
+        pipeline = pipeline_of_stage(name) or name
+        if pipeline not in self.to_rewind:
+            self.warnings.append(
+                f"the state of pipeline {pipeline!r} has changed since this point, so it cannot continue "
+                f"until you run {self._rewind_command(name, group)}; {REPLAY_EFFECTS}"
+            )
+        self.to_rewind.add(pipeline)
+
+    def _rewind_command(self, name: str, group: ArchivedGroup | None) -> str:
+        """Return the command that rewinds a group's pipeline to the point, or to the start if it is newer."""
+        pipeline = pipeline_of_stage(name) or name
+        if group is None:
+            return self._target.command("raftlog groups rewind", pipeline, to="earliest")
+        return self._target.command("raftlog groups rewind", pipeline, to_point=self._archived.cut.number)
 
     async def _take_latest_offsets(self, name: str, keys: list[tuple[bytes, int]], reader: _Reader) -> None:
         latest = await self._target.offsets(name, keys)
@@ -233,41 +246,11 @@ class Readers:
         """If the topic was restored before and then deleted again, let the group continue from the position
         that it reached in that earlier copy.
         """
-        target = self._target
-        topic_id = self._copy.source.topic_id
-
-        # A group can have read a deleted copy only if it has offsets in a topic that is otherwise unknown.
-        known_ids = {row.topic_id for row in target.topics.values()}
-        known_ids.update(topic.topic_id for topic in self._archived.topics.values())
-        if group is not None:
-            known_ids.update(read_id for read_id, _ in group.offsets)
-        recent_offsets = await target.recent_offsets(name)
-        if known_ids.issuperset(read_id for read_id, _ in recent_offsets):
+        if not await self._has_read_unknown_topic(name, group):
             return
-
-        # Translate the group's offsets in the deleted copy into offsets of the original topic. If the restore
-        # points that this needs are missing or damaged, fall through to the warning below.
+        # If the restore points that this needs are missing or damaged, fall through to the warning below.
         with suppress(DataNotFound, DamagedData):
-            _, last_cut = await last_point_with(target.bucket, self._copy.name)
-            last = await ArchivedTopics.read(target.bucket, last_cut)
-            copy = last.topic(self._copy.name)
-            origin = last.origin_of(copy.topic_id)
-            rows = await target.offsets(
-                name, [(copy.topic_id, index) for index in range(len(self._copy.partitions))]
-            )
-            has_tables = any(row.metadata.startswith(TABLES_PREFIX) for row in rows.values())
-            if rows and origin is not None and origin.source_id == topic_id and not has_tables:
-                _, cut = await resolve_point(target.bucket, origin.cut, target.cluster.runtime.wall_ms())
-                origin_point = await ArchivedTopics.read(target.bucket, cut)
-                for (_, index), row in rows.items():
-                    source = await origin_point.partition(self._copy.source, index, "read_committed")
-                    offset = await offset_after(target.bucket, source, row.offset)
-                    # The group has read all records that the deleted copy took from the original topic. The
-                    # original may have had more records, and the group may have read those too. Use the
-                    # higher offset, so that no record is processed twice.
-                    if offset == source.end and index in reader.offsets:
-                        offset = max(offset, reader.offsets[index].offset)
-                    reader.offsets[index] = GroupOffset(topic_id, index, offset, metadata=row.metadata)
+            if await self._take_offsets_in_deleted_copy(name, reader):
                 return
 
         if reader.offsets:
@@ -275,6 +258,46 @@ class Readers:
                 f"group {name!r} has read a later topic that was deleted too; if that was a copy of this "
                 "one, the group processes some records again"
             )
+
+    async def _has_read_unknown_topic(self, name: str, group: ArchivedGroup | None) -> bool:
+        """Return whether a group has offsets in a topic that is unknown both now and at the point."""
+        target = self._target
+        known_ids = {row.topic_id for row in target.topics.values()}
+        known_ids.update(topic.topic_id for topic in self._archived.topics.values())
+        if group is not None:
+            known_ids.update(read_id for read_id, _ in group.offsets)
+        recent_offsets = await target.recent_offsets(name)
+        return not known_ids.issuperset(read_id for read_id, _ in recent_offsets)
+
+    async def _take_offsets_in_deleted_copy(self, name: str, reader: _Reader) -> bool:
+        """Give ``reader`` the group's offsets in the topic's deleted copy, translated to the original.
+
+        Return False if there is no such copy, or if the group has no usable offsets in it.
+        """
+        target = self._target
+        topic_id = self._copy.source.topic_id
+        _, last_cut = await last_point_with(target.bucket, self._copy.name)
+        last = await ArchivedTopics.read(target.bucket, last_cut)
+        copy = last.topic(self._copy.name)
+        origin = last.origin_of(copy.topic_id)
+        rows = await target.offsets(
+            name, [(copy.topic_id, index) for index in range(len(self._copy.partitions))]
+        )
+        if not rows or origin is None or origin.source_id != topic_id or _writes_tables(rows.values()):
+            return False
+
+        _, cut = await resolve_point(target.bucket, origin.cut, target.cluster.runtime.wall_ms())
+        origin_point = await ArchivedTopics.read(target.bucket, cut)
+        for (_, index), row in rows.items():
+            source = await origin_point.partition(self._copy.source, index, "read_committed")
+            offset = await offset_after(target.bucket, source, row.offset)
+            # The group has read all records that the deleted copy took from the original topic. The
+            # original may have had more records, and the group may have read those too. Use the
+            # higher offset, so that no record is processed twice.
+            if offset == source.end and index in reader.offsets:
+                offset = max(offset, reader.offsets[index].offset)
+            reader.offsets[index] = GroupOffset(topic_id, index, offset, metadata=row.metadata)
+        return True
 
     async def _load_unmoved_progress(self, name: str, reader: _Reader) -> bool:
         """Load a stateful pipeline's input positions into ``reader``, and return whether it can continue.
@@ -304,16 +327,21 @@ class Readers:
         has_new_partitions = bool(now.keys() - then.keys())
         if has_lost_partitions or (has_new_partitions and not self._has_all_records):
             return False
+        return await self._load_partitions_progress(reader, then, now)
 
-        # Each partition's state must have been built from the original topic, and only from records that the
-        # point has.
+    async def _load_partitions_progress(
+        self, reader: _Reader, then: dict[int, Progress], now: dict[int, Progress]
+    ) -> bool:
+        """Give ``reader`` the progress of each state partition that the restore has yet to translate.
+
+        Return False unless all that state was built from the original topic, and only from records that the
+        restore point has.
+        """
+        copy = self._copy
         for index, progress in now.items():
+            restored = self._target.topics.get(copy.name)
             position = progress.inputs.get(copy.name)
-            if (
-                position
-                and copy.name in target.topics
-                and position.topic_id == target.topics[copy.name].topic_id.hex()
-            ):
+            if position and restored is not None and position.topic_id == restored.topic_id.hex():
                 # An interrupted attempt at this restore has already translated this partition's position.
                 continue
             if position is None or position.topic_id != copy.source.topic_id.hex():
@@ -349,14 +377,16 @@ class Readers:
         whose tables are ahead of the restore point or that have missed records.
         """
         index = partition.source.index
-        old = {
+        old_offsets = {
             name: reader.offsets[index] for name, reader in self._readers.items() if index in reader.offsets
         }
-        new = await partition.translate(offset for row in old.values() for offset in offsets_in(row))
-        self._translations[index] = new
+        new_offset_of = await partition.translate(
+            offset for row in old_offsets.values() for offset in offsets_in(row)
+        )
+        self._translations[index] = new_offset_of
 
-        for name, row in old.items():
-            self.offsets[name][index] = new[row.offset]
+        for name, row in old_offsets.items():
+            self.offsets[name][index] = new_offset_of[row.offset]
             if row.metadata.startswith(TABLES_PREFIX) and max(offsets_in(row)) > partition.source.end:
                 warning = (
                     f"the tables of group {name!r} have rows from after this point; to remove them, roll the "
@@ -389,16 +419,19 @@ class Readers:
             if reader.is_processor:
                 await keep_offsets(target.cluster, group)
 
-            # A pipeline with state also stores its input positions (its progress) in each partition of its
-            # state topic.
-            if not reader.progress:
-                continue
-            async with Producer(target.cluster, ProducerConfig()) as producer:
-                for index, progress in reader.progress.items():
-                    translate = self._copy.partitions[index].translate
-                    progress.inputs[name] = await moved_input(progress.inputs[name], topic_id, translate)
-                    value = msgspec.json.encode(progress)
-                    delivery = await producer.send(
-                        state_topic_of(group), value, PROGRESS_KEY, partition=index
-                    )
-                    await delivery
+            if reader.progress:
+                await self._translate_progress(group, reader, topic_id)
+
+    async def _translate_progress(self, group: str, reader: _Reader, topic_id: bytes) -> None:
+        """Update the input positions that a pipeline stores in each partition of its state topic.
+
+        ``topic_id`` is the id of the restored topic.
+        """
+        name = self._copy.name
+        async with Producer(self._target.cluster, ProducerConfig()) as producer:
+            for index, progress in reader.progress.items():
+                translate = self._copy.partitions[index].translate
+                progress.inputs[name] = await moved_input(progress.inputs[name], topic_id, translate)
+                value = msgspec.json.encode(progress)
+                delivery = await producer.send(state_topic_of(group), value, PROGRESS_KEY, partition=index)
+                await delivery

@@ -76,8 +76,8 @@ class StageRewind:
             self._take_committed_offsets(group)
         if state_topic_of(self.group) in self._copies:
             self.progress = await progress_at(target.bucket, self._archived, self.group)
-        # The offsets at the point (``_then``) come from the group's commits and from the positions in its
-        # state. ``_locate`` finds each of them in the present topic.
+        # The offsets at the point come from the group's commits and from the positions in its state. Find
+        # each of them in the present topic.
         self._take_state_offsets()
         await in_parallel(self._locate, self._then)
         self._warn_of_missing_offsets()
@@ -215,7 +215,11 @@ class StageRewind:
         # A processor's offsets must not expire, so ask the coordinator to keep them.
         if self._is_processor:
             await keep_offsets(target.cluster, self.group)
+        await self._prepare_progress_records()
 
+    async def _prepare_progress_records(self) -> None:
+        """Add a progress record to each restored state partition whose source topics have been restored."""
+        target = self._target
         for index, progress in self.progress.items():
             inputs = dict(progress.inputs)
             for name, stored in progress.inputs.items():

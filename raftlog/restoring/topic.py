@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Final
 
 from raftlog.archive.cuts import Cut
 from raftlog.archive.point import Point, PointName
 from raftlog.archive.points import last_cuts_with, last_point_with, resolve_point
-from raftlog.archive.topics import ArchivedTopics
+from raftlog.archive.topics import ArchivedPartition, ArchivedTopics
+from raftlog.client.admin.descriptions import PartitionDescription
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.errors import ConfigError, DamagedData, DataNotFound, InvalidTopic, TopicExists
 from raftlog.record.pipeline_layout import pipeline_of, pipeline_of_stage, state_topic_of
@@ -52,13 +54,7 @@ class TopicRestore:
         name = source if name is None else validate_topic_name(name)
         target = await Target.open(cluster)
 
-        # ``begun`` is an earlier attempt to resume. A restore protects its restore point from expiry while it
-        # runs (a hold), and removes the hold last. A complete restore is therefore resumed only if its hold
-        # is still there.
-        begun = target.restores.get(name)
-        if begun is not None and begun.is_complete and not await target.holds(f"topic {name}"):
-            begun = None
-
+        begun = await _attempt_to_resume(target, name)
         point_name = begun.cut if at is None and begun else at
         point, cut = await _choose_point(target, source, point_name)
         archived = await ArchivedTopics.read(target.bucket, cut)
@@ -72,8 +68,7 @@ class TopicRestore:
         if at is None and begun is None:
             await self._check_default_point()
         await self._copy.load()
-        # ``_is_complete`` means that an earlier run has finished the restore, so nothing will change for the
-        # readers.
+        # If an earlier run has finished the restore, nothing will change for the readers.
         if not self._is_complete:
             await self._find_consequences()
         return self
@@ -149,11 +144,11 @@ class TopicRestore:
         if source.internal:
             raise InvalidTopic(f"topic {source.name!r} is internal, and is only restored with the cluster")
         # Resume an earlier attempt at this same restore. One that has an undo point belongs to a rewind.
-        is_same_source = begun is not None and (begun.cut, begun.source_id) == (
-            self._point.cut,
-            source.topic_id,
-        )
-        if begun is not None and is_same_source and not begun.undo:
+        if (
+            begun is not None
+            and not begun.undo
+            and (begun.cut, begun.source_id) == (self._point.cut, source.topic_id)
+        ):
             return
 
         if begun is not None and not begun.is_complete:
@@ -164,21 +159,29 @@ class TopicRestore:
             )
 
         if name in target.topics:
-            origin = target.restores.get(name)
-            if origin is None and name == source.name and target.topics[name].topic_id != source.topic_id:
-                raise self._recreated_error()
-            again = self._command()
-            # The hint below suggests deleting the topic and restoring it. Make the suggested command name a
-            # restore point, because the default would be the point just before the deletion, which would
-            # bring back the same contents.
-            if target.topics[name].topic_id == source.topic_id:
-                again = target.command("raftlog topics restore", name, from_="POINT")
-            raise TopicExists(
-                f"topic {name!r} already exists"
-                + (f": its restore from point {origin.cut} is complete" if origin else ""),
-                topic=name,
-                hint=f"choose another name with --as (new_name=), or delete the topic and run {again}",
-            )
+            raise self._exists_error()
+
+    def _exists_error(self) -> TopicExists:
+        """Return the error for a restore under the name of an existing topic."""
+        target = self._target
+        name = self._copy.name
+        source = self._copy.source
+        origin = target.restores.get(name)
+        if origin is None and name == source.name and target.topics[name].topic_id != source.topic_id:
+            return self._recreated_error()
+
+        again = self._command()
+        # The hint below suggests deleting the topic and restoring it. Make the suggested command name a
+        # restore point, because the default would be the point just before the deletion, which would
+        # bring back the same contents.
+        if target.topics[name].topic_id == source.topic_id:
+            again = target.command("raftlog topics restore", name, from_="POINT")
+        return TopicExists(
+            f"topic {name!r} already exists"
+            + (f": its restore from point {origin.cut} is complete" if origin else ""),
+            topic=name,
+            hint=f"choose another name with --as (new_name=), or delete the topic and run {again}",
+        )
 
     async def _check_for_deleted_records(self) -> None:
         """If the topic exists but has lost records that this point has, raise TopicExists with the steps that
@@ -216,6 +219,21 @@ class TopicRestore:
                 hint=_COPY_HINT,
             )
 
+        steps = self._steps_to_replace_topic(then, now)
+        raise TopicExists(
+            problem,
+            topic=name,
+            hint="to get them back and keep the later ones, first stop the topic's producers and consumers. "
+            f"Then run {', '.join(steps)}, and start them again. Readers that had read beyond the point get "
+            f"those later records a second time. Or, {_COPY_HINT}",
+        )
+
+    def _steps_to_replace_topic(
+        self, then: Mapping[int, ArchivedPartition], now: Sequence[PartitionDescription]
+    ) -> tuple[str, ...]:
+        """Return the commands that save the topic's later records, restore it, and append them again."""
+        target = self._target
+        name = self._copy.name
         # The point lacks the records of transactions that were still open, so save those too.
         firsts = {index: source.undecided_from for index, source in then.items()}
         consume_words = ["raftlog", "consume", "--json"]
@@ -230,18 +248,11 @@ class TopicRestore:
         # A formatted command ends with a backtick, and the redirection belongs before it.
         consume = target.command(" ".join(consume_words), name).removesuffix("`")
         produce = target.command("raftlog produce --json", name, by_key=by_key).removesuffix("`")
-        steps = (
+        return (
             f"{consume} > {file}`",
             target.command("raftlog topics delete", name),
             self._command(),
             f"{produce} < {file}`",
-        )
-        raise TopicExists(
-            problem,
-            topic=name,
-            hint="to get them back and keep the later ones, first stop the topic's producers and consumers. "
-            f"Then run {', '.join(steps)}, and start them again. Readers that had read beyond the point get "
-            f"those later records a second time. Or, {_COPY_HINT}",
         )
 
     def _recreated_error(self) -> TopicExists:
@@ -377,6 +388,16 @@ class TopicRestore:
                 await target.hold(f"group {pipeline}", cut)
             await target.finish([copy.name])
         await target.release(f"topic {copy.name}")
+
+
+async def _attempt_to_resume(target: Target, name: str) -> Restore | None:
+    """Return the earlier restore of a topic with this name, if it still has steps to take."""
+    begun = target.restores.get(name)
+    # A restore protects its restore point from expiry while it runs (a hold), and removes the hold last. A
+    # complete restore is therefore resumed only if its hold is still there.
+    if begun is not None and begun.is_complete and not await target.holds(f"topic {name}"):
+        return None
+    return begun
 
 
 async def _choose_point(target: Target, topic: str, at: PointName | None) -> tuple[Point, Cut]:

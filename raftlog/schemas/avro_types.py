@@ -76,18 +76,7 @@ def column_of(schema: Avro, depth: int = 0) -> Column:
     if isinstance(schema, list):
         return _union(schema, depth)
     if not isinstance(schema, Mapping):
-        if schema not in _PLAIN:  # A name that remains after expansion is a recursive reference.
-            raise ConfigError(
-                f"the Avro type {schema} contains itself, and recursive types cannot be represented as "
-                "columns"
-            )
-        return Column(
-            _PLAIN[schema],
-            nullable=schema == "null",
-            is_fast=schema != "null",
-            has_vectorized_writer=schema != "null",
-            plain=_bytes if schema == "bytes" else None,
-        )
+        return _primitive(schema)
 
     # The schema is a JSON object, which defines a complex type or annotates a primitive one.
     kind = schema["type"]
@@ -99,19 +88,10 @@ def column_of(schema: Avro, depth: int = 0) -> Column:
     if kind == "map":
         return _map(schema, depth)
 
-    # ``is_fast`` says whether polars is used to decode the type. It is not used for a large ``fixed``,
-    # because even a null occupies the full size there. ``plain`` converts a value from fastavro to one that
-    # pyarrow accepts, and ``avro`` converts it back.
+    # polars does not decode a large ``fixed``, because even a null occupies the full size there.
     has_fast_size = kind != "fixed" or 0 < schema["size"] <= _FIXED_FAST_MAX
     if logical == "decimal" and kind in ("bytes", "fixed"):
-        digits = schema["precision"]
-        places = schema.get("scale", 0)
-        plain = partial(_decimal, places)
-        if digits > _DIGITS_MAX:
-            return Column(
-                pa.decimal256(digits, places), is_fast=False, has_vectorized_writer=False, plain=plain
-            )
-        return Column(pa.decimal128(digits, places), is_fast=has_fast_size, plain=plain)
+        return _decimal_column(schema, has_fast_size=has_fast_size)
     if logical == "uuid" and kind == "string":
         return Column(pa.string(), plain=str, avro=UUID)
     if isinstance(kind, str) and kind in _PLAIN:
@@ -125,6 +105,33 @@ def column_of(schema: Avro, depth: int = 0) -> Column:
 
 
 _KNOWN_LOGICAL_TYPES: Final = {logical for _, logical in _LOGICAL}
+
+
+def _primitive(name: str) -> Column:
+    """Return the column description for a type that the schema gives only by its name."""
+    if name not in _PLAIN:  # A name that remains after expansion is a recursive reference.
+        raise ConfigError(
+            f"the Avro type {name} contains itself, and recursive types cannot be represented as columns"
+        )
+    return Column(
+        _PLAIN[name],
+        nullable=name == "null",
+        is_fast=name != "null",
+        has_vectorized_writer=name != "null",
+        plain=_bytes if name == "bytes" else None,
+    )
+
+
+def _decimal_column(schema: Mapping[str, Any], *, has_fast_size: bool) -> Column:
+    """Return the column description for a decimal. One that needs 256 bits is converted value by value."""
+    digits = schema["precision"]
+    places = schema.get("scale", 0)
+    to_decimal = partial(_decimal, places)
+    if digits > _DIGITS_MAX:
+        return Column(
+            pa.decimal256(digits, places), is_fast=False, has_vectorized_writer=False, plain=to_decimal
+        )
+    return Column(pa.decimal128(digits, places), is_fast=has_fast_size, plain=to_decimal)
 
 
 def _array(schema: Mapping[str, Any], depth: int) -> Column:
@@ -165,7 +172,6 @@ def _union(schema: list[Avro], depth: int) -> Column:
         return Column(widest, nullable="null" in schema, is_fast=False, has_vectorized_writer=False)
 
     # No column type holds all branches, so the values become JSON text.
-    # ``plain`` turns a value from fastavro into that text, and ``avro`` turns the text back.
     return Column(
         pa.string(),
         nullable="null" in schema,

@@ -49,11 +49,7 @@ def avro_of(array: pa.Array, schema: Avro) -> pa.LargeBinaryArray:
     if kind == "enum":
         return _encode_integers(pc.index_in(array, value_set=pa.array(schema["symbols"], pa.string())))
     if isinstance(schema, Mapping) and schema.get("logicalType") == "decimal":
-        # Each row is the unscaled value as 16 big-endian bytes, so a ``fixed`` keeps the last ones.
-        rows = _encode_decimals(array)
-        if kind == "fixed":
-            return _fixed_width_binary(array, rows[:, -schema["size"] :])
-        return _minimal_twos_complement(array, rows)
+        return _encode_decimal_column(array, schema)
     if kind == "fixed":
         # A value of the wrong size becomes null, which tells the caller that the schema does not allow the
         # row.
@@ -123,6 +119,15 @@ def _with_lengths(array: pa.Array) -> pa.LargeBinaryArray:
     """Encode strings or bytes, each prefixed with its length."""
     column = array.cast(BYTES)
     return _concatenate_rows(varints(np.maximum(lengths_of(column), 0)), column)
+
+
+def _encode_decimal_column(array: pa.Decimal128Array, schema: Mapping[str, Any]) -> pa.LargeBinaryArray:
+    """Encode decimals as the ``fixed`` or ``bytes`` type that ``schema`` annotates."""
+    # Each row is the unscaled value as 16 big-endian bytes, so a ``fixed`` keeps the last ones.
+    rows = _encode_decimals(array)
+    if schema["type"] == "fixed":
+        return _fixed_width_binary(array, rows[:, -schema["size"] :])
+    return _minimal_twos_complement(array, rows)
 
 
 def _encode_decimals(array: pa.Decimal128Array) -> Any:

@@ -171,28 +171,42 @@ def suspect_rows(array: pa.Array, field: Field) -> Booleans | None:
     is_null_suspect = field.may_default or not field.nullable
     suspects = _nulls(array) if is_null_suspect and array.null_count else None
     for check in field.checks:
-        fits = check(array)
-        if pc.any(pc.invert(fits)).as_py():
-            wrong = ~fits.fill_null(True).to_numpy(zero_copy_only=False)
-            if array.null_count:
-                wrong = wrong & ~_nulls(array)
-            suspects = _union_of_masks(suspects, wrong)
+        suspects = _union_of_masks(suspects, _failing_rows(array, check))
 
     if pa.types.is_struct(array.type):
-        # The fields of a null struct are not checked.
-        present = None if not array.null_count else ~_nulls(array)
-        for number, child in enumerate(field.children):
-            inner = suspect_rows(array.field(number), child)
-            if inner is not None:
-                suspects = _union_of_masks(suspects, inner if present is None else inner & present)
+        suspects = _union_of_masks(suspects, _structs_with_suspect_field(array, field))
     elif is_list(array.type):
-        # A list is suspect if any of its items is.
-        inner = suspect_rows(pc.list_flatten(array), field.children[0])
-        if inner is not None:
-            outer = np.zeros(len(array), bool)
-            outer[pc.list_parent_indices(array).to_numpy()[inner]] = True
-            suspects = _union_of_masks(suspects, outer)
+        suspects = _union_of_masks(suspects, _lists_with_suspect_item(array, field))
     return suspects if suspects is not None and suspects.any() else None
+
+
+def _failing_rows(array: pa.Array, check: Check) -> Booleans | None:
+    """Return a mask of the items, other than nulls, that fail a check. Return None if all items pass."""
+    passes = check(array)
+    if not pc.any(pc.invert(passes)).as_py():
+        return None
+    fails: Booleans = ~passes.fill_null(True).to_numpy(zero_copy_only=False)
+    return fails & ~_nulls(array) if array.null_count else fails
+
+
+def _structs_with_suspect_field(array: pa.StructArray, field: Field) -> Booleans | None:
+    """Return a mask of the structs that have a suspect field. The fields of a null struct do not count."""
+    suspects = None
+    for number, child in enumerate(field.children):
+        suspects = _union_of_masks(suspects, suspect_rows(array.field(number), child))
+    if suspects is not None and array.null_count:
+        return suspects & ~_nulls(array)
+    return suspects
+
+
+def _lists_with_suspect_item(array: pa.Array, field: Field) -> Booleans | None:
+    """Return a mask of the lists that have a suspect item, or None if there is no such item."""
+    suspect_items = suspect_rows(pc.list_flatten(array), field.children[0])
+    if suspect_items is None:
+        return None
+    suspects = np.zeros(len(array), bool)
+    suspects[pc.list_parent_indices(array).to_numpy()[suspect_items]] = True
+    return suspects
 
 
 def is_list(kind: pa.DataType) -> bool:
@@ -206,5 +220,8 @@ def _nulls(array: pa.Array) -> Booleans:
     return nulls
 
 
-def _union_of_masks(one: Booleans | None, other: Booleans) -> Booleans:
-    return other if one is None else one | other
+def _union_of_masks(one: Booleans | None, other: Booleans | None) -> Booleans | None:
+    """Combine two masks, of which either may be None to select no row."""
+    if one is None:
+        return other
+    return one if other is None else one | other

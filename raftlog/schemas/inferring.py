@@ -119,15 +119,14 @@ def disambiguating_type(shape: Shape, present: pa.DataType) -> pa.DataType | Non
     table's type does not resolve any ambiguity.
     """
     kinds = pa.types
-    # ``shape`` summarizes the field's JSON values. ``shape.kinds`` has their Python types, and
-    # ``shape.any_name`` is set if the objects have so many keys that they count as maps.
+    # Objects with so many keys that they count as maps do not go to a struct.
     if kinds.is_struct(present) and shape.kinds == {dict} and shape.any_name is None:
-        parts = {
+        nested_types = {
             field.name: disambiguating_type(shape.names.get(field.name, Shape()), field.type)
             for field in present
         }
-        known = {name: kind for name, kind in parts.items() if kind is not None}
-        return pa.struct(known) if known else None
+        resolved_types = {name: kind for name, kind in nested_types.items() if kind is not None}
+        return pa.struct(resolved_types) if resolved_types else None
     if is_list(present) and shape.kinds == {list}:
         item = disambiguating_type(shape.items or Shape(), present.value_type)
         return None if item is None else pa.list_(item)
@@ -135,6 +134,14 @@ def disambiguating_type(shape: Shape, present: pa.DataType) -> pa.DataType | Non
     # Some integers are too large for a double, so inference alone might make this field text.
     if kinds.is_floating(present) and shape.largest > EXACT_MAX:
         return present
+    # If inference alone would give up and store the values as text, prefer a type that suits some of them.
+    is_preferred = _suits_any_value(present, shape) and _narrowest_field(shape).takes_any
+    return present if is_preferred else None
+
+
+def _suits_any_value(column_type: pa.DataType, shape: Shape) -> bool:
+    """Return whether a column's type is meant for any of the summarized values, other than strings."""
+    kinds = pa.types
     checks = {
         int: (kinds.is_integer, kinds.is_floating, kinds.is_decimal),
         float: (kinds.is_floating, kinds.is_decimal),
@@ -142,9 +149,7 @@ def disambiguating_type(shape: Shape, present: pa.DataType) -> pa.DataType | Non
         dict: (kinds.is_struct, kinds.is_map),
         list: (is_list,),
     }
-    fits_some_values = any(check(present) for kind in shape.kinds for check in checks.get(kind, ()))
-    # ``takes_any`` means that inference alone would give up on the values, and store them as text.
-    return present if fits_some_values and _narrowest_field(shape).takes_any else None
+    return any(check(column_type) for kind in shape.kinds for check in checks.get(kind, ()))
 
 
 def _parts(struct: pa.StructType) -> dict[str, pa.DataType]:
@@ -181,34 +186,35 @@ def _struct(shape: Shape, struct: pa.StructType, rules: TableRules, is_frozen: b
     It has all fields of that struct. Unless ``is_frozen`` forbids new fields, it also has the objects' other
     names, and siblings: extra fields such as ``price__text`` for the values that do not fit a field's type.
     """
-    present = _parts(struct)
+    table_types = _parts(struct)
     required = {column.name for column in struct if not column.nullable}
 
-    # ``room`` is the number of fields that may still be added.
-    room = 0 if is_frozen else FIELDS_MAX - len(present)
+    new_fields_left = 0 if is_frozen else FIELDS_MAX - len(table_types)
     children = []
     for name, child_shape in shape.names.items():
-        kind = _type_in(present, name)
-        if kind is None:
-            if room <= 0:
+        table_type = _type_in(table_types, name)
+        if table_type is None:
+            if new_fields_left <= 0:
                 continue
-            room -= 1
-        field = _field(child_shape, kind, rules, is_frozen)
+            new_fields_left -= 1
+        field = _field(child_shape, table_type, rules, is_frozen)
         if is_frozen or name in required:
             children.append(_named(field, name))
         else:
-            children += _with_siblings(name, child_shape, field, shape.names, present, rules)
+            children += _with_siblings(name, child_shape, field, shape.names, table_types, rules)
 
     # Keep the table's fields that none of the values has.
-    used = {child.name if child.name in present else alias_of(child.name) for child in children}
+    covered_names = {child.name if child.name in table_types else alias_of(child.name) for child in children}
     children += [
-        _named(_field(Shape(), kind, rules), name) for name, kind in present.items() if name not in used
+        _named(_field(Shape(), kind, rules), name)
+        for name, kind in table_types.items()
+        if name not in covered_names
     ]
     # An object without a valid value for a required field goes to the sibling of the whole struct.
     children = [replace(child, nullable=False) if child.name in required else child for child in children]
 
     # The table's fields keep their order, and the new ones follow them.
-    order = {name: number for number, name in enumerate(present)}
+    order = {name: number for number, name in enumerate(table_types)}
     return _closed_struct(sorted(children, key=lambda child: order.get(child.name, len(order))))
 
 
@@ -281,31 +287,33 @@ def _needed_siblings(shape: Shape, field: Field, rules: TableRules) -> set[str]:
     """
     kind = field.type
     kinds = pa.types
-    seen = shape.kinds
+    value_types = shape.kinds
     # An object that lacks a required field does not fit the struct, and a summary cannot rule that out.
     has_required_fields = kinds.is_struct(kind) and not all(child.nullable for child in field.children)
-    if has_required_fields and (seen or shape.empties):
+    if has_required_fields and (value_types or shape.empties):
         return {TEXT_SUFFIX}
     # A text column takes every value, and nulls and empty values need no column.
-    if field.takes_any or not seen or _is_text(kind):
+    if field.takes_any or not value_types or _is_text(kind):
         return set()
 
     needed: set[str] = set()
     if kinds.is_struct(kind):
-        fits = seen == {dict} and shape.any_name is None and _holds_all_names(shape, field, rules)
+        fits_column = (
+            value_types == {dict} and shape.any_name is None and _holds_all_names(shape, field, rules)
+        )
     elif kinds.is_map(kind):
-        fits = seen == {dict}
+        fits_column = value_types == {dict}
         needed = _needed_siblings(shape.of_all_names(), field.children[1], rules)
     elif is_list(kind):
-        fits = seen == {list}
+        fits_column = value_types == {list}
         needed = _needed_siblings(shape.items or Shape(), field.children[0], rules)
     elif kind == pa.float64():
-        fits = seen <= _NUMBERS and shape.largest <= EXACT_MAX
+        fits_column = value_types <= _NUMBERS and shape.largest <= EXACT_MAX
     elif kinds.is_integer(kind) or kinds.is_floating(kind):
         return _siblings_of_numeric_column(shape, kind, rules)
     else:
-        fits = seen == {bool} and kinds.is_boolean(kind)
-    return needed if fits else needed | {TEXT_SUFFIX}
+        fits_column = value_types == {bool} and kinds.is_boolean(kind)
+    return needed if fits_column else needed | {TEXT_SUFFIX}
 
 
 def _siblings_of_numeric_column(shape: Shape, kind: pa.DataType, rules: TableRules) -> set[str]:
@@ -370,13 +378,13 @@ def _narrowest_field(shape: Shape) -> Field:
         return Field(type=pa.null(), parsed=pa.string())
 
     if kinds == {dict}:
-        # ``any_name`` is set if the objects have so many keys that they are treated as maps.
+        # Objects with very many keys are treated as maps, and all others as structs.
         if shape.any_name is None:
             return _closed_struct(
                 [_named(_narrowest_field(child), name) for name, child in shape.names.items()]
             )
         item = _narrowest_field(shape.any_name)
-        # If the items have mixed types (``takes_any``), the whole map or list is stored as JSON text.
+        # If the items have mixed types, the whole map or list is stored as JSON text.
         return _any_value_field() if item.takes_any else _map(item)
     if kinds == {list}:
         item = _narrowest_field(shape.items or Shape())

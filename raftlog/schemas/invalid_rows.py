@@ -35,22 +35,22 @@ def mark_rejected_rows(attempt: Attempt, refused: Booleans) -> None:
     ranges = [(0, len(refused))]
     while ranges:
         start, end = ranges.pop()
-        # The outcome is an array if the range decodes. Otherwise it is the index of the first invalid row
+        # The result is an array if the range decodes. Otherwise it is the index of the first invalid row
         # within the range, or None if the decoder does not say which.
-        outcome = attempt(start, end)
-        if isinstance(outcome, pa.Array):
+        result = attempt(start, end)
+        if isinstance(result, pa.Array):
             continue
-        if outcome is None:
+        if result is None:
             if end - start <= SMALL_RANGE_ROWS:
                 refused[start:end] = True
             else:
                 ranges += parts_of(start, end)
             continue
 
-        first_invalid = start + outcome
+        first_invalid = start + result
         # An invalid row so soon after the start suggests that many more follow. Mark a whole run of rows
         # then, because searching for each one would be slower than decoding them one by one.
-        if outcome >= DENSE_ERROR_DISTANCE:
+        if result >= DENSE_ERROR_DISTANCE:
             resume_at = first_invalid + 1
         else:
             resume_at = min(first_invalid + SMALL_RANGE_ROWS, end)

@@ -179,7 +179,7 @@ def _not_null(field: Field) -> _Convert:
     """
     kind = field.type
     kinds = pa.types
-    # Both kinds of column hold JSON text, but ``takes_any`` keeps a string as it is.
+    # Both kinds of column hold JSON text, but the second keeps a string as it is.
     if field.is_json:
         return lambda value, where: _json(value)
     if field.takes_any:

@@ -53,21 +53,15 @@ class JsonSchema(ValueSchema):
         self._root = replace(root, nullable=False)
         self._decode_one = decode_one or decode_with(root, more_fields)
         self._parser = None
-        # ``parsed`` is the type for pyarrow's bulk parser. Without one, every value is decoded singly.
+        # Without a type for pyarrow's bulk parser, every value is decoded singly.
         if self._root.parsed is not None:
             self._parser = JsonParser(
                 self._root.parsed, more_fields, lambda some: _convert_to_column_type(some, root)
             )
-        # This is the function and the arguments that recreate the schema when it is unpickled.
         self._made_from = made_from or (JsonSchema, (root, None, more_fields))
 
-        # ``other_keys`` are further names of fields, which only ``decode_one`` understands. Build a pattern
-        # that finds them in JSON text, because the bulk parser would ignore them. A key may be written with
-        # or without escapes for characters outside ASCII.
-        spellings = {
-            json.dumps(key, ensure_ascii=ensure_ascii) for key in other_keys for ensure_ascii in (False, True)
-        }
-        self._other_keys_pattern = "|".join(rf"{re.escape(spelling)}\s*:" for spelling in spellings)
+        # The bulk parser would ignore the other names of fields, so values that use one must be found.
+        self._other_keys_pattern = _pattern_for_keys(other_keys)
         self.kind = root.type
         self.fields = fields = root.children
         self.required = frozenset(field.name for field in fields if not (field.nullable or field.may_default))
@@ -138,6 +132,13 @@ class JsonSchema(ValueSchema):
         return texts
 
 
+def _pattern_for_keys(keys: Collection[str]) -> str:
+    """Return a regular expression that finds any of these keys in JSON text."""
+    # A key may be written with or without escapes for characters outside ASCII.
+    spellings = {json.dumps(key, ensure_ascii=ensure_ascii) for key in keys for ensure_ascii in (False, True)}
+    return "|".join(rf"{re.escape(spelling)}\s*:" for spelling in spellings)
+
+
 def _convert_to_column_type(array: pa.Array, field: Field) -> pa.Array:
     """Convert an array that pyarrow parsed to the field's column type.
 
@@ -147,18 +148,7 @@ def _convert_to_column_type(array: pa.Array, field: Field) -> pa.Array:
     kind = field.type
     kinds = pa.types
     if kinds.is_struct(kind):
-        # A sibling is an extra column for values of another type. pyarrow rejects such values, so all
-        # siblings are null here.
-        parsed = (array.field(number) for number in range(array.type.num_fields))
-        parts = []
-        for child in field.children:
-            if child.is_sibling:
-                parts.append(pa.nulls(len(array), child.type))
-            else:
-                parts.append(_convert_to_column_type(next(parsed), child))
-        names = [kind.field(number) for number in range(kind.num_fields)]
-        return pa.StructArray.from_arrays(parts, fields=names, mask=_null_mask(array))
-
+        return _convert_struct(array, field)
     if kinds.is_null(kind):
         if array.null_count < len(array):
             raise pa.ArrowInvalid("a value is not null, but the schema allows only null there")
@@ -175,13 +165,36 @@ def _convert_to_column_type(array: pa.Array, field: Field) -> pa.Array:
     elif kinds.is_timestamp(kind):
         return array.cast(kind, safe=False)  # Excess fractional digits are truncated.
     elif kinds.is_decimal(kind):
-        # Check the range here, because pyarrow checks the precision before it pads a number to the scale.
-        largest = pa.scalar(Decimal((0, (9,) * kind.precision, -kind.scale)), kind)
-        if pc.any(pc.greater(pc.abs(array), largest)).as_py():
-            raise pa.ArrowInvalid(f"a number does not fit into {kind}, which is its type in the schema")
+        _check_decimal_range(array, kind)
     elif kinds.is_floating(kind) and kind.bit_width < array.type.bit_width:
         return _narrow_floats(array, field)
     return array if array.type == kind else array.cast(kind)
+
+
+def _convert_struct(array: pa.StructArray, field: Field) -> pa.StructArray:
+    """Convert each field of a parsed struct to its column type, and add the columns that were not parsed."""
+    kind = field.type
+    # A sibling is an extra column for values of another type. pyarrow rejects such values, so all
+    # siblings are null here.
+    parsed = (array.field(number) for number in range(array.type.num_fields))
+    parts = []
+    for child in field.children:
+        if child.is_sibling:
+            parts.append(pa.nulls(len(array), child.type))
+        else:
+            parts.append(_convert_to_column_type(next(parsed), child))
+    names = [kind.field(number) for number in range(kind.num_fields)]
+    return pa.StructArray.from_arrays(parts, fields=names, mask=_null_mask(array))
+
+
+def _check_decimal_range(array: pa.Array, kind: pa.DataType) -> None:
+    """Raise pyarrow.ArrowInvalid if a decimal is too large for its column.
+
+    The parser can miss this, because it checks the precision before it pads a number to the scale.
+    """
+    largest = pa.scalar(Decimal((0, (9,) * kind.precision, -kind.scale)), kind)
+    if pc.any(pc.greater(pc.abs(array), largest)).as_py():
+        raise pa.ArrowInvalid(f"a number does not fit into {kind}, which is its type in the schema")
 
 
 def _narrow_floats(array: pa.Array, field: Field) -> pa.Array:

@@ -213,17 +213,14 @@ class _Reader:
             # Without ``decimal_places``, any of the digits may come after the point.
             kind = pa.decimal128(_DECIMAL_DIGITS_MAX, min(digits, _DECIMAL_DIGITS_MAX - 1))
 
-        # ``by_pydantic`` has the constraints that cannot be checked in bulk, so that pydantic must validate
-        # each value. The column's type enforces ``max_digits`` only together with ``decimal_places``.
-        # ``harmless`` has the constraints that need no further check, unless they are also in
-        # ``by_pydantic``.
-        by_pydantic = {"multiple_of"} if places is not None else {"multiple_of", "max_digits"}
-        bounds = _bounds(node, kind)
+        # pydantic must check ``multiple_of`` value by value. The same goes for ``max_digits``, unless
+        # ``decimal_places`` is given too, in which case the column's type enforces it.
+        checked_singly = {"multiple_of"} if places is not None else {"multiple_of", "max_digits"}
         return _scalar_field(
             node,
             kind,
-            bounds,
-            by_pydantic=by_pydantic,
+            _bounds(node, kind),
+            by_pydantic=checked_singly,
             harmless={"max_digits", "decimal_places", "allow_inf_nan"},
         )
 
@@ -336,21 +333,16 @@ class _Reader:
         field = self._field_without_recursion(node.get("ref") or name, node["schema"], name)
         # A root model wraps a single value, which its instances have in the attribute ``root``.
         if node.get("root_model"):
-            plain = field.plain or _identity
-            return replace(field, plain=lambda given: plain(given.root))
+            to_arrow_value = field.plain or _identity
+            return replace(field, plain=lambda given: to_arrow_value(given.root))
 
         config = {name: value for name, value in (node.get("config") or {}).items() if value is not None}
         self.forbids_extra_fields |= config.get("extra_fields_behavior") == "forbid"
 
-        # The settings that choose between names and aliases have no effect if no field has an alias.
-        has_aliases = any(child.name != child.key for child in field.children)
-        alias_settings = {"populate_by_name", "validate_by_name", "validate_by_alias"}
-        neutral_settings = (
-            _NEUTRAL_MODEL_SETTINGS if has_aliases else _NEUTRAL_MODEL_SETTINGS | alias_settings
-        )
-        # Custom initialization and unknown settings may change what is valid. ``parsed=None`` turns off bulk
-        # parsing by pyarrow, so that pydantic validates each value.
-        if node.get("post_init") or node.get("custom_init") or not config.keys() <= neutral_settings:
+        # Custom initialization and unknown settings may change what is valid, so pydantic must then validate
+        # each value instead of pyarrow parsing them in bulk.
+        has_custom_init = node.get("post_init") or node.get("custom_init")
+        if has_custom_init or not config.keys() <= _neutral_settings(field):
             return replace(field, parsed=None)
         return field
 
@@ -413,6 +405,14 @@ class _Reader:
 
     def _lax_or_strict(self, node: Node, where: str) -> Field:
         return self.field(node["lax_schema"], where)
+
+
+def _neutral_settings(model: Field) -> set[str]:
+    """Return the settings of a model that do not prevent pyarrow from parsing its values in bulk."""
+    if any(child.name != child.key for child in model.children):
+        return _NEUTRAL_MODEL_SETTINGS
+    # No field has an alias, so the settings that choose between names and aliases have no effect.
+    return _NEUTRAL_MODEL_SETTINGS | {"populate_by_name", "validate_by_name", "validate_by_alias"}
 
 
 def _scalar_field(

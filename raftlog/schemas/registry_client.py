@@ -126,22 +126,16 @@ class Connection:
         versions thus stay readable even if a producer sends many unknown ids, or sends an id before its
         schema is registered.
         """
-        # Forget the failed lookups (misses) that are older than MISS_S. The remaining ones count towards the
-        # limit.
         now = self._clock()
-        misses = {
-            key: (missed_at, message)
-            for key, (missed_at, message) in self._misses.copy().items()
-            if now - missed_at < MISS_S
-        }
-        self._misses = misses
+        misses = self._forget_old_misses(now)
 
         results: dict[Key, Registered | str] = {}
         has_loaded_versions = False
         for key in keys:
             cache_key = (subject, key)
             if cache_key not in self._known:
-                if cache_key not in misses and len(misses) < MISSES_MAX:
+                may_look_up = cache_key not in misses and len(misses) < MISSES_MAX
+                if may_look_up:
                     try:
                         self._known[cache_key] = self._by_key(key, subject)
                     except UnknownSchema as error:
@@ -156,12 +150,26 @@ class Connection:
                 _, message = misses[cache_key]
                 results[key] = message
             else:
-                known = f"a version of subject {subject!r}" if subject else "cached, subject= is not set"
-                results[key] = (
-                    f"schema {key} is not {known}, and other lookups in registry {self._shown_url} are "
-                    f"paused, because values have referred to {MISSES_MAX} schemas that it does not have"
-                )
+                results[key] = self._why_not_looked_up(key, subject)
         return results
+
+    def _forget_old_misses(self, now: float) -> dict[tuple[str, Key], tuple[float, str]]:
+        """Forget the failed lookups that are older than :data:`MISS_S`, and return the remaining ones."""
+        misses = {
+            key: (missed_at, message)
+            for key, (missed_at, message) in self._misses.copy().items()
+            if now - missed_at < MISS_S
+        }
+        self._misses = misses
+        return misses
+
+    def _why_not_looked_up(self, key: Key, subject: str) -> str:
+        """Return the error message for a schema that the limit on failed lookups has made unavailable."""
+        searched = f"a version of subject {subject!r}" if subject else "cached, subject= is not set"
+        return (
+            f"schema {key} is not {searched}, and other lookups in registry {self._shown_url} are "
+            f"paused, because values have referred to {MISSES_MAX} schemas that it does not have"
+        )
 
     def _by_key(self, key: Key, subject: str) -> Registered:
         client = self._client

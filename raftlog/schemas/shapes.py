@@ -235,7 +235,7 @@ def _covering_type(shape: Shape) -> Any:
         accepted.append(list[_covering_type(shape.items)])  # type: ignore[misc]
     elif list in shape.empties:
         accepted.append(Annotated[list[None], msgspec.Meta(max_length=0)])
-    # ``any_name`` summarizes the values of objects that have so many keys that they are treated as maps.
+    # Objects with very many keys are treated as maps, and have one summary for all their values.
     if shape.any_name is not None:
         accepted.append(dict[str, _covering_type(shape.any_name)])  # type: ignore[misc]
     elif dict in shape.kinds:

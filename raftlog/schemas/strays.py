@@ -87,41 +87,26 @@ class LiveInference:
         changed, the batch ends before the first record with the new type.
         """
         window = {**before, **self._history, **batch, **after}
-        objects = {}
-        for place, value in window.items():
-            with suppress(Unfit):
-                objects[place] = load(value)
+        objects = _parse_valid(window)
         places = list(batch)
         # These fields are already known to have mixed types, and are not judged again.
         settled = self._settled_paths()
 
         # A misfit is any record in the window that does not have the type chosen for this batch. Those in the
         # batch are either strays, or belong in a later call because the data has changed.
-        strays: dict[Place, str] = {}
-        misfits: set[Place] = set()
-        # First judge the objects that would turn a struct into a map, because they have too many keys.
-        for path in self._new_maps(_extended(self._seen, window.values())):
-            widths = {place: _width_at(parsed, path) for place, parsed in objects.items()}
-            some_misfits, reasons = _judge_field(path, widths, places)
-            # If the other records need a map too, the keys are data, and a wide object is nothing unusual.
-            others = [value for place, value in window.items() if place not in some_misfits]
-            if path not in _map_paths(_extended(self._seen, others)):
-                misfits |= some_misfits
-                strays |= reasons
+        misfits, strays = self._judge_wide_objects(window, objects, places)
 
         judged: set[tuple[_Path, int | None]] = set()
         # Leaving out the misfits of one field can reveal a conflict in a field that is nested in it.
         while True:
             fitting = [value for place, value in window.items() if place not in misfits]
-            seen = _extended(self._seen, fitting)
-            # ``seen`` includes all earlier records, whereas ``fresh`` summarizes only the window.
-            fresh = _extended(Objects(), fitting)
-            # Each conflict is a field's path and ``integer_max``. That is None if the field has several
-            # types, and otherwise the limit that some of its integers exceed.
-            conflicts = (_mixed_paths(seen) | _mixed_paths(fresh)).items()
+            overall_summary = _extended(self._seen, fitting)
+            window_summary = _extended(Objects(), fitting)
             unjudged = [
                 (path, integer_max)
-                for path, integer_max in conflicts
+                for path, integer_max in (
+                    _mixed_paths(overall_summary) | _mixed_paths(window_summary)
+                ).items()
                 if (path, integer_max) not in judged and path not in settled
             ]
             if not unjudged:
@@ -133,12 +118,32 @@ class LiveInference:
                 misfits |= some_misfits
                 strays |= reasons
 
-        self._follow_changes(seen, fresh, {path for path, _ in judged}, places[0])
+        self._follow_changes(overall_summary, window_summary, {path for path, _ in judged}, places[0])
         # A misfit in the batch that is not a stray shows that the data has changed. The batch ends before the
         # first such record.
         end = next((place for place in places if place in misfits and place not in strays), None)
         admitted = {place: batch[place] for place in takewhile(lambda place: place != end, places)}
-        return self._adopt(seen, {**before, **admitted}, strays, end)
+        return self._adopt(overall_summary, {**before, **admitted}, strays, end)
+
+    def _judge_wide_objects(
+        self, window: Values, objects: Mapping[Place, Any], batch: list[Place]
+    ) -> tuple[set[Place], dict[Place, str]]:
+        """Judge the objects that would turn a struct into a map, because they have too many keys.
+
+        ``objects`` has the parsed values of ``window``. The result is that of :func:`_judge_field`, combined
+        for all such fields.
+        """
+        misfits: set[Place] = set()
+        strays: dict[Place, str] = {}
+        for path in self._new_maps(_extended(self._seen, window.values())):
+            widths = {place: _width_at(parsed, path) for place, parsed in objects.items()}
+            some_misfits, reasons = _judge_field(path, widths, batch)
+            # If the other records need a map too, the keys are data, and a wide object is nothing unusual.
+            others = [value for place, value in window.items() if place not in some_misfits]
+            if path not in _map_paths(_extended(self._seen, others)):
+                misfits |= some_misfits
+                strays |= reasons
+        return misfits, strays
 
     def _follow_changes(self, seen: Objects, fresh: Objects, judged: set[_Path], first: Place) -> None:
         """Forget the former type of each field that is mixed only because of earlier records, and warn of
@@ -165,8 +170,7 @@ class LiveInference:
                 "yourself, pass a pydantic model as schema=",
                 _name(path),
             )
-        # ``_count`` is the number of records seen so far. In the first batch, a map replaces no earlier
-        # column, so there is nothing to warn of.
+        # In the first batch, a map replaces no earlier column, so there is nothing to warn of.
         if self._count:
             for path in self._new_maps(seen):
                 logger.warning(
@@ -187,6 +191,15 @@ class LiveInference:
             size -= len(oldest_value)
         self._history = dict(kept)
         return Admission(self._seen, strays, end)
+
+
+def _parse_valid(values: Values) -> dict[Place, Any]:
+    """Parse the values, and leave out those that are not valid JSON."""
+    objects = {}
+    for place, value in values.items():
+        with suppress(Unfit):
+            objects[place] = load(value)
+    return objects
 
 
 def _extended(seen: Objects, values: Iterable[bytes]) -> Objects:
@@ -310,13 +323,7 @@ def _expected_types(types: Mapping[Place, _Types]) -> dict[Place, _Types] | None
 
     runs = [(names, list(places)) for names, places in groupby(types, types.__getitem__)]
     unusual_run_sizes = [len(places) for names, places in runs if names != usual]
-    # A run of at least CHANGED_AFTER records with another type shows that the data has changed. The records
-    # in shorter runs are scattered.
-    scattered = sum(size for size in unusual_run_sizes if size < CHANGED_AFTER)
-    has_no_clear_majority = len(types) < 2 * CHANGED_AFTER and scattered > max(1, counts[usual] / 2)
-    keeps_changing = sum(size >= CHANGED_AFTER for size in unusual_run_sizes) >= 3
-    has_many_scattered = scattered >= max(3, MIXED_SHARE * len(types))
-    if has_no_clear_majority or keeps_changing or has_many_scattered:
+    if _is_mixed(unusual_run_sizes, usual_count=counts[usual]):
         return None
 
     # A long run shows that the data has changed. A short run of an unusual type consists of strays, which
@@ -328,3 +335,20 @@ def _expected_types(types: Mapping[Place, _Types]) -> dict[Place, _Types] | None
             current = names
         expected |= dict.fromkeys(places, usual if names == usual else current)
     return expected
+
+
+def _is_mixed(unusual_run_sizes: list[int], *, usual_count: int) -> bool:
+    """Return whether a field has other types than its usual one too often for those to be mistakes.
+
+    Args:
+        unusual_run_sizes: The length of each run of consecutive records that have the same unusual type.
+        usual_count: The number of records that have the usual type.
+    """
+    total = usual_count + sum(unusual_run_sizes)
+    # A run of at least CHANGED_AFTER records with another type shows that the data has changed. The records
+    # in shorter runs are scattered.
+    scattered = sum(size for size in unusual_run_sizes if size < CHANGED_AFTER)
+    has_no_clear_majority = total < 2 * CHANGED_AFTER and scattered > max(1, usual_count / 2)
+    keeps_changing = sum(size >= CHANGED_AFTER for size in unusual_run_sizes) >= 3
+    has_many_scattered = scattered >= max(3, MIXED_SHARE * total)
+    return has_no_clear_majority or keeps_changing or has_many_scattered

@@ -137,11 +137,7 @@ class Consumer:
             self._reject(task, error)
             return None
 
-        # The queue allows more attempts than ``max_retries``, for tasks whose replica has died. An attempt
-        # that exceeds the time limit is failed by the broker, and must not use up those extra attempts, so
-        # the limit on the task's own failures is enforced here.
-        own_failures = task.failed - task._lost_workers
-        if own_failures > self._retries and self._queue._core.context.config.time_limit:
+        if self._has_used_up_retries(task):
             why = f"no retries are left (max_retries={self._retries}): the task failed or exceeded time_limit"
             task.failed -= 1  # the current attempt never starts, so it is not counted
             task.fail(why)
@@ -151,6 +147,15 @@ class Consumer:
         if inspect.iscoroutine(returned):
             return _await_and_encode(task, call, returned)
         return _result(task, call, returned)
+
+    def _has_used_up_retries(self, task: Task) -> bool:
+        """Return whether a task has been delivered again although ``max_retries`` allows no further attempt.
+
+        The queue allows more attempts than ``max_retries``, for tasks whose replica has died. An attempt that
+        exceeds the time limit is failed by the broker, and must not use up those extra attempts.
+        """
+        own_failures = task.failed - task._lost_workers
+        return own_failures > self._retries and bool(self._queue._core.context.config.time_limit)
 
     def _reject(self, task: Task, error: RaftlogError) -> None:
         log.warning("%r: %s", task, error)

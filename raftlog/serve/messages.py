@@ -184,14 +184,14 @@ def decode_call(task: Record) -> Call:
         if keeps_types:
             value = json.loads(task.value or b"", object_hook=_from_marker)
         call = Call(name, value["args"], value["kwargs"], keeps_types)
-        is_call = isinstance(call.args, list) and isinstance(call.kwargs, dict)
+        has_valid_arguments = isinstance(call.args, list) and isinstance(call.kwargs, dict)
         dead_partition = int(headers.get(f"{_DEAD_HEADER_PREFIX}partition") or 0)
         dead_offset = int(headers.get(f"{_DEAD_HEADER_PREFIX}offset") or 0)
     except _DECODE_ERRORS as error:
         raise UnreadableTask(
             f"cannot read the arguments of task {name!r} from its record: {error!r}"
         ) from error
-    if not is_call:
+    if not has_valid_arguments:
         raise UnreadableTask(
             f"the record of task {name!r} is invalid: args must be a list, and kwargs must be a dict"
         )
@@ -200,11 +200,15 @@ def decode_call(task: Record) -> Call:
     if dead_error is None:
         return call
 
-    # The record is a dead letter, so pass the handler a description of the task that has failed.
-    # Use the id that the caller gave the task, or else rebuild the id that ``put`` returned for it.
+    # The record is a dead letter. Use the id that the caller gave the task, or else rebuild the id that
+    # ``put`` returned for it.
     own_id = (headers.get(ID_HEADER) or b"").decode(errors="replace")
     task_id = own_id or str(TaskId(dead_partition, dead_offset, task.timestamp_ms, token_of(task.headers)))
-    full_error = dead_error.decode(errors="replace")
+    return _dead_letter_call(call, task_id, dead_error.decode(errors="replace"))
+
+
+def _dead_letter_call(failed: Call, task_id: str, full_error: str) -> Call:
+    """Return the call that describes a failed task to the handler of its dead letter, as Celery does."""
     _error_type, _, message = full_error.partition(": ")
-    args = [task_id, message or full_error, str(call.args), str(call.kwargs), full_error]
-    return call._replace(args=args, kwargs={})
+    args = [task_id, message or full_error, str(failed.args), str(failed.kwargs), full_error]
+    return failed._replace(args=args, kwargs={})
