@@ -169,9 +169,7 @@ def _may_have_lost_digits(cells: list[Any], given: pa.DataType) -> bool:
     NumPy converts integers with nulls to doubles, also inside objects and lists.
     """
     if pa.types.is_integer(given):
-        floats = [cell for cell in cells if isinstance(cell, float)]
-        has_null = any(cell is None for cell in cells) or any(map(isnan, floats))
-        return has_null and any(abs(number) >= EXACT_MAX for number in floats)
+        return _has_nulls_and_large_floats(cells)
 
     if not _has_integers(given):
         return False
@@ -183,6 +181,13 @@ def _may_have_lost_digits(cells: list[Any], given: pa.DataType) -> bool:
 
     lists = [cell for cell in cells if isinstance(cell, list | tuple) or _is_float_or_object_array(cell)]
     return _may_have_lost_digits([item for cell in lists for item in cell], type_at(given, (None,)))
+
+
+def _has_nulls_and_large_floats(cells: list[Any]) -> bool:
+    """Return whether the cells have a null or NaN, and a float so large that it may be a rounded integer."""
+    floats = [cell for cell in cells if isinstance(cell, float)]
+    has_null = any(cell is None for cell in cells) or any(map(isnan, floats))
+    return has_null and any(abs(number) >= EXACT_MAX for number in floats)
 
 
 def _has_integers(kind: pa.DataType) -> bool:

@@ -134,11 +134,7 @@ class Naming:
         }
         taken_by_fields = {*clashing_fields.values()} - prefixed
 
-        has_underscore_names = any(
-            f"_{name}" in table and f"_{name}" not in self.fields
-            for name in attribute_columns.values()
-            if name != "value"
-        )
+        has_underscore_names = self._has_underscore_names(table, attribute_columns.values())
         # Name the attributes. One gets an underscore if a field has its plain name, or if the table already
         # stores it that way. A new column is plain only if the read uses plain names and nothing else needs
         # underscores.
@@ -158,6 +154,12 @@ class Naming:
         if len(set(renamed)) < len(renamed):
             return list(columns)
         return renamed
+
+    def _has_underscore_names(self, table: Collection[str], attributes: Iterable[str]) -> bool:
+        """Return whether a table stores any of these record attributes under its underscore name."""
+        return any(
+            f"_{name}" in table and f"_{name}" not in self.fields for name in attributes if name != "value"
+        )
 
     def _fields_needing_prefix(
         self, clashing_fields: Iterable[str], table: Collection[str], plain_attributes: Collection[str]

@@ -239,13 +239,15 @@ async def resolve(
     # transaction may be cutting it short. Wait for such transactions.
     open_ended = [
         view
-        for view, stop, high, last in zip(views, requested_ends, ends, log_ends, strict=True)
-        if high == last and (stop == "latest" or isinstance(stop, datetime))
+        for view, requested_end, end_offset, log_end in zip(
+            views, requested_ends, ends, log_ends, strict=True
+        )
+        if end_offset == log_end and (requested_end == "latest" or isinstance(requested_end, datetime))
     ]
     ends_after_wait = {} if read_ends is None else await read_ends.wait_for_committed(open_ended)
-    later_lasts = [ends_after_wait.get(view, last) for view, last in zip(views, log_ends, strict=True)]
-    if later_lasts != log_ends:  # Open transactions have ended during the wait.
-        log_ends = later_lasts
+    new_log_ends = [ends_after_wait.get(view, last) for view, last in zip(views, log_ends, strict=True)]
+    if new_log_ends != log_ends:  # Open transactions have ended during the wait.
+        log_ends = new_log_ends
         ends = await _find_offsets(finder, views, requested_ends, log_starts, log_ends)
     starts = await _find_offsets(finder, views, requested_starts, log_starts, log_ends)
 
@@ -256,14 +258,15 @@ async def resolve(
         _check_in_range(view, (start_offset, end_offset), first, last)
         # With a committed offset or a time as a bound, the end may legitimately precede the start.
         allows_empty = name in committed or isinstance(start, datetime) or isinstance(end, datetime)
-        if end_offset < start_offset and not allows_empty:
-            raise ConfigError(
-                f"cannot read {view}: start offset {start_offset} is above end offset {end_offset}"
-            )
-        spans.append(
-            Span(view.topic, view.topic_id, view.index, start=start_offset, end=max(end_offset, start_offset))
-        )
+        spans.append(_span_of(view, start_offset, end_offset, allows_empty=allows_empty))
     return spans
+
+
+def _span_of(view: P, start: int, end: int, *, allows_empty: bool) -> Span:
+    """Return a partition's span. An end before the start gives an empty span, or else raises ConfigError."""
+    if end < start and not allows_empty:
+        raise ConfigError(f"cannot read {view}: start offset {start} is above end offset {end}")
+    return Span(view.topic, view.topic_id, view.index, start=start, end=max(end, start))
 
 
 def _check_in_range(view: Place, offsets: Sequence[int], first: int, last: int) -> None:

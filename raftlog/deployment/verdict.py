@@ -57,14 +57,19 @@ def guard_of(version: Version, jobs: Iterable[Job]) -> GroupGuard:
         *version.loops,
         *(loop.id for job in jobs if job.version == version.number for loop in job.loops),
     )
-    read = {(loop.owner, topic) for loop in loops for topic in loop.topics}
+    owners_and_topics_read = {(loop.owner, topic) for loop in loops for topic in loop.topics}
 
     # A new version is allowed to remove a ``regroup`` stage. Pretend that it reads the internal topics of all
     # the old version's stages, so that a removed stage is not reported as a missing consumer group below.
-    read |= {(pipeline_of(topic) or "", topic) for old in version.inherited for topic in old.topics}
+    owners_and_topics_read |= {
+        (pipeline_of(topic) or "", topic) for old in version.inherited for topic in old.topics
+    }
 
     unread = (
-        replace(old, topics=tuple(topic for topic in old.topics if (old.owner, topic) not in read))
+        replace(
+            old,
+            topics=tuple(topic for topic in old.topics if (old.owner, topic) not in owners_and_topics_read),
+        )
         for old in version.inherited
     )
     missing = tuple(loop for loop in unread if loop.topics)
@@ -90,9 +95,9 @@ def before_gate(version: Version, jobs: Sequence[Job], timeout_s: float) -> Verd
     If it has, the verdict is at first to wait, because the program may still start the old group, which would
     make the new group a harmless addition. After a timeout, the verdict is an error.
     """
-    if (held := replacement(version, jobs)) is None:
+    if (blocked_group := replacement(version, jobs)) is None:
         return None
-    why, for_s = held
+    why, for_s = blocked_group
     if for_s >= (limit_s := min(MISSING_S, timeout_s)):
         return Verdict(error=why)
     return Verdict(waits_for=f"has {format_rounded_duration(limit_s)} to create its other loops: {why}")
@@ -102,19 +107,21 @@ def after_gate(version: Version, jobs: Sequence[Job], watch: Watch, timeout_s: f
     """Return the verdict on a new version that has begun processing, and whose programs are still running."""
     if error := next(filter(None, map(_early_failure, watch.groups)), None):
         return Verdict(error=error)
-    if (held := before_gate(version, jobs, timeout_s)) is not None:
-        return held
+    if (blocked_verdict := before_gate(version, jobs, timeout_s)) is not None:
+        return blocked_verdict
 
-    if unproven := _until_progress_is_proven(watch, timeout_s):
-        return unproven
+    if pending_verdict := _until_progress_is_proven(watch, timeout_s):
+        return pending_verdict
     if any(not job.loops for job in jobs) and watch.watched_s < CONFIRM_S + timeout_s:
         return Verdict(waits_for="has to report from every replica")
 
     warnings = list(dict.fromkeys(warning for job in jobs for loop in job.loops for warning in loop.warnings))
-    if missing := ", ".join(map(_reader, guard_of(version, jobs).missing)):
+    if missing_loops := ", ".join(map(_reader, guard_of(version, jobs).missing)):
         if watch.watched_s < (limit_s := min(MISSING_S, timeout_s)):
-            return Verdict(waits_for=f"has {format_rounded_duration(limit_s)} to create a loop for {missing}")
-        warnings.insert(0, f"unlike the previous version, it has no loop for {missing}")
+            return Verdict(
+                waits_for=f"has {format_rounded_duration(limit_s)} to create a loop for {missing_loops}"
+            )
+        warnings.insert(0, f"unlike the previous version, it has no loop for {missing_loops}")
     return Verdict(warning=storable(f"warning: {'; '.join(warnings)}") if warnings else None)
 
 

@@ -271,13 +271,8 @@ class Keyed:
             return rows
         keys = rows.column(RECORD_KEY)
         has_struct_keys = kinds.is_struct(keys.type)
-        # Find the source of each key column. A struct key supplies its fields by name, and a plain key can
-        # supply only a single key column.
-        if has_struct_keys:
-            parts = dict(zip((field.name for field in keys.type), keys.flatten(), strict=True))
-        elif len(self.key) == 1 and deletes.any():
-            parts = {self.key[0]: keys}
-        else:
+        parts = self._key_columns_in(keys, deletes)
+        if parts is None:
             return rows
 
         for name in parts.keys() & set(self.key):
@@ -299,6 +294,19 @@ class Keyed:
                 column = _fill_from_record_keys(column, parts[name], name, where=deletes | has_struct_keys)
                 rows = rows.set_column(rows.column_names.index(name), name, column)
         return rows
+
+    def _key_columns_in(
+        self, keys: pa.ChunkedArray, deletes: np.ndarray
+    ) -> dict[str, pa.ChunkedArray] | None:
+        """Return the columns, by name, that the records' keys can supply, or None if they supply none.
+
+        A struct key supplies its fields, and a plain key can supply only a single key column.
+        """
+        if kinds.is_struct(keys.type):
+            return dict(zip((field.name for field in keys.type), keys.flatten(), strict=True))
+        if len(self.key) == 1 and deletes.any():
+            return {self.key[0]: keys}
+        return None
 
 
 def parse_key_options(key: str | Sequence[str] | None, delete: str | None, changes: str) -> Keyed | None:

@@ -75,9 +75,15 @@ def expire_snapshots(table: Table, branch: str, before_ms: int) -> None:
         others = [
             snapshot for snapshot in table.metadata.snapshots if snapshot.snapshot_id not in kept_in_branch
         ]
-        for path in _unused_files(table.io, list(expired.values()), [oldest_kept, history[0], *others]):
-            with suppress(FileNotFoundError):
-                table.io.delete(path)
+        _delete_files(
+            table, _unused_files(table.io, list(expired.values()), [oldest_kept, history[0], *others])
+        )
+
+
+def _delete_files(table: Table, paths: Iterable[str]) -> None:
+    for path in paths:
+        with suppress(FileNotFoundError):
+            table.io.delete(path)
 
 
 def _commit_expiry(

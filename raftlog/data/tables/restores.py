@@ -182,47 +182,45 @@ class RestoreCheck:
         self, names: Collection[TopicPartition], read: Callable[[Step], Positions]
     ) -> dict[TopicPartition, int]:
         """Translate the table's offsets to the new numbering of restored topics, in those partitions for
-        which the group's offset metadata lists the table (``_known``).
+        which the group's offset metadata lists the table.
 
         A restored topic has a new id, so ``read`` is asked for the offsets that the table stores under the
         former ids.
         """
         former_ids = {name: self._progress[name].former_ids for name in names if name in self._known}
-        topics = {topic_id: name.topic for name, ids in former_ids.items() for topic_id in ids}
-        if not topics:
+        former_topics = {topic_id: name.topic for name, ids in former_ids.items() for topic_id in ids}
+        if not former_topics:
             return {}
         # This step is never committed. It only names the partitions to look up, so its offsets are 0.
         places = {Place(topic_id, name.partition): 0 for name, ids in former_ids.items() for topic_id in ids}
-        positions = read(Step(self._group, topics=topics, starts={}, ends=places))
+        positions = read(Step(self._group, topics=former_topics, starts={}, ends=places))
 
-        # The table may have offsets for a topic of the same name whose id is none of the former ones. This
-        # maps the name of each such topic to its id.
-        unrelated = {
-            topic: topic_id for topic_id, topic in positions.topics.items() if topic_id not in topics
+        # The table may have offsets for a topic of the same name whose id is none of the former ones.
+        unrelated_id_of = {
+            topic: topic_id for topic_id, topic in positions.topics.items() if topic_id not in former_topics
         }
 
         translated: dict[TopicPartition, int] = {}
         untranslated: dict[TopicPartition, tuple[str, int]] = {}
         for name, ids in former_ids.items():
             table_range = self._known[name]
-            if name.topic in unrelated and table_range.before_restore:
+            if name.topic in unrelated_id_of and table_range.before_restore:
                 # Between the topic's deletion and its restore, a producer created another topic with the same
                 # name. The offsets in the table belong to that unrelated topic, so ignore them. Continue at
                 # the position that the restore recorded in the consumer group.
                 translated[name] = table_range.position
                 continue
 
-            candidates = (*ids, unrelated.get(name.topic, "")) if ids else ()
-            # ``former`` is the (topic id, offset) that the table stores under the first of these ids that it
-            # knows, or None.
-            former = _first_stored_offset(positions, candidates, name.partition)
-            if former is not None and former == table_range.before_restore:
+            candidates = (*ids, unrelated_id_of.get(name.topic, "")) if ids else ()
+            # Take the (topic id, offset) that the table stores under the first of these ids that it knows.
+            stored_offset = _first_stored_offset(positions, candidates, name.partition)
+            if stored_offset is not None and stored_offset == table_range.before_restore:
                 translated[name] = table_range.position
-            elif former is not None:
+            elif stored_offset is not None:
                 # Restoring the topic renumbered its records. The consumer group has the new number for only
-                # one old offset, ``before_restore``. The table is not at that offset, perhaps because
-                # it was rolled back, so look up the new number for ``former`` in the archive.
-                untranslated[name] = former
+                # one old offset, ``before_restore``. The table is not at that offset, perhaps because it was
+                # rolled back, so look up the new number in the archive.
+                untranslated[name] = stored_offset
 
         if untranslated:
             translated |= self._translate_in_archive(untranslated)
