@@ -128,10 +128,7 @@ def point_expiries(
     # period is not over yet.
     grace_periods: list[tuple[int, int]] = []
     for following, cut in pairwise(reversed(cuts)):
-        is_same_hour = cut.wall_ms // hour_ms == following.wall_ms // hour_ms
-        # The policy keeps each cut that was taken before a destructive request, the last cut of each hour,
-        # and the last one before a topic's deletion or a similar change (a new ``period``).
-        if policy.keep_ms and (cut.is_requested or not is_same_hour or cut.period != following.period):
+        if policy.keep_ms and _is_kept_by_policy(cut, following, hour_ms):
             keep(cut.number, cut.time_ms + policy.keep_ms)
 
         if _is_start(cut, following, hour_ms):
@@ -179,6 +176,14 @@ def _origin_expiries(
         points_until_ms = max(points_until_ms, expiries.get(cut.number, 0))
         marks_until_ms = max(marks_until_ms, marked.get(cut.number, 0))
     return origin_expiries
+
+
+def _is_kept_by_policy(cut: CutSummary, following: CutSummary, hour_ms: int) -> bool:
+    """Return whether the cut was taken before a destructive request, is the last of its hour, or is the last
+    before a topic's deletion or a similar change (a new ``period``).
+    """
+    is_same_hour = cut.wall_ms // hour_ms == following.wall_ms // hour_ms
+    return cut.is_requested or not is_same_hour or cut.period != following.period
 
 
 def _is_start(cut: CutSummary, following: CutSummary, hour_ms: int) -> bool:

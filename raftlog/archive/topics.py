@@ -229,8 +229,8 @@ class ArchivedTopics:
                 hint=DAMAGE_HINT,
             ) from error
 
-        # The partition's own files (volumes) hold the records up to ``end``. Any later ones, up to ``last``,
-        # are only in the archived log files.
+        # The partition's own files (volumes) hold the records up to ``end``. Any later ones are only in
+        # the archived log files.
         start = state.log_start
         end = state.volumes[-1].end_offset if state.volumes else state.log_start
         newest = None

@@ -450,14 +450,14 @@ def _staying_brokers(
     """Return the ids of the brokers that need no replacement."""
     # A machine that is listed under two node ids has just come back. Its brokers will be started again, so
     # they count as staying, however long they were away.
-    ids = {node.id for node in machines}
+    machine_ids = {node.id for node in machines}
     leaving = {broker.node_id for broker in image.brokers.values() if broker.draining}
     duplicate_nodes = [
-        node for node in observed.nodes.values() if not node.draining and node.id not in ids | leaving
+        node for node in observed.nodes.values() if not node.draining and node.id not in machine_ids | leaving
     ]
-    expected = {broker_id for node in duplicate_nodes for broker_id in node.disks}
+    returning = {broker_id for node in duplicate_nodes for broker_id in node.disks}
     return [
-        broker_id for broker_id, state in states.items() if state in STAYING_STATES or broker_id in expected
+        broker_id for broker_id, state in states.items() if state in STAYING_STATES or broker_id in returning
     ]
 
 
@@ -591,10 +591,7 @@ def _retire_surplus_brokers(
     if len({node.disks for node in nodes}) <= 1:
         return  # nodes that share their directories are one machine, however the brokers are spread
 
-    brokers_by_node: dict[str, list[int]] = {}
-    for broker in image.brokers.values():
-        if not broker.draining:
-            brokers_by_node.setdefault(broker.node_id, []).append(broker.broker_id)
+    brokers_by_node = _undrained_brokers_by_node(image)
     per_node_max = _brokers_per_node_max(image, policy, nodes, brokers_by_node)
 
     # Finish an earlier retirement: remove a drained broker if its node has enough brokers without it.
@@ -604,17 +601,32 @@ def _retire_surplus_brokers(
         if state is BrokerState.DRAINING and is_empty and len(staying_on_same_node) >= per_node_max:
             yield RemoveEmptyBroker(broker_id)
 
-    # Until a broker has registered, the metadata may name a node on which it does not run. A drain is not
-    # undone, so count a broker only if its node also reports its data.
-    confirmed = [node.disks.intersection(brokers_by_node.get(node.id, ())) for node in nodes]
-    # Broker ids increase, so the highest id on a node belongs to its newest broker.
-    surplus = [max(brokers) for brokers in confirmed if len(brokers) > per_node_max]
+    surplus = _newest_brokers_of_crowded_nodes(nodes, brokers_by_node, per_node_max)
     is_stable = not observed.is_joining and len(nodes) == len(observed.nodes)
     if not surplus or not is_stable or set(states.values()) != {BrokerState.ALIVE}:
         return
 
     if _has_brokers_to_spare(image, policy, broker_count=len(states)):
         yield DrainBroker(max(surplus))
+
+
+def _undrained_brokers_by_node(image: MetadataState) -> dict[str, list[int]]:
+    brokers_by_node: dict[str, list[int]] = {}
+    for broker in image.brokers.values():
+        if not broker.draining:
+            brokers_by_node.setdefault(broker.node_id, []).append(broker.broker_id)
+    return brokers_by_node
+
+
+def _newest_brokers_of_crowded_nodes(
+    nodes: Sequence[Node], brokers_by_node: Mapping[str, list[int]], per_node_max: int
+) -> list[int]:
+    """Return the newest broker of each node that runs more than ``per_node_max``."""
+    # Until a broker has registered, the metadata may name a node on which it does not run. A drain is not
+    # undone, so count a broker only if its node also reports its data.
+    confirmed = [node.disks.intersection(brokers_by_node.get(node.id, ())) for node in nodes]
+    # Broker ids increase, so the highest id on a node belongs to its newest broker.
+    return [max(brokers) for brokers in confirmed if len(brokers) > per_node_max]
 
 
 def _has_brokers_to_spare(image: MetadataState, policy: Policy, *, broker_count: int) -> bool:
@@ -649,9 +661,12 @@ def _brokers_to_remove(
     states: Mapping[int, BrokerState],
     work: Work,
 ) -> Iterator[RemoveEmptyBroker]:
-    alive = sum(state is BrokerState.ALIVE for state in states.values())
+    """Yield the removal of each lost broker that has no replicas left, and whose data is gone or which has
+    been away for too long. A small cluster keeps those that may still return.
+    """
+    alive_count = sum(state is BrokerState.ALIVE for state in states.values())
     for broker_id, state in states.items():
-        if state is not BrokerState.LOST or broker_id in work.held or not alive:
+        if state is not BrokerState.LOST or broker_id in work.held or not alive_count:
             continue
 
         is_gone = _is_data_lost(broker_id, image.brokers[broker_id].node_id, observed)
@@ -659,7 +674,7 @@ def _brokers_to_remove(
             continue
         is_drained = image.brokers[broker_id].draining and broker_id not in observed.restarting
         may_return = not is_drained and not is_gone
-        if alive >= _LIVE_BROKERS_MIN_FOR_REMOVAL or not may_return:
+        if alive_count >= _LIVE_BROKERS_MIN_FOR_REMOVAL or not may_return:
             yield RemoveEmptyBroker(broker_id)
 
 
@@ -692,9 +707,7 @@ def current_assignments(
             if topic.internal and leaving.intersection(brokers):
                 factor = min(factor, max(staying_count, 1))
             leader_report = leader_row(partition, observed.led)
-            if leader_report is None and any(
-                states.get(broker_id) is BrokerState.LOST for broker_id in brokers
-            ):
+            if leader_report is None and BrokerState.LOST in map(states.get, brokers):
                 continue
             size = 0 if leader_report is None else leader_report.bytes
             assignments.append(

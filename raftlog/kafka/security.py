@@ -457,6 +457,21 @@ async def alter_client_quotas(session: Session, request: Any) -> Any:
 
 def _parse_quota(entry: Any) -> AlterQuotaRequest:
     """Validate one entry of an AlterClientQuotas request, and convert it to raftlog's request."""
+    names = _parse_quota_entity(entry)
+
+    limits = {operation.key: None if operation.remove else operation.value for operation in entry.ops}
+    if len(limits) < len(entry.ops):
+        raise ProtocolError(
+            "the request changes the same quota limit more than once: list each limit only once"
+        )
+    # raftlog does not support this quota limit, so a request to remove it is accepted and ignored.
+    if limits.get(_UNSUPPORTED_LIMIT, 0) is None:
+        del limits[_UNSUPPORTED_LIMIT]
+    return AlterQuotaRequest(names.get(_USER), names.get(_CLIENT_ID), limits)
+
+
+def _parse_quota_entity(entry: Any) -> dict[str, str]:
+    """Return the user, the client id, or both, to which a quota applies, keyed by entity type."""
     names = {part.entity_type: part.entity_name for part in entry.entity}
     if "" in names.values():
         raise ProtocolError("an entity name must not be empty: use null for the default entity")
@@ -468,13 +483,4 @@ def _parse_quota(entry: Any) -> AlterQuotaRequest:
         raise ProtocolError("a quota must name one user, one client id, or one of each")
     if _IP in names:
         raise ProtocolError("quotas are not supported for IP addresses, only for users and client ids")
-
-    limits = {operation.key: None if operation.remove else operation.value for operation in entry.ops}
-    if len(limits) < len(entry.ops):
-        raise ProtocolError(
-            "the request changes the same quota limit more than once: list each limit only once"
-        )
-    # raftlog does not support this quota limit, so a request to remove it is accepted and ignored.
-    if limits.get(_UNSUPPORTED_LIMIT, 0) is None:
-        del limits[_UNSUPPORTED_LIMIT]
-    return AlterQuotaRequest(names.get(_USER), names.get(_CLIENT_ID), limits)
+    return names

@@ -488,6 +488,11 @@ def _changed_value(topic: Topic, change: Any) -> str | None:
     if operation not in (_APPEND, _SUBTRACT):
         raise ProtocolError(f"unknown config operation {operation}: expected SET, DELETE, APPEND or SUBTRACT")
 
+    return _changed_list(topic, name, value, is_append=operation == _APPEND)
+
+
+def _changed_list(topic: Topic, name: str, value: str, *, is_append: bool) -> str:
+    """Return a list setting after the comma-separated items in ``value`` have been appended or subtracted."""
     lists = {
         setting.name: setting.value for setting in topic_settings(topic.config) if setting.kind == "list"
     }
@@ -496,4 +501,4 @@ def _changed_value(topic: Topic, change: Any) -> str | None:
     items = (lists[name] or "").split(",")
     changed_items = [item.strip() for item in value.split(",")]
     other_items = [item for item in items if item and item not in changed_items]
-    return ",".join(other_items + changed_items if operation == _APPEND else other_items)
+    return ",".join(other_items + changed_items if is_append else other_items)

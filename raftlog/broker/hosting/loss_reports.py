@@ -149,16 +149,18 @@ class LossReports:
         return True
 
     async def _remove_lapsed(self, replica: AssignedReplica[Any], known: Sequence[KnownLoss]) -> None:
+        """Remove the parts of the ``known`` losses that no longer apply from the metadata."""
         log = replica.log
         damage = self._host.store.damage
         for segment in [log.segment_of(index) for index in sorted({part.base_index for part in log.missing})]:
             if not damage.is_damaged(segment):
                 await damage.recheck_missing(log, segment)
 
-        kept = [part for loss in known for part in await self._find_remains(replica, loss)]
-        removed = tuple(loss for loss in known if loss not in kept)
+        # A loss that has shrunk is removed, and its remaining parts are added as new ones.
+        remains = [part for loss in known for part in await self._find_remains(replica, loss)]
+        removed = tuple(loss for loss in known if loss not in remains)
         if removed:
-            added = tuple((loss, "") for loss in kept if loss not in known)
+            added = tuple((loss, "") for loss in remains if loss not in known)
             await self._metadata.call(ChangeKnownLosses(added, removed, self._host.wall_ms()))
 
     async def _find_remains(self, replica: AssignedReplica[Any], loss: KnownLoss) -> list[KnownLoss]:

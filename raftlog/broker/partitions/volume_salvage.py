@@ -6,6 +6,7 @@ which records are lost (:mod:`raftlog.broker.requests.missing_records`).
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from functools import partial
 
 from raftlog.archive.volumes import volume_name
@@ -47,15 +48,7 @@ async def salvage_volumes(partition: RecordReplica, transfer: VolumeTransfer) ->
     damaged_ranges = [(volume.base_offset, volume.end_offset) for volume in damaged]
     check_responded(host, topic, spec, damaged=damaged_ranges, silent=silent)
 
-    # First try to piece each file together from the intact parts of all its copies.
-    unreadable: list[tuple[int, int]] = []
-    unrestored: dict[Volume, list[ReadPart]] = {}
-    for volume in damaged:
-        sources: list[ReadPart] = [partial(transfer.read_part, member, volume) for member in members]
-        sources.append(partial(read_archived, partition, volume))
-        if not await volumes.restore(volume, sources):
-            unrestored[volume] = sources
-            unreadable += await volumes.find_unreadable(volume, sources)
+    unrestored, unreadable = await _restore_from_copies(partition, transfer, damaged, members)
 
     # Giving up bytes that a disk cannot read needs a user's consent, and this check raises without one. Check
     # all volumes before any is rewritten, so that their unreadable ranges are reported together.
@@ -71,6 +64,27 @@ async def salvage_volumes(partition: RecordReplica, transfer: VolumeTransfer) ->
         else:
             result.append(volume)
     return result
+
+
+async def _restore_from_copies(
+    partition: RecordReplica, transfer: VolumeTransfer, damaged: list[Volume], members: Sequence[int]
+) -> tuple[dict[Volume, list[ReadPart]], list[tuple[int, int]]]:
+    """Try to piece each damaged file together from the intact parts of all its copies.
+
+    Returns:
+        The volumes for which that has failed, with the readers of their copies, and the offset ranges in them
+        that a disk cannot read.
+    """
+    volumes = partition.log.volumes
+    unreadable: list[tuple[int, int]] = []
+    unrestored: dict[Volume, list[ReadPart]] = {}
+    for volume in damaged:
+        sources: list[ReadPart] = [partial(transfer.read_part, member, volume) for member in members]
+        sources.append(partial(read_archived, partition, volume))
+        if not await volumes.restore(volume, sources):
+            unrestored[volume] = sources
+            unreadable += await volumes.find_unreadable(volume, sources)
+    return unrestored, unreadable
 
 
 async def _ask_peers(

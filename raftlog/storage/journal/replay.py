@@ -190,16 +190,7 @@ class ReplicaReplay:
         if checkpoint is None or len(runs) < 2:
             return runs[-1]
 
-        # Follow the CRC chain from the checkpoint. Of two entries with the same predecessor, the later one
-        # wins.
-        entry_by_predecessor = {
-            (entry.header.index, entry.header.prev_crc): entry for run in runs for entry in run
-        }
-        chain: list[JournaledEntry] = []
-        successor = entry_by_predecessor.get((checkpoint.index + 1, checkpoint.crc))
-        while successor is not None:
-            chain.append(successor)
-            successor = entry_by_predecessor.get((successor.header.index + 1, successor.header.crc))
+        chain = self._follow_crc_chain(checkpoint)
         if not runs[-1]:
             return chain
 
@@ -211,6 +202,22 @@ class ReplicaReplay:
             del chain[slot:]
             by_index = {entry.header.index: entry for run in runs for entry in run}
             chain += [by_index[index] for index in sorted(by_index) if index > checkpoint.index + len(chain)]
+        return chain
+
+    def _follow_crc_chain(self, checkpoint: Checkpoint) -> list[JournaledEntry]:
+        """Return the entries that continue from the checkpoint by index and CRC.
+
+        Of two entries with the same predecessor, the later one wins.
+        """
+        runs = self._entry_chains
+        entry_by_predecessor = {
+            (entry.header.index, entry.header.prev_crc): entry for run in runs for entry in run
+        }
+        chain: list[JournaledEntry] = []
+        successor = entry_by_predecessor.get((checkpoint.index + 1, checkpoint.crc))
+        while successor is not None:
+            chain.append(successor)
+            successor = entry_by_predecessor.get((successor.header.index + 1, successor.header.crc))
         return chain
 
 

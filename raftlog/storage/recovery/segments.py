@@ -65,6 +65,37 @@ async def load_segments(
     files = await disk.list(folder)
     names = {name for name in map(parse_segment_name, files) if name is not None}
 
+    first_index = checkpoint.first_index
+    segments = await _load_first_valid_chain(disk, config, spec, checkpoint, names, verified_segments)
+    if not segments:
+        if checkpoint.index >= first_index:
+            first = await _first_segment(disk, config, spec, first_index)
+            raise BrokenLog.at(first, "the segment is missing", {(checkpoint.index, checkpoint.crc)})
+        segments = [_segment_after_checkpoint(spec, checkpoint, config)]
+
+    last = segments[-1]
+    flushed = Checkpoint(
+        hard_state=HardState(),
+        index=last.last_index,
+        term=last.last_term,
+        crc=last.last_crc,
+        offset=last.end_offset,
+        leader_time_ms=last.last_leader_time_ms,
+        first_index=first_index,
+    )
+
+    return LoadedSegments(segments, flushed, _find_leftovers(folder, files, segments, checkpoint))
+
+
+async def _load_first_valid_chain(
+    disk: Disk,
+    config: StorageConfig,
+    spec: ReplicaSpec,
+    checkpoint: Checkpoint,
+    names: set[SegmentName],
+    verified_segments: list[Segment],
+) -> list[Segment]:
+    """Load the segments from a file that begins at the checkpoint's first index. There may be none."""
     segments: list[Segment] = []
     first_index = checkpoint.first_index
     candidates = sorted(name for name in names if name.base_index == first_index)
@@ -90,25 +121,7 @@ async def load_segments(
     # If the checkpoint covers no entry, the log needs no segment, and an unreadable one is only a leftover.
     if problem is not None and checkpoint.index >= first_index:
         raise problem
-
-    if not segments:
-        if checkpoint.index >= first_index:
-            first = await _first_segment(disk, config, spec, first_index)
-            raise BrokenLog.at(first, "the segment is missing", {(checkpoint.index, checkpoint.crc)})
-        segments = [_segment_after_checkpoint(spec, checkpoint, config)]
-
-    last = segments[-1]
-    flushed = Checkpoint(
-        hard_state=HardState(),
-        index=last.last_index,
-        term=last.last_term,
-        crc=last.last_crc,
-        offset=last.end_offset,
-        leader_time_ms=last.last_leader_time_ms,
-        first_index=first_index,
-    )
-
-    return LoadedSegments(segments, flushed, _find_leftovers(folder, files, segments, checkpoint))
+    return segments
 
 
 def _segment_after_checkpoint(spec: ReplicaSpec, checkpoint: Checkpoint, config: StorageConfig) -> Segment:

@@ -419,24 +419,7 @@ async def _read_parts(mark: _Mark, wanted: WantedPiece) -> AsyncIterator[GroupTo
             f"{mark.replica.name} are not in the archive"
         )
 
-    start = wanted.last_index + 1
-    snapshot_index = _base_snapshot_index(mark)
-    # The upload continues the archived log only if that ends with an entry that this log has too.
-    is_in_range = 0 < wanted.last_index <= mark.index
-    continues = is_in_range and await _has_entry(replica, wanted.last_index, wanted.last_crc)
-    if not continues:
-        # Start the archived log again from a snapshot.
-        start = snapshot_index + 1
-        _check_backlog_is_short(replica, start)
-    elif start > mark.index:
-        return
-
-    snapshot: LogSnapshot | None = None
-    # Include a snapshot if it is newer than the one that the archived log starts with. The entries that it
-    # covers are then unnecessary.
-    if snapshot_index > (wanted.snapshot_index if continues else 0):
-        snapshot = await _read_snapshot(mark.replica, snapshot_index)
-        start = max(start, snapshot_index + 1)
+    snapshot, start = await _find_upload_start(mark, wanted)
 
     # If the log turns out to be damaged, yield the entries before the damage, and raise afterwards.
     spec = replica.log.spec
@@ -463,6 +446,30 @@ async def _read_parts(mark: _Mark, wanted: WantedPiece) -> AsyncIterator[GroupTo
         yield GroupToArchive(spec.topic_id, spec.partition, snapshot, entries)
     if damage is not None:
         raise damage
+
+
+async def _find_upload_start(mark: _Mark, wanted: WantedPiece) -> tuple[LogSnapshot | None, int]:
+    """Return the snapshot with which the upload begins, if it needs one, and the index of its first entry."""
+    replica = mark.replica
+    start = wanted.last_index + 1
+    snapshot_index = _base_snapshot_index(mark)
+    # The upload continues the archived log only if that ends with an entry that this log has too.
+    is_in_range = 0 < wanted.last_index <= mark.index
+    continues = is_in_range and await _has_entry(replica, wanted.last_index, wanted.last_crc)
+    if not continues:
+        # Start the archived log again from a snapshot.
+        start = snapshot_index + 1
+        _check_backlog_is_short(replica, start)
+    elif start > mark.index:
+        return None, start  # The archive has the whole log.
+
+    snapshot: LogSnapshot | None = None
+    # Include a snapshot if it is newer than the one that the archived log starts with. The entries that it
+    # covers are then unnecessary.
+    if snapshot_index > (wanted.snapshot_index if continues else 0):
+        snapshot = await _read_snapshot(replica, snapshot_index)
+        start = max(start, snapshot_index + 1)
+    return snapshot, start
 
 
 def _check_backlog_is_short(replica: Replica[Any], start_index: int) -> None:

@@ -166,13 +166,7 @@ class ArchiveClaim:
         # There is nothing to move, because the cluster has no archive yet or already uses this one. In the
         # second case, the user may be repeating a move that was interrupted.
         if current_url in ("", url):
-            # The archive's contents are gone, so initialise it again.
-            if current_url and not await list_cuts(self._open_folder(current_url)):
-                await self._claim(self._open_folder(current_url), now_ms, take_over=False)
-            claim = await self.keep(url, now_ms)
-            # For a repeated move, the caller commits the move again and marks the previous folder as left,
-            # because the interruption may have prevented either step.
-            return self._with_repeated_move(claim) if current_url == url else claim
+            return await self._stay(current_url, url, now_ms)
 
         self._check_may_move(command)
 
@@ -197,6 +191,16 @@ class ArchiveClaim:
         if warning:
             warnings = (*warnings, warning)
         return Claim(move=command, left=old if is_elsewhere else None, warnings=warnings)
+
+    async def _stay(self, current_url: str, url: str, now_ms: int) -> Claim:
+        """Handle a move to the cluster's first archive, or to the one that it already uses."""
+        # If the archive's contents are gone, initialise it again.
+        if current_url and not await list_cuts(self._open_folder(current_url)):
+            await self._claim(self._open_folder(current_url), now_ms, take_over=False)
+        claim = await self.keep(url, now_ms)
+        # For a repeated move, the caller commits the move again and marks the previous folder as left,
+        # because the interruption may have prevented either step.
+        return self._with_repeated_move(claim) if current_url == url else claim
 
     def _check_may_move(self, command: MoveArchive) -> None:
         """Raise if the cluster's feature level is too low for the move, or its topics need an archive."""

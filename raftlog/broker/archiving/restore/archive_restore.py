@@ -92,14 +92,8 @@ async def restore_broker(
 
     await _remove_partial_restore(disk)
     pieces = await CutIndex.read(bucket, cut)
-    # Derive the new cluster's metadata from the previous cluster's, which is stored as a log snapshot.
-    before = await read_metadata(pieces)
-    metadata = restored_metadata(MetadataState.restore(before.data), plan.cluster_id, plan.metadata_members)
-    if cut.abandoned:
-        # The cluster is going back to an older snapshot, but running Kafka producers may have producer ids
-        # that were assigned later. To avoid assigning those ids again, jump ahead to an id that is derived
-        # from the snapshot number, which never goes back, even in a restore.
-        metadata.next_producer_id = max(metadata.next_producer_id, cut.number * PRODUCER_ID_BLOCK_MAX)
+    previous_snapshot = await read_metadata(pieces)
+    metadata = _derive_metadata(previous_snapshot, plan, cut)
     is_copy = archive not in (None, metadata.archive)
     metadata.archive = archive or metadata.archive
 
@@ -114,7 +108,7 @@ async def restore_broker(
     store = await BrokerStore.open(disk, disk_id=identity.disk_id)
     try:
         spec = metadata_spec(identity.metadata_voters, identity.metadata_replica)
-        snapshot = msgspec.structs.replace(before, data=metadata.snapshot())
+        snapshot = msgspec.structs.replace(previous_snapshot, data=metadata.snapshot())
         partition_specs = [
             replica_spec(topic, index, replica_id, TopicConfig.model_validate(topic.config))
             for topic, index, replica_id in metadata.replicas_on(broker_id)
@@ -130,10 +124,21 @@ async def restore_broker(
             pieces,
             timelines=timelines,
             gaps=cut.gaps,
-            now_ms=before.leader_time_ms,
+            now_ms=previous_snapshot.leader_time_ms,
         )
     finally:
         await store.close()
+
+
+def _derive_metadata(previous: LogSnapshot, plan: FoundingPlan, cut: Cut) -> MetadataState:
+    """Derive the new cluster's metadata from a snapshot of the previous cluster's metadata log."""
+    metadata = restored_metadata(MetadataState.restore(previous.data), plan.cluster_id, plan.metadata_members)
+    if cut.abandoned:
+        # The cluster is going back to an older snapshot, but running Kafka producers may have producer ids
+        # that were assigned later. To avoid assigning those ids again, jump ahead to an id that is derived
+        # from the snapshot number, which never goes back, even in a restore.
+        metadata.next_producer_id = max(metadata.next_producer_id, cut.number * PRODUCER_ID_BLOCK_MAX)
+    return metadata
 
 
 async def _count_new_timelines(bucket: Bucket, cut: Cut, cluster_id: str, *, is_copy: bool) -> int:

@@ -210,8 +210,13 @@ class _CutCheck:
         )
         if not (self._is_repaired or self._lost_tails or self._cut.missing):
             return cut
-        # Data was lost or repaired. The cut now lists only intact tails, and no longer counts as a clean
-        # stop. The restore must also skip every offset that the lost data may have used (``gaps``).
+        return await self._after_loss_or_repair(cut)
+
+    async def _after_loss_or_repair(self, cut: Cut) -> Cut:
+        """Return the cut with only its intact tails, and no longer as a clean stop.
+
+        The restore must also skip every offset that the lost data may have used (``gaps``).
+        """
         return msgspec.structs.replace(
             cut,
             tails=self._cut_index.tails,
