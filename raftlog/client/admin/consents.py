@@ -56,19 +56,11 @@ class ConsentMethods(ClusterMethods):
             ConnectionLost, RequestTimeout: The losses may have been accepted.
         """
         check_timeout(timeout)
-        if only is not None:
-            is_loss_list = isinstance(only, Sequence) and all(isinstance(loss, PendingLoss) for loss in only)
-            if not is_loss_list:
-                raise ConfigError(f"only must be the list that a dry run has returned, got {only!r}")
+        if only is not None and not _is_list_of_losses(only):
+            raise ConfigError(f"only must be the list that a dry run has returned, got {only!r}")
 
         cluster = self._cluster
-        admin = Admin(cluster)
-        described, topics = await admin.survey(timeout)
-        topics = [each for each in (*topics, *described.internal) if topic in (None, each.name)]
-        if topic is not None and not topics:
-            await admin.describe_topic(topic)  # This raises the usual error for a missing or hidden topic.
-
-        losses = [loss for chosen in topics for part in chosen.partitions for loss in part.pending_losses]
+        losses = await _list_pending_losses(cluster, topic, timeout)
         if only is not None:
             # Keep only the losses that lie within one that the user has seen in the dry run.
             losses = [loss for loss in losses if any(_includes(shown, loss) for shown in only)]
@@ -84,6 +76,19 @@ class ConsentMethods(ClusterMethods):
         return losses
 
 
+async def _list_pending_losses(
+    cluster: ClusterClient, topic: str | None, timeout: float
+) -> list[PendingLoss]:
+    """Return the losses that wait for a consent in one topic, or in all topics if ``topic`` is None."""
+    admin = Admin(cluster)
+    described, topics = await admin.survey(timeout)
+    topics = [each for each in (*topics, *described.internal) if topic in (None, each.name)]
+    if topic is not None and not topics:
+        await admin.describe_topic(topic)  # This raises the usual error for a missing or hidden topic.
+
+    return [loss for chosen in topics for part in chosen.partitions for loss in part.pending_losses]
+
+
 def _includes(shown: PendingLoss, current: PendingLoss) -> bool:
     """Return whether a user who has agreed to the loss ``shown`` has thereby agreed to ``current``."""
     if (shown.topic_id, shown.partition, shown.term) != (current.topic_id, current.partition, current.term):
@@ -94,6 +99,10 @@ def _includes(shown: PendingLoss, current: PendingLoss) -> bool:
     else:
         is_within = shown.start_offset <= current.start_offset and current.end_offset <= shown.end_offset
     return is_within and set(current.brokers) <= set(shown.brokers)
+
+
+def _is_list_of_losses(value: object) -> bool:
+    return isinstance(value, Sequence) and all(isinstance(loss, PendingLoss) for loss in value)
 
 
 def _consent_to(loss: PendingLoss) -> KnownLoss:
@@ -143,10 +152,6 @@ async def _find_point(bucket: Bucket, points: Sequence[Point], loss: PendingLoss
     Of the points that reach beyond the loss, the newest is the most useful. If it lacks the records, it was
     taken after the damage, and the oldest is the most likely to have them.
     """
-    from raftlog.archive.points import resolve_point
-    from raftlog.archive.records import read_batches
-    from raftlog.archive.topics import ArchivedTopics
-
     start = loss.start_offset
     # A loss from a power failure has no end, so look for its first record.
     end = loss.end_offset or start + 1
@@ -164,16 +169,31 @@ async def _find_point(bucket: Bucket, points: Sequence[Point], loss: PendingLoss
     newest_then_oldest = dict.fromkeys([reaching[-1], reaching[0]])
     for number in newest_then_oldest:
         with suppress(DamagedData):
-            # The 0 stands for the current time, which is not needed to find a cut by its number.
-            _, cut = await resolve_point(bucket, number, 0)
-            topics = await ArchivedTopics.read(bucket, cut)
-            stored = await topics.partition(topics.topic(loss.topic), loss.partition, "read_uncommitted")
-            lost = Runs(
-                (volume.base_offset, volume.end_offset) for volume in stored.volumes if volume.is_lost
-            )
-            if stored.start <= start and not lost.overlaps(start, end):
-                # Read the records, because the point may refer to the very object that is damaged.
-                async for _ in read_batches(bucket, stored, start, end):
-                    pass
+            if await _point_has_records(bucket, number, loss, end):
                 return number
     return None
+
+
+async def _point_has_records(bucket: Bucket, number: int, loss: PendingLoss, end: int) -> bool:
+    """Return whether restore point ``number`` has the records from the start of the loss up to ``end``.
+
+    Raises:
+        DamagedData: The point lists the records, but they cannot be read.
+    """
+    from raftlog.archive.points import resolve_point
+    from raftlog.archive.records import read_batches
+    from raftlog.archive.topics import ArchivedTopics
+
+    start = loss.start_offset
+    # The 0 stands for the current time, which is not needed to find a cut by its number.
+    _, cut = await resolve_point(bucket, number, 0)
+    topics = await ArchivedTopics.read(bucket, cut)
+    stored = await topics.partition(topics.topic(loss.topic), loss.partition, "read_uncommitted")
+    lost = Runs((volume.base_offset, volume.end_offset) for volume in stored.volumes if volume.is_lost)
+    if stored.start > start or lost.overlaps(start, end):
+        return False
+
+    # Read the records, because the point may refer to the very object that is damaged.
+    async for _ in read_batches(bucket, stored, start, end):
+        pass
+    return True

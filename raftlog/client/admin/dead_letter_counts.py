@@ -67,9 +67,9 @@ async def count_dead_letters(cluster: ClusterClient, timeout: float = TIMEOUT_S)
 
 def _combine(responses: Sequence[CountDeadLettersResponse], topics: Sequence[TopicRow]) -> DeadLetterSurvey:
     """Add up the brokers' counts, leaving out those of topics that are not among ``topics``."""
-    # During a change of leader, two brokers may report the same partition. Use only one of them.
-    # ``counted`` lists the (topic id, partition) pairs of dead-letter topics that a broker has counted.
-    counted_by = {place: response for response in responses for place in response.counted}
+    # During a change of leader, two brokers may report the same partition of a dead-letter topic. Choose one
+    # response for each (topic id, partition).
+    counted_by = {partition: response for response in responses for partition in response.counted}
     names = {row.topic_id: row.name for row in topics}
 
     totals = Counter[tuple[str, str, str]]()
@@ -80,11 +80,10 @@ def _combine(responses: Sequence[CountDeadLettersResponse], topics: Sequence[Top
                 totals[row.group_id, names[row.topic_id], names[row.dead_letter_topic_id]] += row.count
     counts = [DeadLetterCount(*key, totals[key]) for key in sorted(totals)]
 
-    # These are the topics of which every partition was counted. For any other topic, a total could be too
-    # low.
-    complete = {
+    # If a partition of a topic was not counted, the topic's total could be too low.
+    fully_counted = {
         row.topic_id: row.name
         for row in topics
         if all((row.topic_id, index) in counted_by for index in range(len(row.partitions)))
     }
-    return DeadLetterSurvey(counts, complete)
+    return DeadLetterSurvey(counts, fully_counted)

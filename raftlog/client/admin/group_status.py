@@ -25,7 +25,7 @@ from raftlog.client.cluster.coordinators import GROUPS_TOPIC, coordinator
 from raftlog.client.cluster.metadata_cache import PartitionView
 from raftlog.errors import IncompatibleVersion, RaftlogError
 from raftlog.net.rpc import TopicRow
-from raftlog.net.rpc_processors import GroupStatusRequest, GroupStatusRow, ProcessorRow
+from raftlog.net.rpc_processors import GroupStatusRequest, GroupStatusRow, ProcessorRow, UnreadRow
 from raftlog.record.mirror_notes import mirrored_topic
 from raftlog.record.worker_status import RUNNING, WorkerReport
 
@@ -116,24 +116,12 @@ def with_status(
     elif group is None:  # the workers have not joined yet
         group = GroupDescription(status.group_id, state="empty", epoch=0, assignor="", members=[], offsets=[])
 
-    # For each partition that has unread records, the coordinator reports the age of the oldest one, and for
-    # how long the group has been stalled there.
-    unread = {
-        (topics[report.topic_id].name, report.partition): report
-        for report in status.unread
-        if report.topic_id in topics
-    }
-    for offset in group.offsets:
-        # The coordinator may still report unread records that have since been deleted, so drop its report if
-        # the partition has no lag. Keep the report for a group that mirrors a topic (``log.mirror``), because
-        # its lag may be out of date.
-        if not offset.lag and not mirrored_topic(group.name):
-            unread.pop((offset.topic, offset.partition), None)
-
+    unread = _unread_by_partition(group, status, topics)
     offsets = []
     for offset in group.offsets:
         report = unread.get((offset.topic, offset.partition))
         offsets.append(replace(offset, oldest_s=report.age_s) if report else offset)
+
     # Do not take the stall from `offsets`, which is empty if a processor was killed before its first commit.
     stalled_s = max((report.stalled_s for report in unread.values()), default=0.0)
 
@@ -148,6 +136,27 @@ def with_status(
         processor=None if status.processor is None else _describe_processor(status.processor),
         dead_letters=dead_letters,
     )
+
+
+def _unread_by_partition(
+    group: GroupDescription, status: GroupStatusRow, topics: Mapping[bytes, TopicRow]
+) -> dict[tuple[str, int], UnreadRow]:
+    """Return the coordinator's report for each (topic, partition) in which the group has unread records.
+
+    A report has the age of the oldest unread record, and says for how long the group has been stalled there.
+    """
+    unread = {
+        (topics[report.topic_id].name, report.partition): report
+        for report in status.unread
+        if report.topic_id in topics
+    }
+    for offset in group.offsets:
+        # The coordinator may still report unread records that have since been deleted, so drop its report if
+        # the partition has no lag. Keep the report for a group that mirrors a topic (``log.mirror``), because
+        # its lag may be out of date.
+        if not offset.lag and not mirrored_topic(group.name):
+            unread.pop((offset.topic, offset.partition), None)
+    return unread
 
 
 def _queue_as_group(status: GroupStatusRow, queues: Sequence[QueueDescription]) -> GroupDescription:

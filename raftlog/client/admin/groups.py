@@ -77,6 +77,7 @@ from raftlog.net.rpc import (
     OffsetFetchRequest,
     PointWanted,
     Request,
+    TopicRow,
 )
 from raftlog.record.batch import iter_batches
 from raftlog.record.gap import offsets_between
@@ -194,10 +195,10 @@ class GroupMethods(ClusterMethods):
 
         With ``among``, the description covers only the topics with these names.
         """
-        answer = await self._call(group, lambda topic, index: DescribeGroupsRequest(topic, index, [group]))
-        if not answer.groups:
+        response = await self._call(group, lambda topic, index: DescribeGroupsRequest(topic, index, [group]))
+        if not response.groups:
             return None
-        row = answer.groups[0]
+        row = response.groups[0]
 
         if among is None:
             topics = (await self._cluster.metadata(None, timeout=CALL_TIMEOUT_S)).topics
@@ -212,39 +213,49 @@ class GroupMethods(ClusterMethods):
         }
 
         sizes = {topic.name: len(topic.partitions) for topic in topics if not topic.is_restoring}
-        wanted = partitions_of_group(committed, members, sizes)
-        views = [await self._partition(name) for name in wanted]
+        partitions = partitions_of_group(committed, members, sizes)
+        offsets = await self._measure_lags(group, partitions, committed, members)
+        return _group_description(row, members, offsets)
+
+    async def _measure_lags(
+        self,
+        group: str,
+        partitions: list[TopicPartition],
+        committed: Mapping[TopicPartition, GroupOffset],
+        members: list[MemberDescription],
+    ) -> list[GroupOffsetDescription]:
+        """Look up the start and the end of each partition, and describe the group's offset and lag in it."""
+        views = [await self._partition(name) for name in partitions]
         starts = await self._find(views, OFFSET_EARLIEST)
-        # The lookup also fills ``answers``. A response has the last stable offset and the end of the
+        # The lookup also fills ``responses``. A response has the last stable offset and the end of the
         # committed records, and the offsets between them are held back by an open transaction.
-        answers: dict[PartitionView, OffsetAnswer] = {}
-        ends = await OffsetFinder(self._cluster).find_each(views, OFFSET_LATEST, answers)
+        responses: dict[PartitionView, OffsetAnswer] = {}
+        ends = await OffsetFinder(self._cluster).find_each(views, OFFSET_LATEST, responses)
+        view_by_name = dict(zip(partitions, views, strict=True))
         held_back = {
-            name: offsets_between(answers[view].offset, answers[view].committed_end)
-            for name, view in zip(wanted, views, strict=True)
+            name: offsets_between(responses[view].offset, responses[view].committed_end)
+            for name, view in view_by_name.items()
         }
 
         # A partition's *span* reaches from the offset at which the group resumes to the partition's end.
         spans = {
             name: (next_offset(committed.get(name), start), end)
-            for name, start, end in zip(wanted, starts, ends, strict=True)
+            for name, start, end in zip(partitions, starts, ends, strict=True)
         }
+        fully_read = await self._find_fully_read(view_by_name, spans)
+        return describe_offsets(group, committed, members, spans=spans, read=fully_read, held_back=held_back)
 
-        # A small lag may consist only of transaction markers and aborted records, which do not count.
+    async def _find_fully_read(
+        self, views: Mapping[TopicPartition, PartitionView], spans: Mapping[TopicPartition, tuple[int, int]]
+    ) -> set[TopicPartition]:
+        """Return the partitions whose small lag consists only of transaction markers and aborted records."""
         slightly_behind = {
-            name: view
-            for name, view in zip(wanted, views, strict=True)
-            if 0 < offsets_between(*spans[name]) <= MARKERS_MAX
+            name: view for name, view in views.items() if 0 < offsets_between(*spans[name]) <= MARKERS_MAX
         }
         nothing_left = await asyncio.gather(
             *(self._has_no_readable_records(view, *spans[name]) for name, view in slightly_behind.items())
         )
-        fully_read = {name for name, is_empty in zip(slightly_behind, nothing_left, strict=True) if is_empty}
-
-        offsets = describe_offsets(
-            group, committed, members, spans=spans, read=fully_read, held_back=held_back
-        )
-        return _group_description(row, members, offsets)
+        return {name for name, is_empty in zip(slightly_behind, nothing_left, strict=True) if is_empty}
 
     async def _is_fully_read(self, name: TopicPartition, start: int, end: int) -> bool:
         """Return whether the offsets from ``start`` to ``end`` hold no record that a consumer could read.
@@ -323,18 +334,14 @@ class GroupMethods(ClusterMethods):
             reject_stage(group, "raftlog groups delete", self._cluster.name)
 
         stages = PipelineLayout.find(group, names).stages
+        # ``stages`` is derived from topic names, and a stage that was removed from the program can leave its
+        # topic behind. The pipeline really uses ``regroup`` only if a stage has a consumer group.
         has_used_stages = False
         for stage in stages:
             described = await self._describe_consumer_group(stage)
-            # Note whether the pipeline really uses ``regroup``, which is the case if a stage has a consumer
-            # group. ``stages`` alone does not prove it: the list is derived from topic names, and a stage
-            # that was removed from the program can leave its topic behind.
-            has_used_stages |= described is not None
-            if described is not None and described.members:
-                raise GroupNotEmpty(
-                    f"cannot delete group {group!r} while its stage {stage!r} has members: stop its workers",
-                    members=sorted(member.member_id for member in described.members),
-                )
+            if described is not None:
+                has_used_stages = True
+                _check_stage_has_no_members(group, stage, described)
 
         try:
             await self._delete_group(group, timeout, point)
@@ -455,18 +462,27 @@ class GroupMethods(ClusterMethods):
                     hint=f"use {shell_command('raftlog groups rewind', group, cluster=self._cluster.name)}",
                 )
 
+        await self._warn_if_stages_may_be_hidden(group, places, topics, timeout)
+
+    async def _warn_if_stages_may_be_hidden(
+        self, group: str, partitions: list[TopicPartition], visible_topics: Sequence[TopicRow], timeout: float
+    ) -> None:
+        """Log a warning if the group may read these partitions through a stage that the user cannot see."""
         row = await self._visible_row(group, timeout)
-        # The group reads topics that are hidden from this user, so it may have stages that the check above
-        # could not see.
-        if row is not None and row.is_partial:
-            read = {offset.topic_id for offset in row.offsets}
-            if not any(topic.name == places[0].topic and topic.topic_id in read for topic in topics):
-                log.warning(
-                    "group %r has no offsets in %r, and reads topics that you may not describe. If it reads "
-                    "this topic through a regroup, the reset has no effect",
-                    group,
-                    places[0].topic,
-                )
+        if row is None or not row.is_partial:
+            return
+
+        topic = partitions[0].topic
+        read_topic_ids = {offset.topic_id for offset in row.offsets}
+        if not any(
+            visible.name == topic and visible.topic_id in read_topic_ids for visible in visible_topics
+        ):
+            log.warning(
+                "group %r has no offsets in %r, and reads topics that you may not describe. If it reads "
+                "this topic through a regroup, the reset has no effect",
+                group,
+                topic,
+            )
 
     async def reset_offsets(
         self,
@@ -669,8 +685,6 @@ class GroupAdmin(GroupMethods, OfCluster):
             for partition in topic.partitions
         }
         sizes = {topic.name: len(topic.partitions) for topic in topics if not topic.restoring}
-        # A group's *position* has its row, its members, its committed offsets and its spans. A span reaches
-        # from the offset at which the group resumes in a partition to that partition's end.
         positions = [
             _find_position(row, names, partitions, sizes) for rows in rows_by_coordinator for row in rows
         ]
@@ -687,17 +701,7 @@ class GroupAdmin(GroupMethods, OfCluster):
         await self._update_read_ranges(is_empty_by_range, ranges_to_check)
 
         held_back = {name: partition.held_back for name, partition in partitions.items()}
-        described = []
-        for row, members, committed, spans in positions:
-            read = {
-                name
-                for name, (start, end) in spans.items()
-                if is_empty_by_range.get((name, start, end), False)
-            }
-            offsets = describe_offsets(
-                row.group_id, committed, members, spans=spans, read=read, held_back=held_back
-            )
-            described.append(_group_description(row, members, offsets))
+        described = [_describe_position(position, is_empty_by_range, held_back) for position in positions]
         return sorted(described, key=lambda group: group.name)
 
     async def _update_read_ranges(self, is_read: dict[Span, bool], ranges: set[Span]) -> None:
@@ -748,14 +752,14 @@ class GroupAdmin(GroupMethods, OfCluster):
                 return loop.time() - unstable_since < patience
             return is_retriable(error)
 
-        answer = await self._call(
+        response = await self._call(
             group,
             # The arguments are the topic id and the index of the coordinator's partition.
             lambda topic, index: OffsetFetchRequest(topic, index, group, list(by_key)),
             timeout=timeout,
             retriable=should_retry,
         )
-        return {by_key[offset.topic_id, offset.partition]: offset for offset in answer.offsets}
+        return {by_key[offset.topic_id, offset.partition]: offset for offset in response.offsets}
 
     async def commit_rows(self, group: str, rows: list[GroupOffset]) -> None:
         """Commit offsets like :meth:`commit_offsets`, but identify the topics by id instead of by name."""
@@ -790,6 +794,15 @@ def describe_consumer_groups(log: HasProcessClient) -> list[GroupDescription]:
     return client.io.call(describe(client.cluster))
 
 
+def _check_stage_has_no_members(group: str, stage: str, described: GroupDescription) -> None:
+    """Raise GroupNotEmpty if a stage of the pipeline ``group``, which is to be deleted, still has members."""
+    if described.members:
+        raise GroupNotEmpty(
+            f"cannot delete group {group!r} while its stage {stage!r} has members: stop its workers",
+            members=sorted(member.member_id for member in described.members),
+        )
+
+
 def _find_position(
     row: GroupRow,
     names: Mapping[bytes, str],
@@ -815,6 +828,20 @@ def _find_position(
         partition = partitions[name]
         spans[name] = (next_offset(committed.get(name), partition.start_offset), partition.committed)
     return _GroupPosition(row, members, committed, spans)
+
+
+def _describe_position(
+    position: _GroupPosition, is_empty_by_range: Mapping[Span, bool], held_back: Mapping[TopicPartition, int]
+) -> GroupDescription:
+    """Describe a group. A range of offsets that holds no readable record does not count as lag."""
+    row, members, committed, spans = position
+    fully_read = {
+        name for name, (start, end) in spans.items() if is_empty_by_range.get((name, start, end), False)
+    }
+    offsets = describe_offsets(
+        row.group_id, committed, members, spans=spans, read=fully_read, held_back=held_back
+    )
+    return _group_description(row, members, offsets)
 
 
 def _group_description(

@@ -13,7 +13,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator
 from typing import Final
 
-from raftlog.client.admin.descriptions import GroupDescription
+from raftlog.client.admin.descriptions import ClusterDescription, GroupDescription
 from raftlog.client.admin.groups import GroupAdmin, Span
 from raftlog.client.admin.health import Problem, judge, survey_readers
 from raftlog.client.admin.topics import Admin
@@ -94,15 +94,11 @@ class HealthMonitor:
             cluster, topics = await Admin(self._client).survey(_REQUEST_TIMEOUT_S)
 
         partitions = [partition for topic in (*topics, *cluster.internal) for partition in topic.partitions]
-        internal = [
-            cluster.metadata,
-            *(partition for topic in cluster.internal for partition in topic.partitions),
-        ]
-        if any(partition is None or partition.leader is None for partition in internal):
-            # The metadata or an internal topic has no leader, so consumer groups and data losses cannot be
-            # checked. Keep the problems that earlier checks found. Dropping them would resolve their alerts
-            # now, only for the alerts to fire again later.
+        if _lacks_internal_leader(cluster):
+            # Consumer groups and data losses cannot be checked now. Keep the problems that earlier checks
+            # found. Dropping them would resolve their alerts, only for the alerts to fire again later.
             health = judge(cluster, topics)
+            # The union of two counters keeps the higher count of each kind.
             self._counts = Counter(problem.kind for problem in health.problems) | (self._counts or Counter())
             self._is_failing = health.state == "failing"
             return
@@ -126,3 +122,12 @@ class HealthMonitor:
         # often.
         items = len(partitions) + sum(len(group.offsets) for group in groups)
         self._interval_s = min(max(items / _ITEMS_PER_S, INTERVAL_MIN_S), INTERVAL_MAX_S)
+
+
+def _lacks_internal_leader(cluster: ClusterDescription) -> bool:
+    """Return whether the metadata, or a partition of an internal topic, has no leader."""
+    internal = [
+        cluster.metadata,
+        *(partition for topic in cluster.internal for partition in topic.partitions),
+    ]
+    return any(partition is None or partition.leader is None for partition in internal)

@@ -74,19 +74,12 @@ async def find_hazard(cluster: ClusterClient, name: str, timeout: float) -> Haza
             "create a new topic with more partitions, and copy the records to it by key",
         )
 
-    for other in topics.values():
-        # A result is in the partition of its task, modulo the number of partitions of the results topic.
-        if (
-            name_with_suffix(other.name, RESULTS_SUFFIX) == name
-            and len(other.partitions) > len(topic.partitions)
-            and await _has_records(cluster, name, timeout)
-            and await QueueAdmin(cluster).describe_queues(other.name)
-        ):
-            return Hazard(
-                f"it holds the results of the queue {other.name!r}, which could no longer find all of them",
-                "stop the queue's workers, and add the partitions once the results have expired or were "
-                f"deleted with {shell_command('raftlog topics delete-records', cluster=cluster.name)}",
-            )
+    if queue := await _queue_that_would_lose_results(cluster, topic, topics.values(), timeout):
+        return Hazard(
+            f"it holds the results of the queue {queue!r}, which could no longer find all of them",
+            "stop the queue's workers, and add the partitions once the results have expired or were "
+            f"deleted with {shell_command('raftlog topics delete-records', cluster=cluster.name)}",
+        )
 
     if states := await _states_of_readers(cluster, topic, topics.values(), timeout):
         return Hazard(
@@ -103,6 +96,25 @@ async def find_hazard(cluster: ClusterClient, name: str, timeout: float) -> Haza
             "create a new topic with more partitions, and copy the records to it by key; or delete the group "
             "if its table is no longer written",
         )
+    return None
+
+
+async def _queue_that_would_lose_results(
+    cluster: ClusterClient, topic: TopicRow, topics: Iterable[TopicRow], timeout: float
+) -> str | None:
+    """Return the topic of a queue that stores its results in ``topic`` and would lose some, or None.
+
+    A result is in the partition of its task, modulo the number of partitions of the results topic. More
+    partitions therefore change where a result is looked for, if the results topic has fewer than the queue.
+    """
+    for tasks_topic in topics:
+        if (
+            name_with_suffix(tasks_topic.name, RESULTS_SUFFIX) == topic.name
+            and len(tasks_topic.partitions) > len(topic.partitions)
+            and await _has_records(cluster, topic.name, timeout)
+            and await QueueAdmin(cluster).describe_queues(tasks_topic.name)
+        ):
+            return tasks_topic.name
     return None
 
 
@@ -171,7 +183,7 @@ async def _recent_progress(cluster: ClusterClient, view: PartitionView, timeout:
     newest_value = None
     while offset < end:
         frames, _ = await finder.read_at(view, offset)
-        before = offset
+        read_from = offset
         for _, header, batch in iter_batches(frames):
             offset = max(offset, header.next_offset)
             if header.is_control:
@@ -179,7 +191,7 @@ async def _recent_progress(cluster: ClusterClient, view: PartitionView, timeout:
             for record in decode_batch(batch, view.topic, view.index):
                 if record.key == PROGRESS_KEY:
                     newest_value = record.value
-        if offset == before:  # The read has returned nothing new, and repeating it would loop forever.
+        if offset == read_from:  # The read has returned nothing new, and repeating it would loop forever.
             break
 
     try:

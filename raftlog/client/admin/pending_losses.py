@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Final
 
@@ -66,42 +66,64 @@ def find_pending_losses(topic: TopicRow, index: int, rows: Mapping[int, ReplicaR
     loss = partial(PendingLoss, topic.name, topic.topic_id.hex(), index)
     # With this setting, the partition gives up corrupt records and those of a power failure without a
     # consent.
-    is_automatic = bool(topic.config.get("unclean_leader_election"))
+    gives_up_automatically = bool(topic.config.get("unclean_leader_election"))
     leaders = [row for row in rows.values() if row.role == "leader"]
     drained = {broker for row in rows.values() for broker in row.drained_brokers}
-    # ``Runs`` is a set of offset ranges. These are the ranges whose loss a user has accepted already.
-    accepted = Runs(span for row in rows.values() for span in row.accepted)
+    accepted = _accepted_ranges(rows.values())
 
     losses = []
-    if (
-        not leaders
-        and not is_automatic
-        and _awaits_consent_after_power_loss(partition.replicas, rows, drained)
-    ):
-        down = tuple(broker for broker in partition.replicas if broker not in rows)
-        longest_end = max(row.end_offset for row in rows.values())
-        term = max(row.term for row in rows.values())
-        losses.append(loss(POWER_FAILURE, longest_end, end_offset=None, brokers=down, term=term))
+    may_await_consent = not leaders and not gives_up_automatically
+    if may_await_consent and _awaits_consent_after_power_loss(partition.replicas, rows, drained):
+        losses.append(_power_failure_loss(topic, index, rows))
 
-    # These ranges wait for a repair that cannot proceed. They are grouped by the cause, and by the drained
-    # brokers that may still have the records.
     blocked = _blocked_ranges(rows.values(), drained)
     for (cause, brokers), ranges in blocked.items():
         # Giving up the copies of drained brokers needs a consent of its own, even for an accepted range.
         spans = list(ranges) if brokers else _not_covered(ranges, accepted)
         losses += [loss(cause, start, end, brokers) for start, end in spans]
 
-    lost_in_archive = Runs(span for row in leaders for span in row.archive_faults)
-    losses += [loss(ARCHIVE, start, end) for start, end in _not_covered(lost_in_archive, accepted)]
+    losses += [loss(ARCHIVE, start, end) for start, end in _ranges_lost_in_archive(leaders, accepted)]
 
-    if not is_automatic:
-        # Any other missing range is corrupt on every replica. UNREADABLE records are those that a disk fails
-        # to read, and UNPROVEN ones lie amid damage and cannot be verified. The empty tuple selects the
-        # ranges that wait for no drained broker.
-        explained = Runs([*accepted, *blocked.get((UNREADABLE, ()), ()), *blocked.get((UNPROVEN, ()), ())])
-        corrupt = Runs(span for row in leaders or rows.values() for span in row.missing)
-        losses += [loss(CORRUPT, start, end) for start, end in _not_covered(corrupt, explained)]
+    if not gives_up_automatically:
+        corrupt = _corrupt_ranges(leaders or rows.values(), accepted, blocked)
+        losses += [loss(CORRUPT, start, end) for start, end in corrupt]
     return losses
+
+
+def _accepted_ranges(rows: Iterable[ReplicaRow]) -> Runs:
+    """Return the ranges of offsets whose loss a user has accepted already."""
+    return Runs(span for row in rows for span in row.accepted)
+
+
+def _ranges_lost_in_archive(leaders: Iterable[ReplicaRow], accepted: Runs) -> list[tuple[int, int]]:
+    """Return the ranges whose only copy, in the archive, is missing or damaged, unless they are accepted."""
+    return _not_covered(Runs(span for row in leaders for span in row.archive_faults), accepted)
+
+
+def _power_failure_loss(topic: TopicRow, index: int, rows: Mapping[int, ReplicaRow]) -> PendingLoss:
+    """Describe the loss of all records beyond the longest log that has survived a power failure."""
+    down = tuple(broker for broker in topic.partitions[index].replicas if broker not in rows)
+    return PendingLoss(
+        topic.name,
+        topic.topic_id.hex(),
+        index,
+        cause=POWER_FAILURE,
+        start_offset=max(row.end_offset for row in rows.values()),
+        end_offset=None,
+        brokers=down,
+        term=max(row.term for row in rows.values()),
+    )
+
+
+def _corrupt_ranges(
+    rows: Iterable[ReplicaRow], accepted: Runs, blocked: Mapping[tuple[str, tuple[int, ...]], Runs]
+) -> list[tuple[int, int]]:
+    """Return the missing ranges that have no other explanation, and so are corrupt on every replica."""
+    no_drained_brokers = ()
+    unreadable = blocked.get((UNREADABLE, no_drained_brokers), ())
+    unproven = blocked.get((UNPROVEN, no_drained_brokers), ())
+    missing = Runs(span for row in rows for span in row.missing)
+    return _not_covered(missing, Runs([*accepted, *unreadable, *unproven]))
 
 
 def _awaits_consent_after_power_loss(

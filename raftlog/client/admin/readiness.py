@@ -49,24 +49,27 @@ def why_not_ready(
     """
     stored = stored or {}
     # Data whose cluster id is unreadable is assumed to belong to this cluster.
-    own = {broker for broker, cluster_id in stored.items() if cluster_id in (None, cluster.cluster_id)}
-    if stored and not own:
+    brokers_on_disk = {
+        broker for broker, cluster_id in stored.items() if cluster_id in (None, cluster.cluster_id)
+    }
+    if stored and not brokers_on_disk:
         return (
             f"this machine holds the data of broker {min(stored)} of another cluster "
             f"({stored[min(stored)]}), which is not running"
         )
 
     for broker in cluster.brokers:
-        if broker.id in own and broker.state == "lost":
+        if broker.id in brokers_on_disk and broker.state == "lost":
             return f"broker {broker.id}, whose data is on this machine, is not running or does not answer"
 
-    here = {
+    # A lost broker's address may since have been given to this machine. If the disk shows which brokers
+    # belong here, a lost broker is not among them, or it would have been reported above.
+    local_brokers = {
         broker.id: broker
         for broker in cluster.brokers
-        # A lost broker's address may since have been given to this machine. The disk shows whose it is.
-        if is_here(broker.address) and not (own and broker.state == "lost")
+        if is_here(broker.address) and not (brokers_on_disk and broker.state == "lost")
     }
-    return _why_brokers_unwell(cluster, here) or _why_replicas_lag(cluster, topics, here)
+    return _why_brokers_unwell(cluster, local_brokers) or _why_replicas_lag(cluster, topics, local_brokers)
 
 
 def _why_brokers_unwell(cluster: ClusterDescription, here: Mapping[int, BrokerDescription]) -> str:

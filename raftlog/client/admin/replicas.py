@@ -102,13 +102,29 @@ def describe_replicas(
             follower=follower,
             has_leader_responded=leader_row is not None,
         )
-        # A replica that is not running reports term 0, and its offsets mean nothing.
-        has_reported_offsets = row is not None and row.term > 0
-        lag = offsets_between(row.end_offset, committed) if row and has_reported_offsets else None
-        # ``behind`` counts Raft entries, and is -1 if the follower has acknowledged nothing to this leader.
-        entries = None if follower is None or follower.behind < 0 else follower.behind
-        described.append(ReplicaDescription(broker, state, lag=lag, lag_entries=entries, reason=reason))
+        described.append(
+            ReplicaDescription(
+                broker,
+                state,
+                lag=_offsets_behind(row, committed),
+                lag_entries=_entries_behind(follower),
+                reason=reason,
+            )
+        )
     return described
+
+
+def _offsets_behind(row: ReplicaRow | None, committed: int) -> int | None:
+    """Return the number of committed offsets that a replica lacks, or None if it is unknown."""
+    # A replica that is not running reports term 0, and its offsets mean nothing.
+    is_running = row is not None and row.term > 0
+    return offsets_between(row.end_offset, committed) if row and is_running else None
+
+
+def _entries_behind(follower: FollowerRow | None) -> int | None:
+    """Return the number of Raft entries that a follower has not acknowledged, or None if it is unknown."""
+    # ``behind`` is -1 if the follower has acknowledged nothing to this leader.
+    return None if follower is None or follower.behind < 0 else follower.behind
 
 
 def _find_cause(
@@ -133,13 +149,8 @@ def _find_cause(
     if row is not None and row.fault and row.fault != AMNESIAC:
         return "out of service", row.fault
 
-    if is_disk_full(status.storage_fault):
-        return "stalled", f"the disk of broker {broker} is full"
-    if status.storage_fault:
-        return "stalled", f"the disk of broker {broker} cannot be written ({status.storage_fault})"
-    if status.disk_wait_ms >= SLOW_DISK_MS:
-        waited = format_rounded_duration(status.disk_wait_ms // 1000)
-        return "stalled", f"a write to the disk of broker {broker} has been waiting for {waited}"
+    if disk_problem := _describe_disk_problem(broker, status):
+        return "stalled", disk_problem
 
     if follower is not None and follower.state == UNREACHABLE:
         return "unreachable", f"broker {broker} is running, but the leader, broker {leader}, cannot reach it"
@@ -152,6 +163,18 @@ def _find_cause(
     return "catching up", _how_it_catches_up(row, follower)
 
 
+def _describe_disk_problem(broker: int, status: BrokerStatusResponse) -> str:
+    """Return why the broker's disk does not accept writes, or an empty string if it does."""
+    if is_disk_full(status.storage_fault):
+        return f"the disk of broker {broker} is full"
+    if status.storage_fault:
+        return f"the disk of broker {broker} cannot be written ({status.storage_fault})"
+    if status.disk_wait_ms >= SLOW_DISK_MS:
+        waited = format_rounded_duration(status.disk_wait_ms // 1000)
+        return f"a write to the disk of broker {broker} has been waiting for {waited}"
+    return ""
+
+
 def _how_it_catches_up(row: ReplicaRow, follower: FollowerRow | None) -> str:
     """Return a phrase that says what a lagging replica is waiting for.
 
@@ -162,10 +185,13 @@ def _how_it_catches_up(row: ReplicaRow, follower: FollowerRow | None) -> str:
     if follower.state == SNAPSHOT_WAITS:
         return "the replica needs a snapshot, which is queued behind other snapshots at the leader"
     if follower.state == SNAPSHOT:
-        part = ""
+        progress = ""
         if follower.snapshot_bytes:
-            part = f": {follower.snapshot_sent / follower.snapshot_bytes:.0%} transferred"
-        return f"the leader no longer has the entries that the replica needs, and is sending a snapshot{part}"
+            progress = f": {follower.snapshot_sent / follower.snapshot_bytes:.0%} transferred"
+        return (
+            "the leader no longer has the entries that the replica needs, and is sending a "
+            f"snapshot{progress}"
+        )
     if follower.state == PROBING:
         return "the leader is probing for the last entry at which their logs match"
     if follower.is_new:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -86,35 +86,44 @@ def find_consequences(
     """
     new_acls = current.acls if acls is None else acls
     new_settings = current.settings if settings is None else settings
-    warnings = []
-    if new_acls and not current.acls:
-        warnings.append(
+    warnings = [*_acl_warnings(current.acls, new_acls), *_settings_warnings(current, new_settings)]
+    could_alter = _can_alter_cluster(current.me, current.acls, current.settings)
+    if could_alter and not _can_alter_cluster(current.me, new_acls, new_settings):
+        warnings.append(f"this change locks you out: {current.me.principal} cannot undo it")
+    return warnings
+
+
+def _acl_warnings(old_acls: Collection[Acl], new_acls: Collection[Acl]) -> Iterator[str]:
+    """Warn if a change turns access control on or off, which the first and the last ACL do."""
+    if new_acls and not old_acls:
+        yield (
             "this is the first ACL: from now on Kafka clients and other users may do only what ACLs allow; "
             "super users and programs in the Ray cluster may still do everything"
         )
-    elif current.acls and not new_acls:
-        warnings.append("no ACL will be left, and without ACLs all users may do everything")
+    elif old_acls and not new_acls:
+        yield "no ACL will be left, and without ACLs all users may do everything"
 
+
+def _settings_warnings(current: SecurityDescription, new_settings: SecurityConfig) -> Iterator[str]:
+    """Warn if the new settings make password logins fail, or replace super users."""
     starts_requiring_login = new_settings.login == "required" and current.settings.login != "required"
     if starts_requiring_login and not current.users:
-        warnings.append("password logins will fail, because there are no users yet")
+        yield "password logins will fail, because there are no users yet"
 
     dropped = [user for user in current.settings.super_users if user not in new_settings.super_users]
     # The user may have meant to add a super user, not to replace the list.
     if dropped and new_settings.super_users:
-        warnings.append(
+        yield (
             f"{', '.join(dropped)} will lose super user status, leaving only "
             f"{', '.join(new_settings.super_users)}"
         )
 
-    def can_alter_cluster(acls: Iterable[Acl], settings: SecurityConfig) -> bool:
-        can_log_in = settings.login != "required" or current.me.principal != ANONYMOUS
-        authorizer = Authorizer(acls, settings.super_users)
-        return can_log_in and authorizer.allows(current.me, Operation.ALTER, Resource.CLUSTER, CLUSTER_NAME)
 
-    if can_alter_cluster(current.acls, current.settings) and not can_alter_cluster(new_acls, new_settings):
-        warnings.append(f"this change locks you out: {current.me.principal} cannot undo it")
-    return warnings
+def _can_alter_cluster(client: Client, acls: Iterable[Acl], settings: SecurityConfig) -> bool:
+    """Return whether the client could log in and change the security settings, given these ACLs."""
+    can_log_in = settings.login != "required" or client.principal != ANONYMOUS
+    authorizer = Authorizer(acls, settings.super_users)
+    return can_log_in and authorizer.allows(client, Operation.ALTER, Resource.CLUSTER, CLUSTER_NAME)
 
 
 class SecurityMethods(ClusterMethods):

@@ -59,6 +59,7 @@ from raftlog.net.rpc import (
     BrokerStatusRequest,
     BrokerStatusResponse,
     CreateTopicRequest,
+    CreateTopicResponse,
     PointWanted,
     TopicRow,
     UpgradeRequest,
@@ -140,24 +141,32 @@ class TopicMethods(ClusterMethods):
         deadline = asyncio.get_running_loop().time() + timeout
         # This records whether an attempt has ended with an unknown outcome, and so may have created the
         # topic.
-        attempts = UncertainAttempts()
+        uncertain_attempts = UncertainAttempts()
         try:
-            answer = await change_topic(self._cluster, request, timeout, attempts)
+            response = await change_topic(self._cluster, request, timeout, uncertain_attempts)
         except TopicExists:
-            if not attempts.has_any:
+            if not uncertain_attempts.has_any:
                 raise
             # Most likely an earlier attempt created the topic, but its response was lost.
-            answer = await change_topic(
-                self._cluster, msgspec.structs.replace(request, exist_ok=True), timeout, attempts
+            response = await change_topic(
+                self._cluster, msgspec.structs.replace(request, exist_ok=True), timeout, uncertain_attempts
             )
-        if exist_ok and not answer.created:
-            self._warn_of_differences(request, answer.topic)
+        if exist_ok and not response.created:
+            self._warn_of_differences(request, response.topic)
 
+        await self._wait_for_first_leaders(name, response, deadline, timeout)
+
+    async def _wait_for_first_leaders(
+        self, name: str, response: CreateTopicResponse, deadline: float, timeout: float
+    ) -> None:
+        """Wait until each partition of a new topic has a leader, or raise RequestTimeout at ``deadline``."""
         try:
             async with asyncio.timeout_at(deadline):
-                # the user may be allowed to create but not to describe
+                # The user may be allowed to create the topic, but not to describe it.
                 with contextlib.suppress(PermissionDenied):
-                    topic = await self._cluster.topic_created(answer.topic, answer.version, timeout=timeout)
+                    topic = await self._cluster.topic_created(
+                        response.topic, response.version, timeout=timeout
+                    )
                     await asyncio.gather(*(self._cluster.seek_leader(view) for view in topic.partitions))
         except TimeoutError as error:
             raise RequestTimeout(
@@ -181,11 +190,11 @@ class TopicMethods(ClusterMethods):
             differences.append(f"replication_factor={replicas}, not {asked.replication_factor}")
         if asked.config:
             with contextlib.suppress(ConfigError):  # the topic may have settings from a newer release
-                present = TopicConfig.model_validate(existing.config).model_dump()
+                existing_config = TopicConfig.model_validate(existing.config).model_dump()
                 differences += [
-                    f"{name}={present.get(name)!r}, not {value!r}"
+                    f"{name}={existing_config.get(name)!r}, not {value!r}"
                     for name, value in asked.config.items()
-                    if present.get(name) != value
+                    if existing_config.get(name) != value
                 ]
 
         if differences:
@@ -349,10 +358,12 @@ class TopicMethods(ClusterMethods):
 
         request = AlterTopicRequest(validate_topic_name(name), count, factor, allow_key_reorder)
         async with self._cluster.suggesting_topic(name):
-            answer, _ = await self._cluster.call_leader(self._cluster.metadata_view, request, timeout=timeout)
+            response, _ = await self._cluster.call_leader(
+                self._cluster.metadata_view, request, timeout=timeout
+            )
         if more_partitions is not None:
-            await self._wait_for_partitions(name, answer.partitions, timeout)
-        return answer.partitions
+            await self._wait_for_partitions(name, response.partitions, timeout)
+        return response.partitions
 
     async def alter_topic(
         self,
@@ -592,16 +603,16 @@ class TopicMethods(ClusterMethods):
         self, timeout: float
     ) -> tuple[ClusterDescription, list[TopicDescription]]:
         """Describe the cluster and all of its topics, using the status responses of all brokers."""
-        answer = await self._cluster.metadata(None, timeout=timeout)
-        statuses = await self._statuses(answer.brokers, None, answer.topics)
-        rows = sorted(answer.topics, key=lambda row: row.name)
+        response = await self._cluster.metadata(None, timeout=timeout)
+        statuses = await self._statuses(response.brokers, None, response.topics)
+        rows = sorted(response.topics, key=lambda row: row.name)
 
         bootstrap = self._cluster.bootstrap
         metadata = describe_metadata(statuses)
         cluster = ClusterDescription(
             name=bootstrap.name,
             cluster_id=bootstrap.cluster_id,
-            brokers=describe_brokers(answer.brokers, answer.topics, statuses),
+            brokers=describe_brokers(response.brokers, response.topics, statuses),
             metadata=metadata,
             internal=describe_topics([row for row in rows if row.internal], statuses),
             controller_silent_s=controller_silent_s(statuses),

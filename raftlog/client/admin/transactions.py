@@ -123,19 +123,7 @@ class TransactionMethods(ClusterMethods):
         views = (await self._cluster.current_topic(topic, timeout=CALL_TIMEOUT_S)).partitions
         open_rows = await self._open_in(views)
 
-        id_by_producer = {
-            identity: transaction.transactional_id
-            for transaction in await self.transactions()
-            # While a transaction's commit or abort markers are being written, its transactional id already
-            # has the next epoch or a new producer id. Therefore also match the previous epoch, and the
-            # (producer id, epoch) in ``ending``.
-            for identity in (
-                (transaction.producer_id, transaction.epoch),
-                (transaction.producer_id, transaction.epoch - 1),
-                transaction.ending,
-            )
-            if identity is not None
-        }
+        id_by_producer = _transactional_ids_by_producer(await self.transactions())
 
         if any((row.producer_id, row.epoch) not in id_by_producer for _, row in open_rows):
             # A coordinator forgets a transaction that has ended, which would then seem to be hanging. It is
@@ -223,6 +211,23 @@ class TransactionMethods(ClusterMethods):
 
 class TransactionAdmin(TransactionMethods, OfCluster):
     """Administers transactions through one given cluster client, for raftlog's internal use."""
+
+
+def _transactional_ids_by_producer(transactions: list[TransactionDescription]) -> dict[tuple[int, int], str]:
+    """Map each (producer id, epoch) under which a transaction may be open to its transactional id."""
+    return {
+        identity: transaction.transactional_id
+        for transaction in transactions
+        # While a transaction's commit or abort markers are being written, its transactional id already
+        # has the next epoch or a new producer id. Therefore also match the previous epoch, and the
+        # (producer id, epoch) in ``ending``.
+        for identity in (
+            (transaction.producer_id, transaction.epoch),
+            (transaction.producer_id, transaction.epoch - 1),
+            transaction.ending,
+        )
+        if identity is not None
+    }
 
 
 def _producer_ids(transaction: TransactionDescription) -> set[int]:

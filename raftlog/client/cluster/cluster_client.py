@@ -177,8 +177,7 @@ class ClusterClient:
         """The ids of the brokers that were asked for partition leaders and have not responded yet. Used only
         in large clusters, to avoid asking the same broker again.
         """
-        # To *seek* here means to search for a partition's leader. One background task does that for all
-        # callers that are waiting for one.
+        # One background task searches for the leaders of all partitions that callers are waiting for.
         self._leader_waiters: dict[PartitionView, list[asyncio.Future[RpcConnection]]] = {}
         self._seek_wakeup = asyncio.Event()
         self._reset_seek_backoff = False
@@ -210,9 +209,9 @@ class ClusterClient:
             PermissionDenied: The user is not allowed to describe the topic.
             ConnectionLost, RequestTimeout: No broker responds in time.
         """
-        known = self.cache.topics.get(name)
-        if known is not None:
-            return known
+        cached = self.cache.topics.get(name)
+        if cached is not None:
+            return cached
         validate_topic_name(name)
 
         loop = asyncio.get_running_loop()
@@ -227,20 +226,20 @@ class ClusterClient:
             connection = await self.connections.any(deadline=deadline)
             # One broker may not have applied the topic's creation yet, so once the topic has been
             # found missing, which sets ``grace_deadline``, the retries ask all brokers.
-            ask = self._ask_all if grace_deadline else self._ask_one
-            answer = await ask(connection, [name], timeout)
+            request_metadata = self._ask_all if grace_deadline else self._ask_one
+            response = await request_metadata(connection, [name], timeout)
             view = self.cache.topics.get(name)
             if view is not None:
                 return view
 
-            self.raise_if_denied(answer, name)
+            self.raise_if_denied(response, name)
             grace_deadline = grace_deadline or loop.time() + UNKNOWN_TOPIC_GRACE_S
-            if answer.version < self.cache.version:
+            if response.version < self.cache.version:
                 raise Busy(
                     f"cannot determine whether topic {name!r} exists: all reachable brokers have "
-                    f"outdated metadata (version {answer.version})"
+                    f"outdated metadata (version {response.version})"
                 )
-            if answer.metadata_leader < 0:
+            if response.metadata_leader < 0:
                 raise Busy(
                     f"cannot determine whether topic {name!r} exists: the metadata has no leader at the "
                     "moment"
@@ -518,15 +517,15 @@ class ClusterClient:
                 connections = self.connections.open_connections()
                 begin = loop.time()
                 chosen = self.runtime.random.sample(connections, min(len(connections), _REFRESH_FANOUT))
-                asked = [self.spawn(self._request_changes(connection, names)) for connection in chosen]
+                requests = [self.spawn(self._request_changes(connection, names)) for connection in chosen]
                 if not connections:
-                    asked.append(self.spawn(self._connect_and_ask(names)))
+                    requests.append(self.spawn(self._connect_and_ask(names)))
 
                 # Pause for at least WATCH_S. The topics that callers add meanwhile share the next request.
                 await asyncio.sleep(WATCH_S)
                 # A busy broker takes a while to describe thousands of partitions. The slower the response,
                 # the longer the client therefore waits before the next refresh.
-                await asyncio.wait(asked, timeout=_REFRESH_WAIT_S, return_when=asyncio.FIRST_COMPLETED)
+                await asyncio.wait(requests, timeout=_REFRESH_WAIT_S, return_when=asyncio.FIRST_COMPLETED)
                 extra_wait_s = loop.time() - begin - WATCH_S
                 # Without the limit, a process that was suspended for a day would not refresh for another day.
                 await asyncio.sleep(min(extra_wait_s, _REFRESH_WAIT_S))
@@ -732,6 +731,7 @@ class ClusterClient:
                         await self._seek_wakeup.wait()
 
     def _on_leader_search_ended(self, task: asyncio.Task[None]) -> None:
+        """Restart the search for leaders if callers are still waiting. If it has failed, fail them too."""
         self._seek_task = None
         is_loop_stopping = task.cancelled() and not self._closed
         has_ended_normally = not task.cancelled() and task.exception() is None
@@ -744,6 +744,9 @@ class ClusterClient:
             return
 
         error = Closed("this client is closed") if task.cancelled() else task.exception()
+        self._fail_leader_waiters(error)
+
+    def _fail_leader_waiters(self, error: BaseException | None) -> None:
         waiters = self._leader_waiters
         self._leader_waiters = {}
         for futures in waiters.values():
@@ -794,19 +797,26 @@ class ClusterClient:
             await self._ask_one_host_per_partition(by_broker, topics)
             return
 
-        # None of the hosts is connected, so ask any broker. It may know their new addresses.
         if not connections:
-            try:
-                async with asyncio.timeout(LOOKUP_ROUND_S):
-                    connections = [await self.connections.any()]
-            except RaftlogError as error:
-                self.last_error = error  # the next round tries again
-                return
-            except TimeoutError:
-                return
+            # None of the hosts is connected, so ask any broker. It may know their new addresses.
+            any_broker = await self._connect_to_any_broker()
+            if any_broker is None:
+                return  # The next round tries again.
+            connections = [any_broker]
 
-        waiting = [self.spawn(self._ask_ignoring_errors(connection, topics)) for connection in connections]
-        await asyncio.wait(waiting, timeout=LOOKUP_ROUND_S)
+        requests = [self.spawn(self._ask_ignoring_errors(connection, topics)) for connection in connections]
+        await asyncio.wait(requests, timeout=LOOKUP_ROUND_S)
+
+    async def _connect_to_any_broker(self) -> RpcConnection | None:
+        """Return a connection to any broker, or None if there is none within LOOKUP_ROUND_S."""
+        try:
+            async with asyncio.timeout(LOOKUP_ROUND_S):
+                return await self.connections.any()
+        except RaftlogError as error:
+            self.last_error = error
+            return None
+        except TimeoutError:
+            return None
 
     async def _ask_one_host_per_partition(self, hosts: dict[int, RpcConnection], topics: list[str]) -> None:
         """For each partition whose leader is unknown, ask just one of the brokers that host it. Used in large

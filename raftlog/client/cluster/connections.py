@@ -277,13 +277,16 @@ class Connections:
         if opened:
             return self._runtime.random.choice(preferred or opened)
 
+        return await self._join_broker_search()
+
+    async def _join_broker_search(self) -> RpcConnection:
+        """Wait for the shared task that looks for a reachable broker, and start it if necessary."""
         if self._broker_search is None or self._broker_search.done():
             self._broker_search = asyncio.get_running_loop().create_task(self._find())
             self._broker_search.add_done_callback(ignore_exception)
         search = self._broker_search
         try:
-            # All callers share one task that looks for a reachable broker. It must continue even if this
-            # caller times out.
+            # The search must continue even if this caller times out.
             return await shield(search)
         except asyncio.CancelledError:
             # If only the search was cancelled, this caller must get an error instead of a cancellation.
@@ -325,7 +328,7 @@ class Connections:
             servers: One of these is added to every batch. After all brokers have moved, a name that the user
                 gave is then not kept waiting by the timeouts of many former addresses.
         """
-        error: RaftlogError = ConnectionLost(f"no address of cluster {self._bootstrap.name!r} is known")
+        last_error: RaftlogError = ConnectionLost(f"no address of cluster {self._bootstrap.name!r} is known")
         handshake_error: IncompatibleVersion | UntrustedCertificate | None = None
 
         self._runtime.random.shuffle(addresses)
@@ -345,11 +348,11 @@ class Connections:
                     elif not isinstance(failure, RaftlogError) or not is_retriable(failure):
                         raise failure
                     else:
-                        error = failure
+                        last_error = failure
 
         if handshake_error is not None:
             raise handshake_error
-        raise ConnectionLost(self._unreachable_message(addresses)) from error
+        raise ConnectionLost(self._unreachable_message(addresses)) from last_error
 
     def _cancelled_dial_error(self) -> RaftlogError:
         """Build the error for a connection attempt that was cancelled by :meth:`close` or by event loop

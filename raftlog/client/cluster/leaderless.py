@@ -122,23 +122,7 @@ class LeaderlessDiagnosis:
             return
 
         self._asked_at = now
-        # Only the view of the metadata group has no topic id.
-        topics = sorted({view.topic if view.topic_id else METADATA for view in overdue})
-        request = BrokerStatusRequest(topics)
-        answers = await asyncio.gather(
-            *(host.call(request, timeout=_STATUS_TIMEOUT_S) for host in hosts), return_exceptions=True
-        )
-
-        statuses: list[BrokerStatusResponse] = []
-        for answer in answers:
-            if isinstance(answer, RaftlogError):  # the broker may be down, or too old to report this
-                continue
-            if isinstance(answer, BaseException):
-                raise answer
-            status, _ = answer
-            statuses.append(status)
-
-        self._record_reasons(overdue, statuses)
+        self._record_reasons(overdue, await _fetch_statuses(overdue, hosts))
 
     def _record_reasons(self, views: list[PartitionView], statuses: list[BrokerStatusResponse]) -> None:
         """Find out from the brokers' statuses why these partitions have no leader, and log new reasons."""
@@ -149,8 +133,8 @@ class LeaderlessDiagnosis:
 
         for view in views:
             why = ""
-            # Only the view of the metadata group has no topic id.
-            if not view.topic_id:
+            is_metadata_group = not view.topic_id
+            if is_metadata_group:
                 why = _explain_lost_quorum(statuses, self._cluster)
             elif lost_power(view.replicas, faults.get((view.topic, view.index), {})):
                 why = (
@@ -160,3 +144,25 @@ class LeaderlessDiagnosis:
             if why and why != self.why(view):
                 log.warning("%s has no leader: %s", view, why)
             self._reasons[view] = why
+
+
+async def _fetch_statuses(
+    views: Collection[PartitionView], hosts: Sequence[RpcConnection]
+) -> list[BrokerStatusResponse]:
+    """Request the status of these partitions' replicas, omitting the hosts that do not respond."""
+    # Only the view of the metadata group has no topic id.
+    topics = sorted({view.topic if view.topic_id else METADATA for view in views})
+    request = BrokerStatusRequest(topics)
+    results = await asyncio.gather(
+        *(host.call(request, timeout=_STATUS_TIMEOUT_S) for host in hosts), return_exceptions=True
+    )
+
+    statuses: list[BrokerStatusResponse] = []
+    for result in results:
+        if isinstance(result, RaftlogError):  # the broker may be down, or too old to report this
+            continue
+        if isinstance(result, BaseException):
+            raise result
+        status, _ = result
+        statuses.append(status)
+    return statuses

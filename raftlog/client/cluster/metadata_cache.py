@@ -98,22 +98,21 @@ class TopicView:
         changed.
         """
         old_count = len(self.partitions)
-        deposed: set[PartitionView] = set()
+        with_removed_leader: set[PartitionView] = set()
         if version >= self.version:
             self.version = version
             if row.config != self.config:
                 self.config = row.config
                 for user in list(self.config_users):
                     user.config_changed()
-            # These are the partitions whose cached leader no longer has a replica.
-            deposed = self._update_replicas(row)
+            with_removed_leader = self._update_replicas(row)
             for index in range(len(self.partitions), len(row.partitions)):
                 self.partitions.append(PartitionView(self.name, self.topic_id, index, row.partitions[index]))
 
         # Leaders are ordered by their terms, so even a response with an older version may name a newer one.
         changed = []
         for view, partition_row in zip(self.partitions, row.partitions, strict=False):
-            if view.learn(partition_row.leader, partition_row.term) or view in deposed:
+            if view.learn(partition_row.leader, partition_row.term) or view in with_removed_leader:
                 changed.append(view)
         return changed + self.partitions[old_count:]
 

@@ -80,11 +80,11 @@ def with_options_file(options: StartOptions) -> StartOptions:
     """
     environment = Environment.read()
     is_explicit = options.options_file is not None
-    given = options.options_file if is_explicit else environment.options
-    if given is None or (options.ephemeral and not is_explicit):
+    configured_path = options.options_file if is_explicit else environment.options
+    if configured_path is None or (options.ephemeral and not is_explicit):
         return options
 
-    path = Path(given).expanduser()
+    path = Path(configured_path).expanduser()
     file = _read(path)
     if file.cluster != options.name:
         if not is_explicit:
@@ -101,14 +101,7 @@ def _fill_in_from_file(
     options: StartOptions, file: _OptionsFile, path: Path, environment: Environment
 ) -> StartOptions:
     """Return the options, with the file's values wherever neither the caller nor the environment sets one."""
-    values = {name: value for name, value in msgspec.structs.asdict(file).items() if value is not None}
-    if file.replace_after is not None:
-        values["replace_after"] = seconds_of(file.replace_after, "replace_after")
-    config = _broker_settings(file.config)
-    # These two can also be written as broker settings. Merge the two spellings, so that the caller's value
-    # wins however either side has written it.
-    config |= {name: values.pop(name) for name in ("kafka_port", "archive") if name in values}
-
+    values, config = _values_and_broker_settings(file)
     if environment.archive or options.move_archive:
         config.pop("archive", None)
     if environment.data_dir:
@@ -120,6 +113,18 @@ def _fill_in_from_file(
     changes["config"] = config | _broker_settings(options.config)
     changes["options_file"] = path
     return msgspec.structs.replace(options, **changes)
+
+
+def _values_and_broker_settings(file: _OptionsFile) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Return the start options that the file sets, and its broker settings."""
+    values = {name: value for name, value in msgspec.structs.asdict(file).items() if value is not None}
+    if file.replace_after is not None:
+        values["replace_after"] = seconds_of(file.replace_after, "replace_after")
+    config = _broker_settings(file.config)
+    # These two can also be written as broker settings. Merge the two spellings, so that the caller's value
+    # wins however either side has written it.
+    config |= {name: values.pop(name) for name in ("kafka_port", "archive") if name in values}
+    return values, config
 
 
 def _broker_settings(config: object) -> dict[str, Any]:

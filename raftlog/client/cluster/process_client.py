@@ -244,16 +244,16 @@ def refresh_through_ray(bootstrap: Bootstrap) -> Callable[[], Awaitable[Bootstra
         if current.cluster_id != bootstrap.cluster_id:
             return bootstrap
         if bootstrap.credentials is not None:
-            # keep the user's credentials
+            # Keep the user's credentials, and take only the addresses.
             return msgspec.structs.replace(bootstrap, addresses=current.addresses)
         return msgspec.structs.replace(current, transport=bootstrap.transport)
 
     async def refresh() -> Bootstrap:
         try:
-            looking = asyncio.get_running_loop().run_in_executor(None, find)
+            lookup = asyncio.get_running_loop().run_in_executor(None, find)
         except RuntimeError:  # the process is exiting, so no thread can be started
             return bootstrap
-        return await looking
+        return await lookup
 
     return refresh
 

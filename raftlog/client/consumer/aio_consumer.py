@@ -136,26 +136,26 @@ class Consumer(Handle, Generic[ValueT]):
         while True:
             # Read the counter before taking records, so that the wait below notices any that arrive in
             # between.
-            seen = core.arrivals
+            arrivals_before = core.arrivals
             assignment.begin_reading(reader=None, stop_offsets=core.poll_stop_offsets)
             if core.needs_update:
                 await self._perform(core.update_assignment())
 
-            taken = take()
+            records = take()
             # Unlike ``auto_commit``, this setting commits the records before the user gets them (at most
             # once).
-            if taken and core.config.enable_auto_commit:
+            if records and core.config.enable_auto_commit:
                 await self._perform(core.in_group.commit_taken())
-            if taken:
-                return taken
+            if records:
+                return records
 
             assignment.undo = None  # no records were taken, so there is nothing to put back
             if deadline.over():
                 await asyncio.sleep(0)  # a task that polls in a loop must let other tasks run
-                return taken
+                return records
             if core.config.auto_commit:
                 await self._perform(core.commit_processed())
-            await wait_until(partial(core.when_arrived, seen), core.wait_s(deadline))
+            await wait_until(partial(core.when_arrived, arrivals_before), core.wait_s(deadline))
 
     def _check_open(self) -> None:
         super()._check_open()
@@ -395,25 +395,14 @@ class Records(Iteration, AsyncIterator[Record]):
         # A closed consumer raises Closed for a new iterator, but only ends an iteration that has begun.
         if not self._has_begun:
             consumer._check_open()
-        # An iterator keeps the consumer between its records, until it ends or its task is done.
-        other_iterator = use.present_iteration()
-        is_another_task_iterating = (
-            other_iterator is not None
-            and other_iterator is not self
-            and other_iterator.user is not task
-            and not other_iterator.user.done()
-        )
-        if is_another_task_iterating:
-            raise ConcurrentUse(
-                "another task is iterating over this consumer: give each task its own consumer"
-            )
+        self._check_no_other_task_iterates(task)
 
         is_reentrant = use.user is task
         has_records = False
         try:
             await consumer._enter(task, is_reentrant)
             self.user = task
-            # Register this iterator, by a weak reference, for the check above.
+            # Register this iterator, by a weak reference, so that other tasks notice it.
             use.iteration = self._me
             if self._core.config.auto_commit:
                 # Note who is iterating, so that ``auto_commit`` can later tell whether the last record was
@@ -431,6 +420,23 @@ class Records(Iteration, AsyncIterator[Record]):
 
         if not has_records:
             raise StopAsyncIteration
+
+    def _check_no_other_task_iterates(self, task: object) -> None:
+        """Raise ConcurrentUse if another task's iterator holds the consumer.
+
+        An iterator holds the consumer between its records, until it ends or its task is done.
+        """
+        other_iterator = self._use.present_iteration()
+        is_another_task_iterating = (
+            other_iterator is not None
+            and other_iterator is not self
+            and other_iterator.user is not task
+            and not other_iterator.user.done()
+        )
+        if is_another_task_iterating:
+            raise ConcurrentUse(
+                "another task is iterating over this consumer: give each task its own consumer"
+            )
 
     async def aclose(self) -> None:
         """End the iteration. Dropping the iterator does the same."""

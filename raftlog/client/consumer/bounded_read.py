@@ -66,12 +66,16 @@ class BoundedRead:
         if awaited or not member.has_full_assignment or member.has_change:
             return False
 
-        # Only static members that are away are left. The read does not wait for them, but warns of each once.
+        # Only static members that are away are left, and the read does not wait for them.
+        self._warn_once_of_absent_owners(owners)
+        return True
+
+    def _warn_once_of_absent_owners(self, owners: Iterable[SilentOwner]) -> None:
+        """Log that the read is incomplete without these members, unless that has been logged already."""
         away = [owner for owner in owners if owner.member_id not in self._logged]
         if away:
             self._logged.update(owner.member_id for owner in away)
             self._warn("is incomplete", map(_describe_owner, away))
-        return True
 
     def _warn_of_deleted_topics(self) -> None:
         removed = self._core.assignment.removed_unfinished
@@ -111,16 +115,9 @@ class BoundedRead:
 
     def _unfinished(self) -> Iterator[str]:
         """Yield a phrase for each part of the topics that the read has not finished."""
-        by_reason: dict[str, list[str]] = {}
-        for _, partition in sorted(self._core.assignment.partitions.items()):
-            if not partition.has_stopped:
-                if partition.position is None:
-                    place = f"{partition.view}"
-                else:
-                    place = f"{partition.view} from offset {partition.position}"
-                by_reason.setdefault(self._explain(partition), []).append(place)
-        for reason, places in by_reason.items():
-            yield f"it lacks {listed(places)}, {reason}"
+        unread_by_reason = self._unread_partitions_by_reason()
+        for reason, partitions in unread_by_reason.items():
+            yield f"it lacks {listed(partitions)}, {reason}"
 
         member = self._member
         if member is None:
@@ -131,8 +128,20 @@ class BoundedRead:
         if owners is None:
             yield "it may lack any partition that it does not hold, because the coordinator has not responded"
         # If nothing above explains why the read is unfinished, a rebalance is the only cause that is left.
-        elif not (owners or by_reason) or not member.has_full_assignment:
+        elif not (owners or unread_by_reason) or not member.has_full_assignment:
             yield "it may lack any partition that it does not hold, because the group is still rebalancing"
+
+    def _unread_partitions_by_reason(self) -> dict[str, list[str]]:
+        """Name the consumer's own partitions that have not been read to the end, grouped by the reason."""
+        by_reason: dict[str, list[str]] = {}
+        for _, partition in sorted(self._core.assignment.partitions.items()):
+            if not partition.has_stopped:
+                if partition.position is None:
+                    name = f"{partition.view}"
+                else:
+                    name = f"{partition.view} from offset {partition.position}"
+                by_reason.setdefault(self._explain(partition), []).append(name)
+        return by_reason
 
     def _explain(self, partition: AssignedPartition) -> str:
         cluster = self._core._cluster.name

@@ -192,14 +192,18 @@ class ConsumerCore:
                 views_to_read.append(await self._cluster.partition(topic, index, timeout=LOOKUP_TIMEOUT_S))
             self.assignment.add(views_to_read)
         else:
-            self._whole_topics = views
-            self._partition_counts = {name: len(view.partitions) for name, view in views.items()}
-            self.assignment.add([view for name in names for view in views[name].partitions])
-            # Register a callback, in a dict that serves as an ordered set, to notice added partitions.
-            self._cluster.leaders_changed[self._notice_added] = None
+            self._read_whole_topics(views)
 
         self.assignment.fetch()
         self.started = True
+
+    def _read_whole_topics(self, topics: dict[str, TopicView]) -> None:
+        """Assign all partitions of these topics, and watch for partitions that are added later."""
+        self._whole_topics = topics
+        self._partition_counts = {name: len(topic.partitions) for name, topic in topics.items()}
+        self.assignment.add([view for topic in topics.values() for view in topic.partitions])
+        # The dict serves as an ordered set of callbacks.
+        self._cluster.leaders_changed[self._notice_added] = None
 
     @property
     def in_group(self) -> RebalanceHandler:
@@ -352,8 +356,7 @@ class ConsumerCore:
         """Raise a partition's pending error, unless ``auto_offset_reset`` or a topic deletion decides how to
         continue.
         """
-        # ``reset`` is None with ``auto_offset_reset="none"``, which leaves the error to the user.
-        reset = RESETS[self.config.auto_offset_reset]
+        resets_automatically = RESETS[self.config.auto_offset_reset] is not None
         if isinstance(error, UnknownTopic):  # the topic was deleted
             if self.rebalance is None:
                 self._deleted_topics[partition.view.topic] = None
@@ -368,13 +371,14 @@ class ConsumerCore:
             self.assignment.jump(partition, partition.position, last_term=partition.position_term)
             return
 
+        # If the position is before the start of the log, the records have been deleted unread.
         if isinstance(error, OffsetOutOfRange) and (partition.position or 0) < error.details.get("start", 0):
             error.hint = recovery_advice(partition.view.topic, self._cluster.name)
-        if isinstance(error, OffsetOutOfRange) and reset is not None:
+        if isinstance(error, OffsetOutOfRange) and resets_automatically:
             self._reset_position(partition, error)
             return
 
-        if isinstance(error, LogTruncated) and reset is not None:
+        if isinstance(error, LogTruncated) and resets_automatically:
             log.warning("%s: %s; continuing from there", partition.view, error.message)
             self.assignment.jump(partition, error.offset)
             return
@@ -593,37 +597,41 @@ class ConsumerCore:
 
     def _switch_to_recreated_topics(self) -> Actions[None]:
         """Replace the partitions of each deleted topic by those of the new topic with the same name."""
-        assignment = self.assignment
         for topic in list(self._deleted_topics):
-            old_partitions = [
-                partition for partition in assignment.partitions.values() if partition.view.topic == topic
-            ]
-            # This generator yields the coroutines that it needs awaited, and is sent their results.
-            new_topic = yield self._cluster.topic(topic, timeout=LOOKUP_TIMEOUT_S)
-            if self.config.assign:
-                indices = [partition.view.index for partition in old_partitions]
-            else:
-                indices = list(range(len(new_topic.partitions)))
-            views = [partition_of(new_topic, index) for index in indices]
-
-            log.warning("topic %r was deleted and created again: reading the new one", topic)
-            if topic in self._whole_topics:
-                # The two dicts change in one statement, so that an interrupt cannot leave a stale count.
-                self._whole_topics[topic], self._partition_counts[topic] = new_topic, len(views)
-            for partition in old_partitions:
-                assignment.partitions.pop(partition.name, None)
-            assignment.add(views)
-            assignment.fetch()
-
-            # A read with ``until="end"`` needs to know where the new partitions end.
-            if assignment.stop_offsets is not None:
-                names = [
-                    partition.name for partition in old_partitions if partition.name in assignment.partitions
-                ]
-                end_offsets = yield assignment.end_offsets(names)
-                assignment.add_stop_offsets(end_offsets)
+            yield from self._switch_to_recreated_topic(topic)
             # The topic is forgotten last, so that the next call repeats an interrupted switch.
             self._deleted_topics.pop(topic, None)
+
+    def _switch_to_recreated_topic(self, topic: str) -> Actions[None]:
+        """Look up the topic that has replaced a deleted one, and read its partitions instead."""
+        assignment = self.assignment
+        old_partitions = [
+            partition for partition in assignment.partitions.values() if partition.view.topic == topic
+        ]
+        # This generator yields the coroutines that it needs awaited, and is sent their results.
+        new_topic = yield self._cluster.topic(topic, timeout=LOOKUP_TIMEOUT_S)
+        if self.config.assign:
+            indices = [partition.view.index for partition in old_partitions]
+        else:
+            indices = list(range(len(new_topic.partitions)))
+        views = [partition_of(new_topic, index) for index in indices]
+
+        log.warning("topic %r was deleted and created again: reading the new one", topic)
+        if topic in self._whole_topics:
+            # The two dicts change in one statement, so that an interrupt cannot leave a stale count.
+            self._whole_topics[topic], self._partition_counts[topic] = new_topic, len(views)
+        for partition in old_partitions:
+            assignment.partitions.pop(partition.name, None)
+        assignment.add(views)
+        assignment.fetch()
+
+        # A read with ``until="end"`` needs to know where the new partitions end.
+        if assignment.stop_offsets is not None:
+            names = [
+                partition.name for partition in old_partitions if partition.name in assignment.partitions
+            ]
+            end_offsets = yield assignment.end_offsets(names)
+            assignment.add_stop_offsets(end_offsets)
 
     def join(self) -> Actions[None]:
         """Wait for the consumer's initial assignment from the group, which may be empty.
@@ -642,7 +650,7 @@ class ConsumerCore:
         deadline = self.deadline(LOOKUP_TIMEOUT_S)
         while True:
             # Read the counter first, so that the wait below notices a change that arrives in between.
-            seen = self.arrivals
+            arrivals_before = self.arrivals
             yield from self.update_assignment()
             if rebalance.member.has_full_assignment:
                 rebalance.has_joined = True
@@ -651,7 +659,7 @@ class ConsumerCore:
                 raise Closed("the consumer is closed")
             if deadline.over():
                 raise rebalance.not_joined(LOOKUP_TIMEOUT_S)
-            yield Wait(partial(self.when_arrived, seen), deadline.left())
+            yield Wait(partial(self.when_arrived, arrivals_before), deadline.left())
 
     def wait_for_assignment(self) -> Actions[None]:
         """Wait up to ``LOOKUP_TIMEOUT_S`` until the initial assignment is known.
@@ -683,7 +691,7 @@ class ConsumerCore:
         deadline = self.deadline(LOOKUP_TIMEOUT_S)
         while True:
             # Read the counter first, so that the wait below notices a position that arrives in between.
-            seen = self.arrivals
+            arrivals_before = self.arrivals
             partition = assignment.find(place)
             # Move the position past transaction markers and aborted records that have already been fetched.
             assignment.skip_hidden(partition)
@@ -704,7 +712,7 @@ class ConsumerCore:
                     f"{assignment.find(place).view}: cannot look up the position, because the leader "
                     f"has not answered within {LOOKUP_TIMEOUT_S:g} s"
                 )
-            yield Wait(partial(self.when_arrived, seen), deadline.left())
+            yield Wait(partial(self.when_arrived, arrivals_before), deadline.left())
 
     def lag(self) -> Actions[dict[TopicPartition, int]]:
         """Return the number of records between the position and the end of each partition."""

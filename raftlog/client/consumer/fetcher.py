@@ -442,16 +442,8 @@ class Fetcher:
             self._handle_fetch_error(pending, self._cluster.error_from(row.error))
             return
 
-        if row.tombstones is not None and self._tombstones is not None:
-            # This is the first fetch of a new read. Such a reader has seen no value yet, so it needs none of
-            # the tombstones that are already gone.
-            is_new_read = buffer.is_new_read and buffer.fetch_offset == buffer.start
-            missed = self._tombstones.check(partition.view, buffer.fetch_offset, row, is_new_read=is_new_read)
-            # If compaction has removed tombstones that this consumer had not read, report the missed
-            # tombstones before delivering any later records.
-            if missed is not None:
-                self._fail(partition, buffer, missed)
-                return
+        if row.tombstones is not None and self._fail_if_tombstones_missed(partition, buffer, row):
+            return
 
         try:
             end = end_of(chunk) if row.length else None
@@ -472,6 +464,24 @@ class Fetcher:
             # partitions, the response had no room left, or the next log entry is not a batch. Back off to
             # avoid a busy loop.
             self._back_off(partition, buffer)
+
+    def _fail_if_tombstones_missed(
+        self, partition: AssignedPartition, buffer: FetchBuffer, row: FetchedPartition
+    ) -> bool:
+        """Return whether compaction has removed tombstones that this consumer had not read.
+
+        If so, the error is stored in the buffer, so that it is reported before any later record.
+        """
+        if self._tombstones is None:
+            return False
+
+        # At the first fetch of a new read, the reader has seen no value yet, so it needs none of the
+        # tombstones that are already gone.
+        is_new_read = buffer.is_new_read and buffer.fetch_offset == buffer.start
+        missed = self._tombstones.check(partition.view, buffer.fetch_offset, row, is_new_read=is_new_read)
+        if missed is not None:
+            self._fail(partition, buffer, missed)
+        return missed is not None
 
     def _back_off(self, partition: AssignedPartition, buffer: FetchBuffer) -> None:
         buffer.failures += 1
@@ -513,11 +523,7 @@ class Fetcher:
                 error = OffsetOutOfRange(
                     f"{partition.view}: there is no position, and auto_offset_reset is 'none': seek first"
                 )
-                self._fail(
-                    partition,
-                    buffer,
-                    error,
-                )
+                self._fail(partition, buffer, error)
                 self._arrived()
                 continue
 
@@ -545,7 +551,7 @@ class Fetcher:
         """
         by_view = {partition.view: (partition, buffer) for partition, buffer in pending}
 
-        async def begin(results: Found) -> None:
+        async def start_fetching(results: Found) -> None:
             """Start fetching in the partitions whose lookup has completed."""
             completed = [by_view[view] for view in results]
             try:
@@ -566,7 +572,7 @@ class Fetcher:
                 self._looked_up(completed)
 
         sentinel_to_find = OFFSET_LATEST if sentinel == LATEST_AND_COMMIT else sentinel
-        await self.offsets.find_all(by_view, sentinel_to_find, begin)
+        await self.offsets.find_all(by_view, sentinel_to_find, start_fetching)
 
     async def _commit_start_offsets(self, pending: _Lookups, results: Found) -> None:
         """Commit the group's starting offsets, so that it resumes from them even if this consumer fails."""
@@ -584,7 +590,6 @@ class Fetcher:
         partitions.
         """
         assert self._committed is not None, "only groups commit"
-        reset = RESETS[self._config.auto_offset_reset]
 
         try:
             committed_offsets = await self._committed([partition.view for partition, _ in pending])
@@ -593,22 +598,25 @@ class Fetcher:
         else:
             for partition, buffer in pending:
                 committed = committed_offsets.get(partition.view)
-                # A partition without a committed offset gets another sentinel in ``buffer.reset``, and is
-                # then looked up again.
-                if committed is None and reset == OFFSET_LATEST:
-                    # A partition that was added after the consumer started has only new records, so it is
-                    # read from its beginning.
-                    was_added_later = partition.view.index >= self.partitions_at_start.get(
-                        partition.view.topic, 0
-                    )
-                    buffer.reset = OFFSET_EARLIEST if was_added_later else LATEST_AND_COMMIT
-                elif committed is None:
-                    buffer.reset = reset
+                if committed is None:
+                    # With another sentinel, the partition's start is looked up again.
+                    buffer.reset = self._reset_without_commit(partition.view)
                 elif partition.buffer is buffer:  # Otherwise a seek has moved the position meanwhile.
                     partition.committed = committed.offset
                     buffer.begin(committed.offset, committed.leader_epoch)
         finally:
             self._looked_up(pending)
+
+    def _reset_without_commit(self, view: PartitionView) -> int | None:
+        """Return the sentinel for the start of a partition in which the group has committed no offset."""
+        reset = RESETS[self._config.auto_offset_reset]
+        if reset != OFFSET_LATEST:
+            return reset
+
+        # A partition that was added after the consumer started has only new records, so it is read from its
+        # beginning.
+        was_added_later = view.index >= self.partitions_at_start.get(view.topic, 0)
+        return OFFSET_EARLIEST if was_added_later else LATEST_AND_COMMIT
 
     def _looked_up(self, pending: _Lookups) -> None:
         for partition, buffer in pending:

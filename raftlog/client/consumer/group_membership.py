@@ -311,14 +311,17 @@ class Membership:
                 if member_id != self._member_id:
                     continue  # The member was fenced meanwhile, so this response is for its old id.
                 await self._apply_heartbeat_response(response, member_id, roll_call)
-                if self._acknowledged != self._revision:  # the consumer has partitions to give up
-                    pause_s = min(
-                        response.heartbeat_ms / 1000, REVOKING_INTERVAL_S, self._seconds_to_give_up()
-                    )
-                    await self._sleep(pause_s)
-                    # If the program has not polled in time to give the partitions up, release them on its
-                    # behalf.
-                    self._give_up_overdue()
+                has_partitions_to_give_up = self._acknowledged != self._revision
+                if has_partitions_to_give_up:
+                    await self._wait_for_release(heartbeat_s=response.heartbeat_ms / 1000)
+
+    async def _wait_for_release(self, heartbeat_s: float) -> None:
+        """Give the consumer until the next heartbeat to release its revoked partitions.
+
+        If the program has not polled within the rebalance timeout, they are released on its behalf.
+        """
+        await self._sleep(min(heartbeat_s, REVOKING_INTERVAL_S, self._seconds_to_give_up()))
+        self._give_up_overdue()
 
     async def _step_out(self) -> None:
         """Leave a group in which this member owns nothing yet. The next heartbeat joins it again."""
@@ -332,22 +335,12 @@ class Membership:
         A denied topic is left out of the subscription for a while. If the group itself is denied, back off.
         """
         name = error.details.get("name", "")
-        now = self._loop.time()
-        is_topic = error.details.get("resource") == "TOPIC" and name in self._topics
-        is_newly_denied = is_topic and name not in self._denied_topics
-
-        if is_topic:
-            self._denied_topics[name] = now + HEARTBEAT_DENIED_BACKOFF_S
-        if is_newly_denied:
-            log.warning("group %s: this consumer stops reading topic %s: %s", self.group, name, error.message)
-        # Raise the error to the consumer once for each topic, and every time if it has nothing left to read.
-        are_all_denied = len(self._denied_topics) == len(self._topics)
-        if is_newly_denied or are_all_denied or not is_topic:
-            self._fail(error)
-        if is_topic:
+        if error.details.get("resource") == "TOPIC" and name in self._topics:
+            self._unsubscribe_from_denied_topic(name, error)
             return
 
         # The group itself is denied, so no heartbeat can succeed. Fail the callers that are waiting for one.
+        self._fail(error)
         self._denial = error
         waiters = self._heartbeat_waiters
         self._heartbeat_waiters = []
@@ -355,6 +348,17 @@ class Membership:
             if not future.done():
                 future.set_exception(error.with_traceback(None))
         await self._sleep(HEARTBEAT_DENIED_BACKOFF_S)
+
+    def _unsubscribe_from_denied_topic(self, name: str, error: PermissionDenied) -> None:
+        """Leave a topic out of the heartbeats for a while, because the user may not read it."""
+        is_newly_denied = name not in self._denied_topics
+        self._denied_topics[name] = self._loop.time() + HEARTBEAT_DENIED_BACKOFF_S
+        if is_newly_denied:
+            log.warning("group %s: this consumer stops reading topic %s: %s", self.group, name, error.message)
+        # Raise the error to the consumer once for each topic, and every time if it has nothing left to read.
+        are_all_denied = len(self._denied_topics) == len(self._topics)
+        if is_newly_denied or are_all_denied:
+            self._fail(error)
 
     async def _sleep(self, seconds: float | None) -> None:
         with contextlib.suppress(TimeoutError):
@@ -369,31 +373,13 @@ class Membership:
         call*, a bounded read asks which other members have not sent a heartbeat since. ``roll_call`` is the
         number of the latest one.
         """
-        config = self._config
         now = self._loop.time()
         topics = tuple(name for name in self._topics if self._denied_topics.get(name, 0.0) <= now)
-        # If some assigned partitions are missing from this client's metadata, wait only briefly, so that they
-        # are looked up again soon.
-        wait_ms = WAIT_MS if len(self._target) == len(self._keys) else UNRESOLVED_WAIT_MS
         # The first heartbeat of a new roll call is not a long poll. A coordinator of release 1.6 ignores roll
         # calls, and would hold back the response for which the read is waiting.
         responded_roll_call, _ = self._roll_call_result
         is_long_poll = roll_call == responded_roll_call
-        request = GroupHeartbeatRequest(
-            topic_id=self._coordinator.topic_id,
-            partition=self._coordinator.index,
-            group_id=self.group,
-            member_id=self._member_id,
-            member_epoch=self._epoch,
-            revision=self._acknowledged,
-            topics=topics,
-            session_timeout_ms=self.session_timeout_ms,
-            rebalance_timeout_ms=config.rebalance_timeout_ms,
-            client_id=self._cluster.client_id,
-            assignor=config.assignor,
-            wait_ms=wait_ms if is_long_poll else 0,
-            roll_call=roll_call,
-        )
+        request = self._build_heartbeat(topics, roll_call, is_long_poll=is_long_poll)
 
         try:
             # This timeout never expires by itself. A new roll call reschedules it to end the wait early.
@@ -413,6 +399,29 @@ class Membership:
         for name in topics:
             self._denied_topics.pop(name, None)
         return response
+
+    def _build_heartbeat(
+        self, topics: tuple[str, ...], roll_call: int, *, is_long_poll: bool
+    ) -> GroupHeartbeatRequest:
+        config = self._config
+        # If some assigned partitions are missing from this client's metadata, wait only briefly, so that they
+        # are looked up again soon.
+        wait_ms = WAIT_MS if len(self._target) == len(self._keys) else UNRESOLVED_WAIT_MS
+        return GroupHeartbeatRequest(
+            topic_id=self._coordinator.topic_id,
+            partition=self._coordinator.index,
+            group_id=self.group,
+            member_id=self._member_id,
+            member_epoch=self._epoch,
+            revision=self._acknowledged,
+            topics=topics,
+            session_timeout_ms=self.session_timeout_ms,
+            rebalance_timeout_ms=config.rebalance_timeout_ms,
+            client_id=self._cluster.client_id,
+            assignor=config.assignor,
+            wait_ms=wait_ms if is_long_poll else 0,
+            roll_call=roll_call,
+        )
 
     def _end_long_poll(self) -> None:
         if self._long_poll is not None and not self._long_poll.expired():
@@ -678,13 +687,7 @@ class Membership:
             await asyncio.sleep(min(self._no_commit_before - self._loop.time(), timeout))
 
         while True:
-            if member_id is not None and member_id != self._member_id:
-                raise StaleMember(
-                    f"member {member_id} was removed from group {self.group!r}", member_epoch=LEAVE_EPOCH
-                )
-            # The member has not joined yet, and has no epoch to commit with.
-            while self._epoch == JOIN_EPOCH:
-                await self._wait_for_heartbeat(deadline)
+            await self._wait_until_joined(member_id, deadline)
 
             sender_id = self._member_id
             epoch = self._epoch
@@ -714,6 +717,15 @@ class Membership:
                 # The member's epoch has increased. Try again once a heartbeat has brought the new one.
                 while self._epoch == epoch and sender_id == self._member_id:
                     await self._wait_for_heartbeat(deadline)
+
+    async def _wait_until_joined(self, member_id: str | None, deadline: float) -> None:
+        """Wait until there is an epoch to commit with. Raise StaleMember if ``member_id`` was fenced."""
+        if member_id is not None and member_id != self._member_id:
+            raise StaleMember(
+                f"member {member_id} was removed from group {self.group!r}", member_epoch=LEAVE_EPOCH
+            )
+        while self._epoch == JOIN_EPOCH:
+            await self._wait_for_heartbeat(deadline)
 
     def _check_still_owned(self, offsets: Iterable[GroupOffset], since: int) -> None:
         for offset in offsets:

@@ -104,7 +104,7 @@ class Iteration:
         while True:
             # Read the counter before looking for records, so that the wait below notices any that arrive in
             # between.
-            seen = core.arrivals
+            arrivals_before = core.arrivals
             assignment.begin_reading(self._me, self._stop_offsets)
             # With ``enable_auto_commit``, records are committed before they are returned. No other consumer
             # will read those, so return them before any rebalance.
@@ -113,13 +113,10 @@ class Iteration:
                 return True
 
             if core.needs_update:
-                # ``end_lookups`` increases if the update adds partitions to a bounded read, and looks up
-                # their ends.
-                lookups_before = assignment.end_lookups
-                yield from core.update_assignment()
-                if assignment.end_lookups != lookups_before:
-                    # The wait for an open transaction may have used up the timeout, and the records behind
-                    # it have yet to be fetched.
+                has_new_ends = yield from self._update_assignment()
+                if has_new_ends:
+                    # The wait for an open transaction may have used up the timeout, and the records behind it
+                    # have yet to be fetched.
                     deadline = core.deadline(self._idle_timeout)
 
             if core.decode_current():
@@ -129,22 +126,29 @@ class Iteration:
                 core.release_current()
                 return True
 
-            # ``_read`` is set only with ``until="end"``.
-            read = self._read
-            is_at_end = read is not None and read.may_end(has_read_share=assignment.all_stopped())
-            if is_at_end:
+            bounded_read = self._read
+            if bounded_read is not None and bounded_read.may_end(has_read_share=assignment.all_stopped()):
                 has_end_moved = yield from self._follow_compaction()
                 if has_end_moved:
                     continue
-            if is_at_end or deadline.over():
-                if read is not None and not is_at_end:
-                    read.give_up(self._idle_timeout)
+                self._is_over = True
+                return False
+
+            if deadline.over():
+                if bounded_read is not None:
+                    bounded_read.give_up(self._idle_timeout)
                 self._is_over = True
                 return False
 
             if core.config.auto_commit:
                 yield from core.commit_processed()
-            yield Wait(partial(core.when_arrived, seen), core.wait_s(deadline))
+            yield Wait(partial(core.when_arrived, arrivals_before), core.wait_s(deadline))
+
+    def _update_assignment(self) -> Actions[bool]:
+        """Apply assignment changes. Return whether the ends of new partitions were looked up."""
+        lookups_before = self._assignment.end_lookups
+        yield from self._core.update_assignment()
+        return self._assignment.end_lookups != lookups_before
 
     def _begin_bounded_read(self) -> Actions[None]:
         """Find the offsets at which an iteration with ``until="end"`` stops."""
@@ -174,12 +178,12 @@ class Iteration:
         stops = core.stops_in_compacted_topics(self._stop_offsets or {})
         if not stops:
             return False
-        later = yield compacted_beyond(core._cluster, stops)
-        if not later:
+        later_stops = yield compacted_beyond(core._cluster, stops)
+        if not later_stops:
             return False
 
         if self._extensions >= EXTENSIONS_MAX:
-            topic, partition = min(later)
+            topic, partition = min(later_stops)
             raise OffsetOutOfRange(
                 f"the records that were read may lack keys: compaction of {topic}[{partition}] has passed "
                 f"the end of this read {self._extensions + 1} times, and removes the records that newer ones "
@@ -188,7 +192,7 @@ class Iteration:
             )
 
         self._extensions += 1
-        self._assignment.add_stop_offsets(later)
+        self._assignment.add_stop_offsets(later_stops)
         return True
 
     def _end(self) -> None:

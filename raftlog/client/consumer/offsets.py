@@ -152,18 +152,18 @@ class OffsetFinder:
         if timestamp_ms > _TIME_MAX:
             return await self.find_each(views, OFFSET_LATEST)
 
-        answers: dict[PartitionView, OffsetAnswer] = {}
+        responses: dict[PartitionView, OffsetAnswer] = {}
         if timestamp_ms < 0:
             # Brokers interpret negative timestamps as sentinels such as OFFSET_EARLIEST, so scan from the
             # beginning instead. Few logs start with even older records, so the first record usually matches.
             offsets = await self.find_each(views, OFFSET_EARLIEST)
             inexact = list(range(len(views)))
         else:
-            offsets = await self.find_each(views, timestamp_ms, answers)
+            offsets = await self.find_each(views, timestamp_ms, responses)
             # Older brokers return the start of a batch, which may lie before the record, and echo the
             # requested time. Scan these partitions to find the exact record.
             inexact = [
-                number for number, view in enumerate(views) if answers[view].timestamp_ms == timestamp_ms
+                number for number, view in enumerate(views) if responses[view].timestamp_ms == timestamp_ms
             ]
 
         exact_offsets = await asyncio.gather(
@@ -263,8 +263,8 @@ class _Lookup:
             else:
                 by_leader.setdefault(leader, []).append(view)
 
-        for leader, led in by_leader.items():
-            self._tasks.create_task(self._ask(leader, led, attempt))
+        for leader, its_partitions in by_leader.items():
+            self._tasks.create_task(self._ask(leader, its_partitions, attempt))
 
         try:
             await self._ask_as_leaders_are_found(leader_searches, attempt)
@@ -302,23 +302,7 @@ class _Lookup:
 
     async def _ask(self, leader: RpcConnection, views: list[PartitionView], attempt: int) -> None:
         """Query one leader, report the final results, and retry the other partitions after a backoff."""
-        queries = [OffsetQuery(view.topic_id, view.index, self._timestamp_ms) for view in views]
-        request = ListOffsetsRequest(queries, self._isolation)
-        timeout_s = max(self._deadline - self._loop.time(), _TIMEOUT_MIN_S)
-        results: Found = {}
-        errors: dict[PartitionView, RaftlogError] = {}
-
-        try:
-            response, _ = await self._cluster.call(leader, request, timeout=timeout_s)
-        except RaftlogError as error:
-            errors = dict.fromkeys(views, error)
-        else:
-            for view, answer in zip(views, response.answers, strict=True):
-                if answer.error is None:
-                    results[view] = answer.offset
-                    self._answers[view] = answer
-                else:
-                    errors[view] = self._cluster.error_from(answer.error)
+        results, errors = await self._request_offsets(leader, views)
 
         delay = BACKOFF.delay(attempt, self._cluster.runtime.random)
         is_out_of_time = not has_time_to_retry(delay, self._deadline - self._loop.time())
@@ -336,6 +320,29 @@ class _Lookup:
         if to_retry:
             await asyncio.sleep(delay)
             await self.ask_leaders(to_retry, attempt + 1)
+
+    async def _request_offsets(
+        self, leader: RpcConnection, views: list[PartitionView]
+    ) -> tuple[Found, dict[PartitionView, RaftlogError]]:
+        """Send one request to a leader, and return the offsets and the errors by partition."""
+        queries = [OffsetQuery(view.topic_id, view.index, self._timestamp_ms) for view in views]
+        request = ListOffsetsRequest(queries, self._isolation)
+        timeout_s = max(self._deadline - self._loop.time(), _TIMEOUT_MIN_S)
+        results: Found = {}
+        errors: dict[PartitionView, RaftlogError] = {}
+
+        try:
+            response, _ = await self._cluster.call(leader, request, timeout=timeout_s)
+        except RaftlogError as error:
+            errors = dict.fromkeys(views, error)
+        else:
+            for view, answer in zip(views, response.answers, strict=True):
+                if answer.error is None:
+                    results[view] = answer.offset
+                    self._answers[view] = answer
+                else:
+                    errors[view] = self._cluster.error_from(answer.error)
+        return results, errors
 
 
 def check_timeout(given: T, name: str = "timeout") -> T:

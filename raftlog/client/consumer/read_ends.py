@@ -203,27 +203,14 @@ class ReadEnds:
 
     def _warn(self, identity: Identity, name: str | None, held: list[_HeldBack]) -> None:
         """Warn that an open transaction keeps the read from getting these offsets, and suggest a remedy."""
-        cluster = self._cluster
         held.sort(key=lambda part: (part.view.topic, part.view.index))
-        places = ", ".join(
+        ranges = ", ".join(
             f"{offsets[0]} to {offsets[-1]} of {view}" for view, offsets in held[:_PARTITIONS_NAMED_MAX]
         )
         if len(held) > _PARTITIONS_NAMED_MAX:
-            places += f" and more in {len(held) - _PARTITIONS_NAMED_MAX} other partitions"
+            ranges += f" and more in {len(held) - _PARTITIONS_NAMED_MAX} other partitions"
 
-        if cluster.identities.is_own_transaction(identity):
-            remedy = "This process has opened the transaction, so read again once it has ended"
-        elif name is not None:
-            abort_command = shell_command("raftlog transactions abort", name, cluster=cluster.name)
-            remedy = f"Read again once it has ended. If its producer has died, end it with {abort_command}"
-        else:
-            list_command = shell_command(
-                "raftlog transactions list", topic=held[0].view.topic, cluster=cluster.name
-            )
-            remedy = (
-                f"Read again once it has ended. If its producer has died, find it with {list_command} and "
-                "abort it"
-            )
+        remedy = self._remedy_for(identity, name, topic=held[0].view.topic)
 
         # An older broker does not report where the committed records end, so the offsets may hold none.
         is_certain = any(self._answers[part.view].committed_end >= 0 for part in held)
@@ -233,6 +220,23 @@ class ReadEnds:
             "this read %s committed records, because the open transaction %s holds back the offsets %s. %s",
             verb,
             transaction,
-            places,
+            ranges,
             remedy,
+        )
+
+    def _remedy_for(self, identity: Identity, transactional_id: str | None, topic: str) -> str:
+        """Return a sentence that says what to do about an open transaction that holds back a read."""
+        cluster = self._cluster
+        if cluster.identities.is_own_transaction(identity):
+            return "This process has opened the transaction, so read again once it has ended"
+        if transactional_id is not None:
+            abort_command = shell_command(
+                "raftlog transactions abort", transactional_id, cluster=cluster.name
+            )
+            return f"Read again once it has ended. If its producer has died, end it with {abort_command}"
+
+        list_command = shell_command("raftlog transactions list", topic=topic, cluster=cluster.name)
+        return (
+            f"Read again once it has ended. If its producer has died, find it with {list_command} and "
+            "abort it"
         )

@@ -213,7 +213,7 @@ class Consumer(Handle, Generic[ValueT]):
         while True:
             # Read the counter before taking records, so that the wait below notices any that arrive in
             # between.
-            seen = core.arrivals
+            arrivals_before = core.arrivals
             # Take over from an iterator that was reading before, and replace its stop offsets by those of
             # polls.
             if assignment.reader is not None or assignment.stop_offsets is not core.poll_stop_offsets:
@@ -221,18 +221,18 @@ class Consumer(Handle, Generic[ValueT]):
             if core.may_need_update and core.needs_update:
                 self._perform(core.update_assignment())
 
-            taken = take()
+            records = take()
             # Unlike ``auto_commit``, this setting commits the records before the user gets them (at most
             # once).
-            if taken and core.config.enable_auto_commit:
+            if records and core.config.enable_auto_commit:
                 self._perform(core.in_group.commit_taken())
-            if taken or deadline.over():
-                return taken
+            if records or deadline.over():
+                return records
 
             assignment.undo = None  # no records were taken, so there is nothing to put back
             if core.config.auto_commit:
                 self._perform(core.commit_processed())
-            block_until(partial(core.when_arrived, seen), core.wait_s(deadline))
+            block_until(partial(core.when_arrived, arrivals_before), core.wait_s(deadline))
 
     def _enter(self, thread: int) -> None:
         note_call()

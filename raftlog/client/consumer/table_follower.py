@@ -111,7 +111,7 @@ class TableFollower:
         failures = 0
         try:
             while True:
-                taken_before = self._taken
+                records_read_before = self._taken
                 try:
                     await self._read()
                 except (LogTruncated, MissedTombstones, OffsetOutOfRange) as error:
@@ -122,7 +122,7 @@ class TableFollower:
                         raise
                     self._last_error = error
                     # The backoff grows only while the attempts read no record.
-                    failures = failures + 1 if self._taken == taken_before else 1
+                    failures = failures + 1 if self._taken == records_read_before else 1
                     await asyncio.sleep(BACKOFF.delay(failures, self._cluster.runtime.random))
         except RaftlogError as error:
             if isinstance(error, CorruptBatch):  # its usual hint is for consumers
@@ -144,11 +144,7 @@ class TableFollower:
         builder = self._format.new_builder()
 
         try:
-            await core.start()
-            # The cached metadata may lack added partitions, whose rows would then be missing at first.
-            await core.refresh_partition_counts()
-            core.read_added()
-            core.seek_to_beginning(())
+            await _start_at_beginning(core)
 
             # Only the first load is a bounded read. After a reload, catch_up() finds its own end.
             if self.is_loaded:
@@ -160,44 +156,52 @@ class TableFollower:
             refreshes_left = _END_REFRESHES_MAX
             topic_id = self._check_topic_id(core)
             # If a mirror copies this topic from Kafka, the first load must also wait until the mirror has
-            # caught up. A reload does not wait, so it counts as copied from the start.
-            is_copied = self.is_loaded
+            # caught up. A reload does not wait for that.
+            has_mirror_caught_up = self.is_loaded
 
             while not core.lacks_topic:
-                seen = core.arrivals
-                has_taken = self._apply_next_records(core, builder)
+                arrivals_before = core.arrivals
+                has_applied_records = self._apply_next_records(core, builder)
 
-                if not is_copied and has_reached(core, ends):
-                    is_copied = await self._extend_to_mirror(core, ends)
+                if not has_mirror_caught_up and has_reached(core, ends):
+                    has_mirror_caught_up = await self._extend_to_mirror(core, ends)
 
-                # While ``_core`` is None, the new rows are not visible yet. Compaction may have replaced a
-                # record by one beyond the ends, so the ends are extended first. Each step may move them, so
-                # each checks them again.
-                if self._core is None and refreshes_left and has_reached(core, ends):
-                    ends = await core.assignment.stable_offsets()
-                    refreshes_left -= 1
-                if self._core is None and has_reached(core, ends):
-                    ends |= await compacted_beyond(self._cluster, core.stops_in_compacted_topics(ends))
-                # The rows of ``log.state`` are not consistent while a partition still lacks its progress
-                # record.
-                if self._core is None and has_reached(core, ends) and builder.is_consistent and is_copied:
-                    # Set the rows first, because other threads read them once ``is_loaded`` is set.
-                    self.rows = builder.rows
-                    self.is_loaded = True
-                    self._core = core
-                    self._topic_id = topic_id
+                # ``_core`` is None until the new rows are visible. Compaction may have replaced a record by
+                # one beyond the ends, so the ends are extended first. Each step may move them, so each checks
+                # them again.
+                if self._core is None:
+                    if refreshes_left and has_reached(core, ends):
+                        ends = await core.assignment.stable_offsets()
+                        refreshes_left -= 1
+                    if has_reached(core, ends):
+                        ends |= await compacted_beyond(self._cluster, core.stops_in_compacted_topics(ends))
+                    # The rows of ``log.state`` are not consistent while a partition still lacks its progress
+                    # record.
+                    if has_reached(core, ends) and builder.is_consistent and has_mirror_caught_up:
+                        self._publish(builder.rows, core, topic_id)
 
                 self._waiting.wake()
-                if has_taken:
+                if has_applied_records:
                     await asyncio.sleep(0)
                 else:
-                    await wait_until(partial(core.when_arrived, seen), None if is_copied else _MIRROR_POLL_S)
+                    await wait_until(
+                        partial(core.when_arrived, arrivals_before),
+                        None if has_mirror_caught_up else _MIRROR_POLL_S,
+                    )
         except UnknownTopic:
             if is_current(core):  # otherwise the topic may have been recreated
                 raise
         finally:
             self._core = None
             await core.close()
+
+    def _publish(self, rows: Rows, core: ConsumerCore, topic_id: bytes | None) -> None:
+        """Make the rows that ``core`` has loaded visible."""
+        # Set the rows first, because other threads read them once ``is_loaded`` is set.
+        self.rows = rows
+        self.is_loaded = True
+        self._core = core
+        self._topic_id = topic_id
 
     def _check_topic_id(self, core: ConsumerCore) -> bytes | None:
         """Return the id of the topic being read. Raise UnknownTopic if the table must not switch to it."""
@@ -371,6 +375,15 @@ class TableFollower:
     def _check(self) -> None:
         if self.error is not None:
             raise self.error.with_traceback(None)
+
+
+async def _start_at_beginning(core: ConsumerCore) -> None:
+    """Make a new consumer read all partitions of its topic from their first records."""
+    await core.start()
+    # The cached metadata may lack added partitions, whose rows would then be missing at first.
+    await core.refresh_partition_counts()
+    core.read_added()
+    core.seek_to_beginning(())
 
 
 def is_current(core: ConsumerCore | None) -> TypeGuard[ConsumerCore]:

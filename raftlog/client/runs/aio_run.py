@@ -75,21 +75,20 @@ class Run(Handle, Generic[ValueT]):
         await self._open()
         core = self._core
         arguments = digest_of(fn, args, kwargs)
-        # ``kept`` is the stored result if an earlier program has finished this step.
-        kept = core.begin(name, arguments)
+        stored = core.begin(name, arguments)
 
-        if kept is None:
+        if stored is None:  # No earlier program has finished this step.
             try:
                 result = fn(*args, **kwargs)
                 if inspect.isawaitable(result):
                     result = await result
-                kept = core.encode(name, result, arguments)
+                stored = core.encode(name, result, arguments)
                 self._check_open()
-                await core.keep(name, kept)
+                await core.keep(name, stored)
             except BaseException:  # re-raised below
                 core.failed(name)
                 raise
-        return core.decode(name, kept)
+        return core.decode(name, stored)
 
     async def forget(self, *steps: str) -> None:
         """Delete stored results, so that these steps run again. See :meth:`raftlog.Run.forget`."""

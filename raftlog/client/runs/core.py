@@ -60,9 +60,9 @@ class RunCore:
         self, cluster: ClusterClient, name: str, serde: Serde[Any], retention_ms: Span | None
     ) -> None:
         self.name: Final = check_name(name, "a run")
-        kept_ms = number_in("ms", retention_ms, "retention_ms")
-        if kept_ms is not None and (
-            type(kept_ms) is not int or not RETENTION_MS_MIN <= kept_ms <= _RETENTION_MS_MAX
+        retention = number_in("ms", retention_ms, "retention_ms")
+        if retention is not None and (
+            type(retention) is not int or not RETENTION_MS_MIN <= retention <= _RETENTION_MS_MAX
         ):
             raise ConfigError(
                 f"retention_ms must be None or an integer from {RETENTION_MS_MIN} to 2^62, got "
@@ -76,7 +76,7 @@ class RunCore:
 
         self._cluster = cluster
         self._serde = serde
-        self._store = RunStore(cluster, name, kept_ms)
+        self._store = RunStore(cluster, name, retention)
         self._write_lock = asyncio.Lock()
         """Allows one write at a time, because steps may finish on several threads but a producer has only one
         open transaction.
@@ -151,9 +151,9 @@ class RunCore:
                 hint='give each step a unique name, such as f"load {day}"',
             )
 
-        kept = self.kept.get(step)
+        stored = self.kept.get(step)
         # An empty digest means that an older release stored the result, so the arguments cannot be compared.
-        if kept is not None and kept.arguments not in (b"", arguments):
+        if stored is not None and stored.arguments not in (b"", arguments):
             # This cannot be an error in 1.x, because working programs pass the time or a temporary folder.
             warn_deprecated(
                 f"returning the stored result of step {step!r} in run {self.name!r} for changed arguments",
@@ -164,7 +164,7 @@ class RunCore:
             self.stale_steps.append(step)
 
         self._started_steps.add(step)
-        return kept
+        return stored
 
     def failed(self, step: str) -> None:
         """Allow a step that raised to be started again under the same name."""
@@ -236,8 +236,8 @@ class RunCore:
                     results = {step: kept}
                     await self._write(results, f"the result of step {step!r} was not stored")
 
-                for stored in results:
-                    self._pending_results.pop(stored, None)
+                for written_step in results:
+                    self._pending_results.pop(written_step, None)
         except RecordTooLarge as error:
             raise RecordTooLarge(
                 f"the result of step {step!r} is too large: {error.message}",

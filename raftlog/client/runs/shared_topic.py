@@ -34,7 +34,7 @@ async def results_of(cluster: ClusterClient, run: str) -> dict[str, StoredResult
     """
     results: dict[str, StoredResult] = {}
 
-    def note(record: Record) -> None:
+    def collect(record: Record) -> None:
         try:
             owner, step = json.deserialize(record.key or b"")
         except (ValueError, TypeError, RecursionError):  # not a record written by a run
@@ -45,7 +45,7 @@ async def results_of(cluster: ClusterClient, run: str) -> dict[str, StoredResult
     topic = await cluster.topic(TOPIC, timeout=CALL_TIMEOUT_S)
     if len(topic.partitions) >= PARTITIONS:  # earlier releases rejected a topic with fewer partitions
         try:
-            await read(cluster, TopicPartition(TOPIC, _partition_of(run)), note)
+            await read(cluster, TopicPartition(TOPIC, _partition_of(run)), collect)
         except PermissionDenied as error:
             log.warning(
                 "run %r starts without any results stored by an earlier release: %s", run, error.message

@@ -161,7 +161,6 @@ class RunStore:
         precedence.
         """
         cluster = self._cluster
-        run = self._head.run
         self._topic = None
         self._has_head = False
 
@@ -169,24 +168,11 @@ class RunStore:
         contents = RunContents()
         await read(cluster, TopicPartition(topic.name, 0), contents.note)
 
-        # The head is the record that begins the newest checkpoint of all results. It names the run, and the
-        # program that wrote it.
+        # The head is the record that begins the newest checkpoint of all results.
         head = contents.head
-        if head is not None and head.run != run:
-            raise ConfigError(
-                f"cannot open run {run!r}: its topic {topic.name!r} already holds the results of run "
-                f"{head.run!r}",
-                hint="give the run another name",
-            )
-
-        # Nothing has been written before the first load. At any later one, the head must be this program's
-        # own.
-        is_first = self._renewed_at is None
-        if head is not None and not is_first and head.program != self._head.program:
-            raise ProducerFenced(
-                f"another program has opened run {run!r} in the meantime, so this program can no longer "
-                "write to it"
-            )
+        is_first_load = self._renewed_at is None
+        if head is not None:
+            self._check_head(head, topic.name, is_first_load=is_first_load)
 
         # Once retention has deleted the head, all results count as expired.
         has_expired = await topics.start_of(cluster, topic) > contents.head_offset
@@ -198,13 +184,29 @@ class RunStore:
                 "earlier run that has expired or ended"
             )
 
-        if is_first and head is not None:
+        if is_first_load and head is not None:
             self.kept = contents.kept
             self._migrated_steps = []
             self._head = msgspec.structs.replace(self._head, retention_ms=head.retention_ms)
-        elif is_first:
+        elif is_first_load:
             await self._initialize_new_run()
         self._topic = topic
+
+    def _check_head(self, head: HeadRecord, topic: str, *, is_first_load: bool) -> None:
+        """Raise an error if the newest checkpoint is of another run, or of a program that took over."""
+        run = self._head.run
+        if head.run != run:
+            raise ConfigError(
+                f"cannot open run {run!r}: its topic {topic!r} already holds the results of run {head.run!r}",
+                hint="give the run another name",
+            )
+
+        # This program has written nothing before its first load. At any later one, the head must be its own.
+        if not is_first_load and head.program != self._head.program:
+            raise ProducerFenced(
+                f"another program has opened run {run!r} in the meantime, so this program can no longer "
+                "write to it"
+            )
 
     async def _initialize_new_run(self) -> None:
         """Initialise a new run: import its results from the legacy shared topic, and start deleting expired
@@ -227,12 +229,12 @@ class RunStore:
         assert self._producer is not None, "the run must be taken over first"
         assert self._topic is not None, "the run must be loaded first"
         began = asyncio.get_running_loop().time()
-        kept = dict(self.kept)
-        _apply(changes, kept)
+        results = dict(self.kept)
+        _apply(changes, results)
 
         async with self._producer.transaction() as transaction:
             head = await transaction.send(self.topic_name, msgspec.json.encode(self._head), partition=0)
-            await self._send(transaction, kept)
+            await self._send(transaction, results)
             # Earlier releases kept the results of all runs in one shared topic. The results imported from
             # there have just been written to this run's own topic, so deleting the originals in the same
             # transaction makes the move atomic. If they stayed, they would be imported again once the run's
@@ -241,7 +243,7 @@ class RunStore:
                 await shared_topic.remove(transaction, self._head.run, step)
             await _commit(transaction, deadline)
 
-        self.kept = kept
+        self.kept = results
         self._migrated_steps = []
         self._renewed_at = began
         self._has_head = True

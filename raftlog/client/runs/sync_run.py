@@ -89,30 +89,22 @@ class Run(IoHandle[RunCore], Generic[ValueT]):
         self._check_open()
         core = self._core
         arguments = digest_of(fn, args, kwargs)
-        # ``kept`` is the stored result if an earlier program has finished this step.
-        kept = core.begin(name, arguments)
-        if kept is not None:
+        stored = core.begin(name, arguments)
+        if stored is not None:
             log.info("run %r: step %r has already finished, using its stored result", core.name, name)
-            return core.decode(name, kept)
+            return core.decode(name, stored)
 
         try:
             result = fn(*args, **kwargs)
-            if inspect.isawaitable(result):
-                # Close the coroutine, or Python would also warn that it was never awaited.
-                if inspect.iscoroutine(result):
-                    result.close()
-                raise SerializationError(
-                    f"step {name!r} must return a value, got an awaitable {type(result).__name__}",
-                    hint="return ray.get(…) from the step, or use a run from raftlog.aio",
-                )
-            kept = core.encode(name, result, arguments)
+            _reject_awaitable(name, result)
+            stored = core.encode(name, result, arguments)
             self._check_open()
             # ``keep=True`` lets the commit continue even if this thread is interrupted.
-            self._io.call(core.keep(name, kept), keep=True)
+            self._io.call(core.keep(name, stored), keep=True)
         except BaseException:  # re-raised below
             core.failed(name)
             raise
-        return core.decode(name, kept)
+        return core.decode(name, stored)
 
     def forget(self, *steps: str) -> None:
         """Delete stored results, so that these steps run again.
@@ -132,6 +124,18 @@ class Run(IoHandle[RunCore], Generic[ValueT]):
 
     def _about(self) -> str:
         return f" {self._core.name!r}"
+
+
+def _reject_awaitable(name: str, result: object) -> None:
+    """Raise SerializationError if a step has returned an awaitable, which a blocking run cannot await."""
+    if inspect.isawaitable(result):
+        # Close the coroutine, or Python would also warn that it was never awaited.
+        if inspect.iscoroutine(result):
+            result.close()
+        raise SerializationError(
+            f"step {name!r} must return a value, got an awaitable {type(result).__name__}",
+            hint="return ray.get(…) from the step, or use a run from raftlog.aio",
+        )
 
 
 async def _open(client: ProcessClient, name: str, serde: Serde[Any], retention_ms: Span | None) -> RunCore:

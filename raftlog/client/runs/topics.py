@@ -108,8 +108,8 @@ async def sweep(cluster: ClusterClient, names: Iterable[str]) -> None:
     """Check a random sample of these run topics, and delete those that retention has emptied, if
     permitted.
     """
-    known = cluster.cache.topics
-    topics = [known[name] for name in sorted(names) if name.startswith(PREFIX) and name in known]
+    cached = cluster.cache.topics
+    topics = [cached[name] for name in sorted(names) if name.startswith(PREFIX) and name in cached]
     topics = [topic for topic in topics if len(topic.partitions) == 1]
     topics = cluster.runtime.random.sample(topics, min(len(topics), SWEEP_TOPICS_MAX))
 

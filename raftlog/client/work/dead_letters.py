@@ -243,14 +243,16 @@ def added_headers(letter: Record) -> Headers:
 
 def original_record(letter: Record) -> Record | None:
     """Return the record that a dead letter is a copy of, or None if its headers do not name one."""
-    why = dead_letter_headers(letter)
+    origin = dead_letter_headers(letter)
     # An offset of -1 stands for a timer.
-    place = re.fullmatch(r"([0-9]{1,9}):(-1|[0-9]{1,18})", f"{why.get('partition')}:{why.get('offset')}")
-    if place is None or "topic" not in why:
+    position = re.fullmatch(
+        r"([0-9]{1,9}):(-1|[0-9]{1,18})", f"{origin.get('partition')}:{origin.get('offset')}"
+    )
+    if position is None or "topic" not in origin:
         return None
 
-    topic = why["topic"]
-    partition, offset = map(int, place.groups())
+    topic = origin["topic"]
+    partition, offset = map(int, position.groups())
     # A record without a key may have been given a substitute, so that the dead-letter topic would accept it.
     key = None if letter.key == _substitute_key(topic, partition, offset) else letter.key
     # Keep only the record's own headers. Those that describe the failure were appended to them.

@@ -306,16 +306,7 @@ class Gate:
             self.has_changed = False
             now = self.clock()
 
-            reports = []
-            for loop in list(self._loops):
-                state = loop.state
-                progress = loop._current_progress()
-                if state == "ended":
-                    self._loops.remove(loop)
-                    earlier, _ = self._ended.get(loop.id, (Progress(), None))
-                    self._ended[loop.id] = earlier.plus(progress), loop
-                else:
-                    reports.append(loop._report(state, progress, now))
+            reports = self._report_active_loops(now)
 
             ended = [last._report("ended", sums, now) for sums, last in self._ended.values()]
             # The program has crashed, but other threads keep the process alive. Report that as a failed loop.
@@ -328,6 +319,20 @@ class Gate:
         return ProgramReport(
             self._job, loops=(*ended, *reports), error=self.error, process=self._process, is_final=is_final
         )
+
+    def _report_active_loops(self, now: float) -> list[LoopReport]:
+        """Report the loops that have not ended. Remove the others, and add their counters to ``_ended``."""
+        reports = []
+        for loop in list(self._loops):
+            state = loop.state
+            progress = loop._current_progress()
+            if state == "ended":
+                self._loops.remove(loop)
+                earlier, _ = self._ended.get(loop.id, (Progress(), None))
+                self._ended[loop.id] = earlier.plus(progress), loop
+            else:
+                reports.append(loop._report(state, progress, now))
+        return reports
 
     def obey(self, instruction: Instruction) -> None:
         """Open the gate, or close it for good and stop the loops that have passed it."""

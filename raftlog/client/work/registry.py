@@ -119,21 +119,14 @@ def _parts_of(value: object) -> Iterable[object]:
     Lists, sets and most instances have no parts here, because they change while the same code runs.
     """
     if isinstance(value, FunctionType):
-        # Ray sends a copy of these globals to its actors, so editing one of them changes the code.
-        scope = value.__globals__ if value.__module__ == "__main__" else {}
-        used = [scope[name] for name in _names_in(value.__code__) if name in scope]
-        captured = gc.get_referents(*value.__closure__ or ())
-        return value.__code__, value.__defaults__, value.__kwdefaults__, *captured, *used
+        return _parts_of_function(value)
     if isinstance(value, CodeType):
         return value.co_code, value.co_names, value.co_consts
     if isinstance(value, partial | MethodType | staticmethod | classmethod):
         return gc.get_referents(value)
 
-    if isinstance(value, type) and value.__module__.partition(".")[0] in ("raftlog", "builtins"):
-        # Users do not edit these classes. Their methods would fill the fingerprint, and hide the user's code.
-        return (value.__qualname__,)
     if isinstance(value, type):
-        return *value.__bases__, *filter(callable, vars(value).values())
+        return _parts_of_class(value)
 
     is_operator_part = type(value).__module__.startswith("raftlog.processing.")  # such as an aggregate
     if callable(value) or is_dataclass(value) or is_operator_part:
@@ -141,6 +134,23 @@ def _parts_of(value: object) -> Iterable[object]:
     if type(value) is dict:
         return value.copy().items()  # another thread may be changing the original
     return value if isinstance(value, tuple) else ()
+
+
+def _parts_of_function(function: FunctionType) -> Iterable[object]:
+    """Return a function's code, its defaults, and the values that it captures or reads from the script."""
+    # Ray sends a copy of these globals to its actors, so editing one of them changes the code.
+    scope = function.__globals__ if function.__module__ == "__main__" else {}
+    used = [scope[name] for name in _names_in(function.__code__) if name in scope]
+    captured = gc.get_referents(*function.__closure__ or ())
+    return function.__code__, function.__defaults__, function.__kwdefaults__, *captured, *used
+
+
+def _parts_of_class(cls: type) -> Iterable[object]:
+    """Return the bases and the methods of a user's class, or only the name of any other."""
+    if cls.__module__.partition(".")[0] in ("raftlog", "builtins"):
+        # Users do not edit these classes. Their methods would fill the fingerprint, and hide the user's code.
+        return (cls.__qualname__,)
+    return *cls.__bases__, *filter(callable, vars(cls).values())
 
 
 def _names_in(code: CodeType) -> list[str]:

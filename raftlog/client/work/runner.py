@@ -204,23 +204,22 @@ class ThreadPool:
         loop = asyncio.get_running_loop()
         future: asyncio.Future[T] = loop.create_future()
 
-        # ``number`` is the index of the thread that runs the job, which is chosen below.
         def run() -> None:
             outcome = call_guarded(lambda _: job(), None)
             with self._lock:  # before the future is done, so that the next job finds this thread idle
-                heapq.heappush(self._idle, number)
+                heapq.heappush(self._idle, thread_index)
             with suppress(RuntimeError):  # the event loop is closed
                 loop.call_soon_threadsafe(_resolve, future, outcome)
 
         with self._lock:
             if self._idle:
-                number = heapq.heappop(self._idle)
+                thread_index = heapq.heappop(self._idle)
             else:
-                number = len(self._inboxes)
+                thread_index = len(self._inboxes)
                 inbox = SimpleQueue[Callable[[], None] | None]()
-                start_thread(f"{self._name}_{number}", self._serve, inbox)
+                start_thread(f"{self._name}_{thread_index}", self._serve, inbox)
                 self._inboxes.append(inbox)
-        self._inboxes[number].put(run)
+        self._inboxes[thread_index].put(run)
         return future
 
     @staticmethod

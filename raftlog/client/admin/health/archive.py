@@ -35,6 +35,13 @@ def archive_faults(survey: Survey) -> Iterator[Problem]:
         )
         return
 
+    yield from _archive_lag(cluster)
+    yield from _archive_losses(cluster)
+    yield from _archive_write_errors(cluster)
+
+
+def _archive_lag(cluster: ClusterDescription) -> Iterator[Problem]:
+    """Report acknowledged records that have not reached the archive."""
     # This is how many seconds of acknowledged writes the archive lacks, or None if there is no archive.
     lacking_s = unsaved_s(cluster)
     if lacking_s is not None and lacking_s > UNSAVED_MAX_S:
@@ -50,18 +57,21 @@ def archive_faults(survey: Survey) -> Iterator[Problem]:
             "these records would be lost if all disks failed; see the brokers' logs for the cause",
         )
 
-    left_out = max((broker.left_out for broker in cluster.brokers), default=0)
-    if left_out:
+    partitions_left_out = max((broker.left_out for broker in cluster.brokers), default=0)
+    if partitions_left_out:
         what = (
-            f"the archive lacks the newest records of {counted(left_out, 'partition')} with no leader or "
-            "with a damaged log"
+            f"the archive lacks the newest records of {counted(partitions_left_out, 'partition')} "
+            "with no leader or with a damaged log"
         )
         yield Problem("archive", "attention", what, "bring back their brokers, or resolve the damage")
 
-    yield from _archive_losses(cluster)
-    faulty = {broker.id: broker.archive_fault for broker in cluster.brokers if broker.archive_fault}
-    if faulty:
-        what = f"{brokers_phrase(list(faulty))} cannot write to the archive ({next(iter(faulty.values()))})"
+
+def _archive_write_errors(cluster: ClusterDescription) -> Iterator[Problem]:
+    """Report the brokers that cannot write to the archive."""
+    fault_by_broker = {broker.id: broker.archive_fault for broker in cluster.brokers if broker.archive_fault}
+    if fault_by_broker:
+        first_fault = next(iter(fault_by_broker.values()))
+        what = f"{brokers_phrase(list(fault_by_broker))} cannot write to the archive ({first_fault})"
         do = (
             "older records stay on disk in the meantime; run `raftlog archive check URL` on that node "
             "for details"
@@ -151,8 +161,10 @@ def _archive_losses(cluster: ClusterDescription) -> Iterator[Problem]:
         do = "find out what deletes or changes objects in the archive, such as a lifecycle rule"
         yield Problem("archive", "attention", what, do)
 
-    why = next((broker.archive_unremoved for broker in cluster.brokers if broker.archive_unremoved), "")
-    if why:
-        what = f"obsolete objects cannot be deleted from the archive ({why})"
+    deletion_error = next(
+        (broker.archive_unremoved for broker in cluster.brokers if broker.archive_unremoved), ""
+    )
+    if deletion_error:
+        what = f"obsolete objects cannot be deleted from the archive ({deletion_error})"
         do = "allow the brokers to delete objects in the archive; run `raftlog archive check URL` for details"
         yield Problem("archive", "attention", what, do)

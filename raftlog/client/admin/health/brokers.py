@@ -116,27 +116,31 @@ def single_node_risks(survey: Survey) -> Iterator[Problem]:
     if len(set(node_of.values())) < 2 and not cluster.nodes_without_brokers:
         return
 
-    # Map the name of each Raft group to the brokers that vote in it.
-    groups = {} if cluster.metadata is None else {"the metadata": cluster.metadata.replicas}
-    for topic in survey.all_topics:
-        replicated = (partition for partition in topic.partitions if len(partition.replicas) >= 3)
-        groups |= {f"{topic.name}[{partition.index}]": partition.replicas for partition in replicated}
-
-    at_risk: dict[str, None] = {}
-    nodes: set[str] = set()
-    for name, voters in groups.items():
+    groups_at_risk: dict[str, None] = {}
+    critical_nodes: set[str] = set()
+    for name, voters in _voters_by_raft_group(survey).items():
         for node, votes in Counter(node_of[voter] for voter in voters if voter in node_of).items():
             leaves_no_majority = 2 * votes >= len(voters)
             if leaves_no_majority:
-                at_risk[name] = None
-                nodes.add(node)
+                groups_at_risk[name] = None
+                critical_nodes.add(node)
 
-    if at_risk:
-        brokers = brokers_phrase([broker for broker in node_of if node_of[broker] in nodes])
-        which = f"the node of {brokers}" if len(nodes) == 1 else f"any one of the nodes of {brokers}"
+    if groups_at_risk:
+        brokers = brokers_phrase([broker for broker in node_of if node_of[broker] in critical_nodes])
+        which = f"the node of {brokers}" if len(critical_nodes) == 1 else f"any one of the nodes of {brokers}"
         yield Problem(
             "placement",
             "attention",
-            f"losing {which} would leave {format_names(at_risk)} without a majority",
+            f"losing {which} would leave {format_names(groups_at_risk)} without a majority",
             "run brokers on at least three nodes; raftlog then spreads the replicas by itself",
         )
+
+
+def _voters_by_raft_group(survey: Survey) -> dict[str, list[int]]:
+    """Map the names of the metadata and of all partitions with at least three replicas to their brokers."""
+    metadata = survey.cluster.metadata
+    groups = {} if metadata is None else {"the metadata": metadata.replicas}
+    for topic in survey.all_topics:
+        replicated = (partition for partition in topic.partitions if len(partition.replicas) >= 3)
+        groups |= {f"{topic.name}[{partition.index}]": partition.replicas for partition in replicated}
+    return groups

@@ -56,31 +56,11 @@ def deployment_problems(statuses: Iterable[DeploymentStatus], cluster: str) -> I
     """Report each deployment that is down, is stalled or has failed."""
     held = []
     for status in statuses:
-        failure = status.last_failure
-        cause = in_brackets(None if failure is None else failure.error)
-        logs = shell_command("raftlog deployments logs", status.name, cluster=cluster)
-        describe = shell_command("raftlog deployments describe", status.name, cluster=cluster)
-        down_message = (
-            f"deployment {status.name} is down, with {status.running} of {status.replicas} replicas running"
-        )
-
         # A restored cluster holds its deployments, because it may be only a copy of the real one.
         if status.state == "held":
             held.append(status.name)
-        elif status.state == "failed":
-            yield deployment_problem(
-                f"deployment {status.name} has failed{cause}", f"see {logs}, fix the cause, and deploy again"
-            )
-        elif status.state == "stalled":
-            yield deployment_problem(
-                f"deployment {status.name} is stalled ({visible(status.detail)})",
-                f"see {describe} and {logs}",
-            )
-        elif status.state == "restarting":
-            yield deployment_problem(f"{down_message}{cause}", f"it is being restarted; see {describe}")
-        elif status.state == "starting":
-            detail = f" ({visible(status.detail)})" if status.detail else ""
-            yield deployment_problem(f"{down_message}{detail}", f"see {describe}")
+        else:
+            yield from _problem_of(status, cluster)
 
     if held:
         subject = f"deployment {held[0]} is" if len(held) == 1 else f"{len(held)} deployments are"
@@ -88,6 +68,32 @@ def deployment_problems(statuses: Iterable[DeploymentStatus], cluster: str) -> I
         yield deployment_problem(
             f"{subject} held, because the cluster was restored", f"run {resume} if this is the real cluster"
         )
+
+
+def _problem_of(status: DeploymentStatus, cluster: str) -> Iterator[Problem]:
+    """Report a deployment if it has failed, is stalled, or is not running yet."""
+    failure = status.last_failure
+    cause = in_brackets(None if failure is None else failure.error)
+    logs = shell_command("raftlog deployments logs", status.name, cluster=cluster)
+    describe = shell_command("raftlog deployments describe", status.name, cluster=cluster)
+    down_message = (
+        f"deployment {status.name} is down, with {status.running} of {status.replicas} replicas running"
+    )
+
+    if status.state == "failed":
+        yield deployment_problem(
+            f"deployment {status.name} has failed{cause}", f"see {logs}, fix the cause, and deploy again"
+        )
+    elif status.state == "stalled":
+        yield deployment_problem(
+            f"deployment {status.name} is stalled ({visible(status.detail)})",
+            f"see {describe} and {logs}",
+        )
+    elif status.state == "restarting":
+        yield deployment_problem(f"{down_message}{cause}", f"it is being restarted; see {describe}")
+    elif status.state == "starting":
+        detail = f" ({visible(status.detail)})" if status.detail else ""
+        yield deployment_problem(f"{down_message}{detail}", f"see {describe}")
 
 
 def deployment_problem(what: str, do: str) -> Problem:

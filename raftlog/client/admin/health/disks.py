@@ -136,6 +136,15 @@ def removed_folders(survey: Survey) -> Iterator[Problem]:
     them = "this folder" if len(removed) == 1 else "these folders"
     what = visible(f"{who} left {folders}, where neither retention nor erasure applies")
 
+    if _is_everything_in_sync(survey):
+        do = f"all replicas have been rebuilt and are in sync, so it is safe to delete {them}"
+    else:
+        do = f"keep {them} until all replicas are in sync and lack no records"
+    yield Problem("removed_folder", "attention", what, do)
+
+
+def _is_everything_in_sync(survey: Survey) -> bool:
+    """Return whether all Raft groups have a leader, no lagging replica and no lost records."""
     partitions = [
         survey.cluster.metadata,
         *(partition for topic in survey.all_topics for partition in topic.partitions),
@@ -144,8 +153,4 @@ def removed_folders(survey: Survey) -> Iterator[Problem]:
         partition is not None and partition.leader is not None and not partition.lagging
         for partition in partitions
     )
-    if is_in_sync and not any(missing_records(survey)):
-        do = f"all replicas have been rebuilt and are in sync, so it is safe to delete {them}"
-    else:
-        do = f"keep {them} until all replicas are in sync and lack no records"
-    yield Problem("removed_folder", "attention", what, do)
+    return is_in_sync and not any(missing_records(survey))

@@ -6,7 +6,12 @@ import math
 from collections.abc import Iterator
 from typing import Final
 
-from raftlog.client.admin.descriptions import QUEUE_PROTOCOL, GroupDescription, ProcessorDescription
+from raftlog.client.admin.descriptions import (
+    QUEUE_PROTOCOL,
+    GroupDescription,
+    GroupOffsetDescription,
+    ProcessorDescription,
+)
 from raftlog.client.admin.event_time import has_many_late_records
 from raftlog.client.admin.health.phrases import format_names, in_brackets
 from raftlog.client.admin.health.report import Problem
@@ -81,19 +86,11 @@ def _trouble_of(processor: ProcessorDescription) -> tuple[str, str]:
 def _cause_of_stall(group: GroupDescription, survey: Survey) -> tuple[str, str]:
     """Return a clause that says why a group is stalled, and the remedy."""
     processor = group.processor
-    # While a pipeline grows to more partitions, it moves its state, and marks that in the metadata of its
-    # committed offsets. A move also pauses the stages before the one that grows, so look at the whole
-    # pipeline.
-    stages = next(pipeline for pipeline in by_pipeline(survey.groups) if group in pipeline)
-    moving = [
-        stage.name
-        for stage in stages
-        if any(offset.metadata.startswith(MOVE_PREFIX) for offset in stage.offsets)
-    ]
-    if moving:
+    moving_stage = _stage_that_is_moving(group, survey)
+    if moving_stage is not None:
         error = "" if processor is None else in_brackets(processor.error)
         return (
-            f"because the move of group {visible(moving[0])} to more partitions has not finished{error}",
+            f"because the move of group {visible(moving_stage)} to more partitions has not finished{error}",
             "if the number of moved records does not rise, read the workers' log and restart the pipeline, "
             "which continues the move",
         )
@@ -104,11 +101,7 @@ def _cause_of_stall(group: GroupDescription, survey: Survey) -> tuple[str, str]:
     if group.presence == RUNNING:
         return "although it is running", "check whether its consumers hang, or do not commit their offsets"
 
-    if group.protocol == QUEUE_PROTOCOL and group.offsets:
-        delete = survey.command("raftlog queues delete", group.offsets[0].topic, group=group.name)
-    else:
-        delete = survey.command("raftlog groups delete", group.name)
-    do = f"start it again, or run {delete} if it is no longer needed"
+    do = f"start it again, or run {_delete_command(group, survey)} if it is no longer needed"
     if processor is not None and processor.state == FAILED:
         return f"because its processor has failed{in_brackets(processor.error)}", f"fix the cause and {do}"
     if group.presence == LOST:
@@ -116,17 +109,37 @@ def _cause_of_stall(group: GroupDescription, survey: Survey) -> tuple[str, str]:
     return "and is not running", do
 
 
+def _stage_that_is_moving(group: GroupDescription, survey: Survey) -> str | None:
+    """Return the name of a stage of the group's pipeline that is moving its state to more partitions, if any.
+
+    A stage marks the move in the metadata of its committed offsets. All stages are checked, because a move
+    also pauses the stages before the one that grows.
+    """
+    stages = next(pipeline for pipeline in by_pipeline(survey.groups) if group in pipeline)
+    for stage in stages:
+        if any(offset.metadata.startswith(MOVE_PREFIX) for offset in stage.offsets):
+            return stage.name
+    return None
+
+
+def _delete_command(group: GroupDescription, survey: Survey) -> str:
+    """Return the command that deletes a consumer group, or the queue through which a processor reads."""
+    if group.protocol == QUEUE_PROTOCOL and group.offsets:
+        return survey.command("raftlog queues delete", group.offsets[0].topic, group=group.name)
+    return survey.command("raftlog groups delete", group.name)
+
+
 def stalled_watermarks(survey: Survey) -> Iterator[Problem]:
     """Report running processors whose watermark is held back by one of their inputs."""
     for group in survey.groups:
-        time = None if group.processor is None else group.processor.event_time
-        if time is None or group.presence != RUNNING:
+        event_time = None if group.processor is None else group.processor.event_time
+        if event_time is None or group.presence != RUNNING:
             continue
 
         awaited_inputs = sorted(
             {
                 watermark.waiting_for
-                for watermark in time.watermarks
+                for watermark in event_time.watermarks
                 if watermark.is_held_back and watermark.waiting_for
             }
         )
@@ -147,17 +160,19 @@ def stalled_watermarks(survey: Survey) -> Iterator[Problem]:
 def late_records(survey: Survey) -> Iterator[Problem]:
     """Report processors for which many of the recent records were late."""
     for group in survey.groups:
-        time = None if group.processor is None else group.processor.event_time
-        if time is not None and has_many_late_records(time):
+        event_time = None if group.processor is None else group.processor.event_time
+        if event_time is not None and has_many_late_records(event_time):
             inspect = survey.command("raftlog groups describe", group.name)
             remedy = "raise the pipeline's lateness, or"
-            if time.late_by_ms:
-                extent = explain_lateness(time.late_by_ms, time.least_lateness_ms, time.has_idle)
+            if event_time.late_by_ms:
+                extent = explain_lateness(
+                    event_time.late_by_ms, event_time.least_lateness_ms, event_time.has_idle
+                )
                 remedy = f"they were {extent}; also"
             yield Problem(
                 "late",
                 "attention",
-                f"{time.recent_late:,} of the last {time.recent_records:,} records of group "
+                f"{event_time.recent_late:,} of the last {event_time.recent_records:,} records of group "
                 f"{visible(group.name)} were late",
                 f"{remedy} look for a producer whose clock is wrong; {inspect} shows the watermarks",
             )
@@ -195,33 +210,43 @@ def _advice_if_ahead(group: GroupDescription, partition: int) -> str | None:
 
 def backlogs(survey: Survey) -> Iterator[Problem]:
     """Report pipeline stages that are falling behind, and removed stages that left unprocessed records."""
-    names = {group.name for group in survey.groups}
+    group_names = {group.name for group in survey.groups}
     for group in survey.groups:
         # Only the internal topics between a pipeline's stages matter here. Such a topic is left over if the
         # stage that wrote it no longer has a group.
         internal = [offset for offset in group.offsets if pipeline_of(offset.topic) is not None]
         of_removed_stages = {
-            offset.topic for offset in internal if offset.lag and stage_of(offset.topic) not in names
+            offset.topic for offset in internal if offset.lag and stage_of(offset.topic) not in group_names
         }
         for topic in sorted(of_removed_stages):
             yield Problem("backlog", "attention", *describe_kept(topic, survey.cluster.name))
 
-        internal = [offset for offset in internal if offset.topic not in of_removed_stages]
-        oldest = max(internal, key=lambda offset: offset.oldest_s or 0.0, default=None)
-        if group.presence == RUNNING and oldest is not None and (oldest.oldest_s or 0.0) >= BACKLOG_MAX_S:
-            backlog = sum(offset.lag for offset in internal)
-            # A stage that is ahead in a replay waits for a slower input on purpose, and gets other advice.
-            do = _advice_if_ahead(group, oldest.partition) or (
-                "the topic grows until the stage catches up, so add workers or make its function faster"
-            )
-            yield Problem(
-                "backlog",
-                "attention",
-                f"group {visible(group.name)} has a backlog of up to {backlog:,} "
-                f"regrouped records, of which the oldest has been in {oldest.topic} for "
-                f"{format_rounded_duration(oldest.oldest_s or 0.0)}",
-                f"{do}; see {survey.command('raftlog groups describe', group.name)}",
-            )
+        if group.presence == RUNNING:
+            between_stages = [offset for offset in internal if offset.topic not in of_removed_stages]
+            yield from _backlog_of_stage(group, between_stages, survey)
+
+
+def _backlog_of_stage(
+    group: GroupDescription, offsets: list[GroupOffsetDescription], survey: Survey
+) -> Iterator[Problem]:
+    """Report a running stage that has left a record unread for too long in one of these partitions."""
+    oldest = max(offsets, key=lambda offset: offset.oldest_s or 0.0, default=None)
+    if oldest is None or (oldest.oldest_s or 0.0) < BACKLOG_MAX_S:
+        return
+
+    backlog = sum(offset.lag for offset in offsets)
+    # A stage that is ahead in a replay waits for a slower input on purpose, and gets other advice.
+    do = _advice_if_ahead(group, oldest.partition) or (
+        "the topic grows until the stage catches up, so add workers or make its function faster"
+    )
+    yield Problem(
+        "backlog",
+        "attention",
+        f"group {visible(group.name)} has a backlog of up to {backlog:,} "
+        f"regrouped records, of which the oldest has been in {oldest.topic} for "
+        f"{format_rounded_duration(oldest.oldest_s or 0.0)}",
+        f"{do}; see {survey.command('raftlog groups describe', group.name)}",
+    )
 
 
 def lagging_groups(survey: Survey) -> Iterator[Problem]:

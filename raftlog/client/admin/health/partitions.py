@@ -38,7 +38,6 @@ def power_losses(survey: Survey) -> Iterator[Problem]:
     """Report partitions that stay leaderless after a power failure until an operator accepts possible data
     loss.
     """
-    cluster = survey.cluster.name
     stuck = {
         f"{topic.name}[{partition.index}]": topic
         for topic in survey.topics
@@ -48,29 +47,42 @@ def power_losses(survey: Survey) -> Iterator[Problem]:
     if not stuck:
         return
 
+    yield Problem(
+        "power",
+        "failing",
+        f"{format_names(stuck)} cannot be written or read: {POWER_LOSS_CAUSE}",
+        _power_loss_advice(survey, stuck),
+    )
+
+
+def _power_loss_advice(survey: Survey, stuck: dict[str, TopicDescription]) -> str:
+    """Return what to do about partitions that have no leader after a power failure.
+
+    ``stuck`` maps the names of these partitions to their topics.
+    """
     # A topic with ``unclean_leader_election`` accepts the loss by itself. Any other needs a user's consent.
     need_consent = sorted(
         {topic.name for topic in stuck.values() if not topic.config.get("unclean_leader_election")}
     )
-    do = "wait half a minute; the topic settings let these partitions continue with the remaining records"
-    if need_consent:
-        only_topic = need_consent[0] if len(need_consent) == 1 else None
-        accept = accept_loss_command(only_topic, cluster)
-        do = f"{accept} lets {'it' if len(stuck) == 1 else 'them'} continue with the remaining records"
+    if not need_consent:
+        return (
+            "wait half a minute; the topic settings let these partitions continue with the remaining records"
+        )
+
+    only_topic = need_consent[0] if len(need_consent) == 1 else None
+    accept = accept_loss_command(only_topic, survey.cluster.name)
+    do = f"{accept} lets {'it' if len(stuck) == 1 else 'them'} continue with the remaining records"
 
     lost = {broker.id for broker in survey.cluster.brokers if broker.state == "lost"}
     holders = {
         broker for topic in stuck.values() for partition in topic.partitions for broker in partition.replicas
     }
-    if need_consent and (down := sorted(lost & holders)):
+    if down := sorted(lost & holders):
         drain = survey.command("raftlog drain", *down)
         do = (
             f"bring back {brokers_phrase(down)}, which may have those records, or else run {drain}; then {do}"
         )
-
-    yield Problem(
-        "power", "failing", f"{format_names(stuck)} cannot be written or read: {POWER_LOSS_CAUSE}", do
-    )
+    return do
 
 
 def damaged_partitions(survey: Survey) -> Iterator[Problem]:
@@ -141,13 +153,12 @@ def _blocked_repairs_of(
     blocked = find_blocked_repairs(partition.faults)
     if blocked.brokers_fault:
         yield _awaited_brokers(survey, topic, partition, blocked)
-    # ``_name_losses`` returns a phrase for the offsets that are lost for this cause, or "" if there are none.
     # UNREADABLE means that no disk can read the records.
     if blocked.disk_fault or _name_losses(survey, topic, partition, UNREADABLE):
         yield _unreadable_records(survey, topic, partition, blocked)
     # UNPROVEN records lie amid damage. They may be intact, but cannot be verified.
-    if place := _name_losses(survey, topic, partition, UNPROVEN):
-        yield _unproven_records(survey, topic, partition.index, place)
+    if lost_offsets := _name_losses(survey, topic, partition, UNPROVEN):
+        yield _unproven_records(survey, topic, partition.index, lost_offsets)
 
     if blocked.archive_fault:
         disks = brokers_phrase(sorted(partition.faults))
@@ -157,13 +168,13 @@ def _blocked_repairs_of(
             f"a replica of {visible(topic.name)}[{partition.index}] {visible(blocked.archive_fault)}",
             f"make the archive reachable, and check the disk of {disks}",
         )
-    if place := _name_losses(survey, topic, partition, ARCHIVE):
+    if lost_offsets := _name_losses(survey, topic, partition, ARCHIVE):
         accept = accept_loss_command(topic.name, survey.cluster.name)
         yield Problem(
             "repair",
             "attention",
-            f"the records of {visible(topic.name)}[{partition.index}] at {place} are missing or damaged "
-            "in the archive, which has the only copy",
+            f"the records of {visible(topic.name)}[{partition.index}] at {lost_offsets} are missing or "
+            "damaged in the archive, which has the only copy",
             f"put the object back; if it is gone for good, {accept} gives up these records",
         )
 
@@ -198,8 +209,8 @@ def _unreadable_records(
     brokers = blocked.unreadable_brokers or sorted(partition.faults)
     command = accept_loss_command(topic.name, survey.cluster.name)
     otherwise = f"if the fault is permanent, {command} gives up these records"
-    if place := _name_losses(survey, topic, partition, UNREADABLE):
-        what = f"no disk can read the records of {name} at {place}"
+    if lost_offsets := _name_losses(survey, topic, partition, UNREADABLE):
+        what = f"no disk can read the records of {name} at {lost_offsets}"
     else:
         what = f"a replica of {name} {visible(blocked.disk_fault)}"
         # A replicated internal topic never skips entries, so accepting the loss is not an option there.

@@ -30,12 +30,7 @@ def blocked_queues(survey: Survey) -> Iterator[Problem]:
 
     A queue holds back new tasks when too many old, unfinished tasks are scattered among the finished ones.
     """
-    # If a processor is known to have finished or died, the rules for groups say whether that is a problem.
-    explained = {
-        (group.offsets[0].topic, group.name)
-        for group in survey.groups
-        if group.protocol == QUEUE_PROTOCOL and group.offsets and group.presence in (FINISHED, LOST)
-    }
+    ended_processors = _queues_of_ended_processors(survey)
 
     for queue in survey.queues:
         if queue.group.endswith(DEAD_LETTER_GROUP_SUFFIX):
@@ -45,6 +40,13 @@ def blocked_queues(survey: Survey) -> Iterator[Problem]:
 
         name = f"{visible(queue.topic)} of group {visible(queue.group)}"
         inspect_command = survey.command("raftlog queues describe", queue.topic, group=queue.group)
+        # If a processor has finished or died, the rules for groups say whether that is a problem.
+        is_abandoned = (
+            queue.waiting
+            and not queue.workers
+            and queue.idle_s >= IDLE_S_MAX
+            and (queue.topic, queue.group) not in ended_processors
+        )
         if queue.is_full:
             yield Problem(
                 "queue",
@@ -52,12 +54,7 @@ def blocked_queues(survey: Survey) -> Iterator[Problem]:
                 f"queue {name} has too many gaps between finished tasks, so new tasks have to wait",
                 f"check why the oldest tasks do not finish: {inspect_command}",
             )
-        elif (
-            queue.waiting
-            and not queue.workers
-            and queue.idle_s >= IDLE_S_MAX
-            and (queue.topic, queue.group) not in explained
-        ):
+        elif is_abandoned:
             delete = survey.command("raftlog queues delete", queue.topic, group=queue.group)
             yield Problem(
                 "queue",
@@ -66,6 +63,15 @@ def blocked_queues(survey: Survey) -> Iterator[Problem]:
                 + (", and retention does not delete unfinished tasks" if queue.keeps else ""),
                 f"start workers, or run {delete} if the tasks are not needed",
             )
+
+
+def _queues_of_ended_processors(survey: Survey) -> set[tuple[str, str]]:
+    """Return the (topic, group) of each queue whose processor is known to have finished or died."""
+    return {
+        (group.offsets[0].topic, group.name)
+        for group in survey.groups
+        if group.protocol == QUEUE_PROTOCOL and group.offsets and group.presence in (FINISHED, LOST)
+    }
 
 
 def failing_workers(survey: Survey) -> Iterator[Problem]:
@@ -92,6 +98,23 @@ def failing_workers(survey: Survey) -> Iterator[Problem]:
 
 def dead_letters(survey: Survey) -> Iterator[Problem]:
     """Report dead letters, once for each pair of a source topic and a dead-letter topic."""
+    queue_topics = {queue.topic for queue in survey.queues}
+    for (topic, dead_letter_topic), by_group in _count_dead_letters_by_group(survey).items():
+        inspect = list_dead_letters_command(topic, dead_letter_topic, survey.cluster.name)
+        what = f"{'queue' if topic in queue_topics else 'topic'} {visible(topic)} has "
+        what += counted(by_group.total(), "dead letter")
+        # An empty name stands for dead letters whose group is unknown, in which case no groups are listed.
+        named = [visible(group) for group in by_group if group]
+        is_only_default_group = named == [WORKERS]
+        if named and "" not in by_group and not is_only_default_group:
+            what += f" from group{'s' if len(named) > 1 else ''} {format_names(named)}"
+        yield Problem(
+            "dead", "attention", what, f"{inspect} shows why they failed; fix the cause, and retry them"
+        )
+
+
+def _count_dead_letters_by_group(survey: Survey) -> dict[tuple[str, str], Counter[str]]:
+    """Return each group's number of dead letters, for each pair of a source topic and a dead-letter topic."""
     counts: dict[tuple[str, str], Counter[str]] = {}
     for row in survey.dead_letters:
         counts.setdefault((row.topic, row.dead_letter_topic), Counter())[row.group] += row.count
@@ -102,19 +125,7 @@ def dead_letters(survey: Survey) -> Iterator[Problem]:
     for topic, count in of_queues.items():
         if count and topic not in counted_topics:
             counts[topic, name_with_suffix(topic, DEAD_LETTER_SUFFIX)] = Counter({"": count})
-
-    for (topic, dead_letter_topic), by_group in counts.items():
-        inspect = list_dead_letters_command(topic, dead_letter_topic, survey.cluster.name)
-        what = f"{'queue' if topic in of_queues else 'topic'} {visible(topic)} has "
-        what += counted(by_group.total(), "dead letter")
-        # An empty name stands for dead letters whose group is unknown, in which case no groups are listed.
-        named = [visible(group) for group in by_group if group]
-        is_only_default_group = named == [WORKERS]
-        if named and "" not in by_group and not is_only_default_group:
-            what += f" from group{'s' if len(named) > 1 else ''} {format_names(named)}"
-        yield Problem(
-            "dead", "attention", what, f"{inspect} shows why they failed; fix the cause, and retry them"
-        )
+    return counts
 
 
 def list_dead_letters_command(topic: str, dead_letter_topic: str, cluster: str) -> str:

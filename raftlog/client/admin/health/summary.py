@@ -94,18 +94,23 @@ def _count_partitions(
 def _several_disks(
     problems: Sequence[Problem], cluster: ClusterDescription, topics: Sequence[TopicDescription]
 ) -> str:
+    """Summarise a problem that several brokers' disks have. ``problems`` begins with the most severe one."""
     if problems[0].kind == "room":
-        low = [
-            broker.id
-            for broker in cluster.brokers
-            if not broker.storage_fault and is_nearly_full(broker.free_bytes)
-        ]
-        return f"the disks of {brokers_phrase(low)} are nearly full: {FREE_SPACE_ADVICE}"
+        return _summarize_nearly_full_disks(cluster)
 
     faulty = {broker.id: broker.storage_fault for broker in cluster.brokers if broker.storage_fault}
     are_full = all(is_disk_full(fault) for fault in faulty.values())
-    stuck = sum(partition.leader in faulty for topic in topics for partition in topic.partitions)
+    unwritable_count = sum(partition.leader in faulty for topic in topics for partition in topic.partitions)
     what = f"the disks of {brokers_phrase(list(faulty))} {'are full' if are_full else 'cannot be written'}"
-    if stuck:
-        what += f", and {counted(stuck, 'partition')} cannot be written"
+    if unwritable_count:
+        what += f", and {counted(unwritable_count, 'partition')} cannot be written"
     return f"{what}: {problems[0].do if are_full else 'check these disks'}"
+
+
+def _summarize_nearly_full_disks(cluster: ClusterDescription) -> str:
+    low = [
+        broker.id
+        for broker in cluster.brokers
+        if not broker.storage_fault and is_nearly_full(broker.free_bytes)
+    ]
+    return f"the disks of {brokers_phrase(low)} are nearly full: {FREE_SPACE_ADVICE}"

@@ -48,14 +48,16 @@ def blocking_transactions(survey: Survey) -> Iterator[Problem]:
                 f"find it with {listing}, and pass its --topic, --partition, --producer-id and --epoch to "
                 f"{survey.command('raftlog transactions abort')}",
             )
-        elif held := [partition for partition in topic.partitions if partition.held_back_s > HELD_BACK_MAX_S]:
-            longest_s = max(partition.held_back_s for partition in held)
+        elif blocked := [
+            partition for partition in topic.partitions if partition.held_back_s > HELD_BACK_MAX_S
+        ]:
+            longest_s = max(partition.held_back_s for partition in blocked)
             yield Problem(
                 "transaction",
                 "attention",
                 f"an open transaction in topic {visible(topic.name)} has held back committed records for "
                 f"{format_rounded_duration(longest_s)}, so consumers cannot "
-                f"read {sum(partition.held_back for partition in held):,} offsets",
+                f"read {sum(partition.held_back for partition in blocked):,} offsets",
                 f"find it with {listing}; let its producer commit more often or, if that has died, pass the "
                 f"transactional id to {survey.command('raftlog transactions abort')}",
             )

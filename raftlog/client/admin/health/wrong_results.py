@@ -191,18 +191,7 @@ def _expiring_tombstones(group: GroupDescription, topics: dict[str, TopicDescrip
     """Report the compacted topics in which this table pipeline has left records unread for more than half the
     time for which tombstones are kept. A missed tombstone leaves a deleted row in the table.
     """
-    waited_s: dict[str, float] = {}
-    for offset in group.offsets:
-        # Offsets with this prefix were committed by a write to a table.
-        if offset.oldest_s and offset.metadata.startswith(TABLES_PREFIX) and offset.topic in topics:
-            # ``oldest_s`` is the age of the oldest unread record, and ``stalled_s`` is how long the group has
-            # made no progress. The shorter one counts, so a pipeline that is working through old records is
-            # not reported.
-            waited_s[offset.topic] = max(
-                waited_s.get(offset.topic, 0.0), min(offset.oldest_s, group.stalled_s)
-            )
-
-    for name, seconds in waited_s.items():
+    for name, seconds in _unread_s_by_topic(group, topics).items():
         from raftlog.config import TopicConfig  # imported lazily, because it imports pydantic
 
         with suppress(ConfigError):  # the topic may have settings from a newer release
@@ -217,6 +206,21 @@ def _expiring_tombstones(group: GroupDescription, topics: dict[str, TopicDescrip
                     f"{format_rounded_duration(retention_s)}, so deleted rows may stay in its tables",
                     "run the pipeline, or raise the topic's delete_retention_ms",
                 )
+
+
+def _unread_s_by_topic(group: GroupDescription, topics: dict[str, TopicDescription]) -> dict[str, float]:
+    """Return for how many seconds a pipeline that writes to a table has left each topic's records unread."""
+    waited_s: dict[str, float] = {}
+    for offset in group.offsets:
+        # Offsets with this prefix were committed by a write to a table.
+        if offset.oldest_s and offset.metadata.startswith(TABLES_PREFIX) and offset.topic in topics:
+            # ``oldest_s`` is the age of the oldest unread record, and ``stalled_s`` is how long the group has
+            # made no progress. The shorter one counts, so a pipeline that is working through old records is
+            # not reported.
+            waited_s[offset.topic] = max(
+                waited_s.get(offset.topic, 0.0), min(offset.oldest_s, group.stalled_s)
+            )
+    return waited_s
 
 
 def forgotten_task_ids(survey: Survey) -> Iterator[Problem]:
