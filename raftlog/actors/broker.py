@@ -355,6 +355,33 @@ async def _stop_with_node(broker: Broker, stop: Callable[[], Awaitable[None]]) -
     os._exit(0)
 
 
+def _tune_process() -> None:
+    """Set the interpreter's and the operating system's limits for a process that runs a broker."""
+    sys.setswitchinterval(_SWITCH_INTERVAL_S)
+    open_files.raise_open_file_limit()
+    raise_gc_thresholds()
+    keep_freed_memory()
+
+
+def _config_on_this_node(launch: BrokerLaunch) -> BrokerConfig:
+    """Return the broker's settings, with those that this node overrides."""
+    # An environment variable on the node can require Kafka clients to log in. The variable overrides the
+    # cluster's settings, so that starting the cluster with other options cannot turn the requirement off.
+    node_overrides = {"kafka_login": "required"} if Environment.read().kafka_login == "required" else {}
+    return BrokerConfig.model_validate(launch.config | node_overrides)
+
+
+def _place_of_this_process(launch: BrokerLaunch) -> BrokerPlace:
+    return BrokerPlace(
+        host=launch.host,
+        node_id=ray.get_runtime_context().get_node_id(),
+        zone=launch.zone,
+        is_transient=launch.is_transient,
+        pod=_pod_name(),
+        worker_group=os.environ.get("RAY_NODE_TYPE_NAME", ""),
+    )
+
+
 class BrokerHost:
     """Implements the broker actor, which hosts one broker from :meth:`start` until the process exits.
 
@@ -468,15 +495,9 @@ class BrokerHost:
 
         # This call returns the actor's constructor arguments. It does not launch anything.
         launch = await self.launch()
-        sys.setswitchinterval(_SWITCH_INTERVAL_S)
-        open_files.raise_open_file_limit()
-        raise_gc_thresholds()
-        keep_freed_memory()
+        _tune_process()
 
-        # An environment variable on the node can require Kafka clients to log in. The variable overrides the
-        # cluster's settings, so that starting the cluster with other options cannot turn the requirement off.
-        node_overrides = {"kafka_login": "required"} if Environment.read().kafka_login == "required" else {}
-        config = BrokerConfig.model_validate(launch.config | node_overrides)
+        config = _config_on_this_node(launch)
         log_to_file(broker_name(launch.cluster, launch.broker_id), config)
         # Linux may divide the CPUs between sessions first. In a session of its own, the broker's one busy
         # thread cannot be starved by a program with many threads.
@@ -491,14 +512,7 @@ class BrokerHost:
 
         disk = self._disk()
         try:
-            place = BrokerPlace(
-                host=launch.host,
-                node_id=ray.get_runtime_context().get_node_id(),
-                zone=launch.zone,
-                is_transient=launch.is_transient,
-                pod=_pod_name(),
-                worker_group=os.environ.get("RAY_NODE_TYPE_NAME", ""),
-            )
+            place = _place_of_this_process(launch)
             broker = await start_broker(
                 real_runtime(),
                 disk,

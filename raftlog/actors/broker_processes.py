@@ -405,8 +405,8 @@ class RayBrokerProcesses:
         options = probe_options(node.node_id)
 
         try:
-            work = join_cluster.options(**options).remote(self.spec.data_dir, joining, node.zone)
-            broker_id: int = await asyncio.wait_for(work, FIRST_CALL_TIMEOUT_S)
+            join_ref = join_cluster.options(**options).remote(self.spec.data_dir, joining, node.zone)
+            broker_id: int = await asyncio.wait_for(join_ref, FIRST_CALL_TIMEOUT_S)
         except (RayError, RaftlogError, TimeoutError) as error:
             logger.warning(
                 "a new broker of cluster %s could not join on node %s yet: %s",

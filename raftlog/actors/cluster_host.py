@@ -19,7 +19,7 @@ import asyncio
 import logging
 import os
 import warnings
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from typing import Final
 
 import msgspec
@@ -109,6 +109,12 @@ interrupted.
 """
 RETRY_S: Final = 5.0
 """The delay before a failed start of the cluster is retried."""
+
+
+async def _remove_data_on_all_nodes(data_dir: str) -> None:
+    """Delete an ephemeral cluster's data directory on each node. Failures are ignored."""
+    removals = [remove_data.options(**probe_options(node_id)).remote(data_dir) for node_id in alive_nodes()]
+    await asyncio.gather(*removals, return_exceptions=True)
 
 
 class ClusterHost:
@@ -299,17 +305,12 @@ class ClusterHost:
         await self._processes.stop()
         await self._broker_nodes.after_shutdown()
         spec = self._processes.spec
-        if self._controller is not None and not spec.ephemeral:
+        if spec.ephemeral:
+            await _remove_data_on_all_nodes(spec.data_dir)
+        elif self._controller is not None:
             # A cluster that is shut down on purpose must not stay registered as waiting for its disks. Even a
             # running cluster can have that registration, because `raftlog autostart` always adds it.
             awaited_clusters.remove(spec.name)
-
-        if spec.ephemeral:
-            removals = [
-                remove_data.options(**probe_options(node_id)).remote(spec.data_dir)
-                for node_id in alive_nodes()
-            ]
-            await asyncio.gather(*removals, return_exceptions=True)
 
     async def _save(self, ignore: tuple[str, ...]) -> None:
         """Save the whole cluster to its archive, if it has one, because the disks may be gone at the next
@@ -363,11 +364,11 @@ class ClusterHost:
             ArchiveUnavailable: The cluster was started with an archive, but is not using it yet.
         """
         controller = self._controller
-        wanted = self._processes.spec.config.get("archive")
+        configured_url = self._processes.spec.config.get("archive")
         # There is no controller until the cluster has started, and so there is no metadata to read.
         if controller is None:
             return ""
-        if wanted is None and controller.view is not None:
+        if configured_url is None and controller.view is not None:
             return controller.view.image.archive
 
         # A cluster that was started with an archive commits its URL to the metadata shortly after the start.
@@ -377,12 +378,12 @@ class ClusterHost:
                     return url
             except RaftlogError as error:
                 logger.warning("cannot read from the metadata whether the cluster has an archive: %s", error)
-            if wanted is None:
+            if configured_url is None:
                 return ""
             await asyncio.sleep(1.0)
         raise ArchiveUnavailable(
-            f"cannot save the cluster to {wanted}: the cluster was started with this archive, but has not "
-            "begun to use it yet",
+            f"cannot save the cluster to {configured_url}: the cluster was started with this archive, "
+            "but has not begun to use it yet",
             hint="after an upgrade, run "
             f"{shell_command('raftlog upgrade', cluster=self._processes.spec.name)} to enable the archive; "
             "force=True (--force) stops without saving",
@@ -404,13 +405,8 @@ class ClusterHost:
 
         recorded_dirs: list[Known] = []
         user_warnings: list[str] = []
-        if running:  # adopt the running brokers; the controller later probes the nodes for the rest
-            processes.plan = next(launch.plan for launch, _ in running.values())
-            self._node_of_broker = {
-                broker_id: nodes[info.node_id]
-                for broker_id, (_, info) in running.items()
-                if info.node_id in nodes
-            }
+        if running:
+            self._take_plan_from(running, nodes)
         else:
             recorded_dirs, user_warnings = await self._prepare_disks(nodes, archive)
         assert processes.plan is not None, "both ways to start determine the plan"
@@ -429,12 +425,7 @@ class ClusterHost:
         if not processes.spec.ephemeral:
             awaited_clusters.remove(processes.spec.name)
 
-        user_warnings += archive.warnings + await self._broker_nodes.after_start()
-        if not running:
-            user_warnings += await self._broker_nodes.overridden_settings()
-        # ``host`` is set if the program has started its own Ray, which has no node to drain.
-        if processes.spec.host is None and (old_ray_warning := sigterm_warning(ray.__version__)):
-            user_warnings.append(old_ray_warning)
+        user_warnings += archive.warnings + await self._warnings_after_start(has_adopted=bool(running))
 
         self._origin = Origin(
             how=self._how_started(has_adopted=bool(running)),
@@ -450,6 +441,32 @@ class ClusterHost:
         )
         self._log_start()
         self._start_background_tasks(client, has_adopted=bool(running))
+
+    def _take_plan_from(
+        self, running: Mapping[int, tuple[BrokerLaunch, BrokerInfo]], nodes: Mapping[str, RayNode]
+    ) -> None:
+        """Take the cluster's plan and the brokers' nodes from the brokers that are already running.
+
+        The controller later probes the nodes for the data of the other brokers.
+        """
+        self._processes.plan = next(launch.plan for launch, _ in running.values())
+        self._node_of_broker = {
+            broker_id: nodes[info.node_id]
+            for broker_id, (_, info) in running.items()
+            if info.node_id in nodes
+        }
+
+    async def _warnings_after_start(self, *, has_adopted: bool) -> list[str]:
+        """Return the warnings for the user about the brokers' nodes and about Ray's version."""
+        user_warnings = list(await self._broker_nodes.after_start())
+        if not has_adopted:
+            user_warnings += await self._broker_nodes.overridden_settings()
+
+        # A Ray that the program has started itself has no node to drain.
+        runs_on_own_ray = self._processes.spec.host is not None
+        if not runs_on_own_ray and (old_ray_warning := sigterm_warning(ray.__version__)):
+            user_warnings.append(old_ray_warning)
+        return user_warnings
 
     async def _prepare_disks(
         self, nodes: dict[str, RayNode], archive: ClusterArchive
@@ -800,19 +817,19 @@ class ClusterHost:
         processes = self._processes
         spec = self._processes.spec
         probes = await processes.nodes.probe(nodes)
-        known = [record for probe in probes for record in probe.known]
+        recorded_dirs = [record for probe in probes for record in probe.known]
         if spec.new_id or spec.ephemeral:
             return probes
 
         if spec.is_usual:
-            data_dir = await self._last_data_dir(known)
+            data_dir = await self._last_data_dir(recorded_dirs)
             if data_dir != spec.data_dir:
                 processes.use_data_dir(data_dir)
                 return await processes.nodes.probe(nodes)
         elif not any(probe.identities or probe.damaged for probe in probes):
             # If the program started its own Ray (``host`` is set), relative paths have always been resolved
             # against the program's working directory, so only missing mounts are checked.
-            check_explicit_data_dir(spec.name, known, spec.data_dir if spec.host is None else "")
+            check_explicit_data_dir(spec.name, recorded_dirs, spec.data_dir if spec.host is None else "")
         return probes
 
     async def _last_data_dir(self, known: list[Known]) -> str:

@@ -89,15 +89,8 @@ def plan_cluster(
             f"finish it with {restore_command(spec.name)} and the same archive"
         )
     plan = interrupted_restore or choose_plan(spec.name, identities)
-    # ``new_id`` is set if the user has asked for a new cluster. That is allowed only on empty disks, where
-    # every identity is None.
-    if spec.new_id and plan.cluster_id != spec.new_id:
-        if any(identities.values()):
-            raise DataNotNew(
-                f"cannot start a new cluster: {spec.data_dir} already holds the data of cluster "
-                f"{plan.cluster_name!r}"
-            )
-        plan = dataclasses.replace(plan, cluster_id=spec.new_id)
+    if spec.new_id:
+        plan = _with_new_cluster_id(plan, spec, identities)
 
     # Bootstrap only if one of the brokers to be started has no identity file yet. If any other broker lacks
     # that file, it has lost its data, and its folder must not be bootstrapped again.
@@ -108,12 +101,8 @@ def plan_cluster(
     if needs_bootstrap and not may_bootstrap:
         raise data_not_arrived(spec)
 
-    # Removed brokers stay down. Their nodes may get new ones.
-    newest_log = newest(logs.values())
-    removed = () if newest_log is None else newest_log.left
-    brokers = [broker_id for broker_id in startable if broker_id not in removed]
     assigned = _assign_nodes(
-        brokers,
+        _without_removed(startable, logs),
         nodes,
         node_ids_with_data,
         candidate_nodes=candidate_nodes,
@@ -124,6 +113,27 @@ def plan_cluster(
     if needs_bootstrap:
         _check_safe_for_new_data(probes, assigned.values())
     return ClusterPlan(plan, assigned, needs_bootstrap, tuple(logs.values()))
+
+
+def _with_new_cluster_id(
+    plan: FoundingPlan, spec: ClusterSpec, identities: Mapping[int, Identity | None]
+) -> FoundingPlan:
+    """Return the plan for a start with ``new=True``. Raise DataNotNew if a disk has data."""
+    if plan.cluster_id == spec.new_id:
+        return plan
+    if any(identities.values()):
+        raise DataNotNew(
+            f"cannot start a new cluster: {spec.data_dir} already holds the data of cluster "
+            f"{plan.cluster_name!r}"
+        )
+    return dataclasses.replace(plan, cluster_id=spec.new_id)
+
+
+def _without_removed(broker_ids: Iterable[int], logs: Mapping[int, MetadataLog]) -> list[int]:
+    """Leave out the removed brokers. They stay down, and their nodes may get new ones."""
+    newest_log = newest(logs.values())
+    removed = () if newest_log is None else newest_log.left
+    return [broker_id for broker_id in broker_ids if broker_id not in removed]
 
 
 def _check_has_nodes(spec: ClusterSpec, nodes: Mapping[str, RayNode]) -> None:
@@ -228,11 +238,14 @@ def _check_majority(
     """Raise MajorityLost if the brokers to be started could not elect a metadata leader, and so would wait
     forever.
     """
-    # A broker's incarnation counts its starts. Once any broker has run, the voters may have changed, so only
-    # the metadata logs show whether there is a majority.
-    if any(identity is not None and identity.incarnation for identity in identities.values()):
+    # A broker's incarnation counts its starts.
+    has_any_broker_run = any(
+        identity is not None and identity.incarnation for identity in identities.values()
+    )
+    if has_any_broker_run:
+        # The voters may have changed since the bootstrap, so only the metadata logs show the majority.
         is_enough = can_elect(logs.values())
-    else:  # no broker has run yet, so a majority of the initial brokers must be present
+    else:  # A majority of the initial brokers must be present.
         is_enough = len(assigned) > len(plan.brokers) // 2
     if is_enough:
         return

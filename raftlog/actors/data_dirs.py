@@ -104,7 +104,7 @@ def record_data_dir(cluster: str, cluster_id: str, data_dir: str, archive: str =
     # The record with the highest time counts as the latest, so the time must increase even if the node's
     # clock was set back.
     used_ms = max(int(time.time() * 1000), last_used_ms + 1)
-    place = KnownDataDir(
+    new_record = KnownDataDir(
         cluster=cluster,
         cluster_id=cluster_id,
         data_dir=data_dir,
@@ -120,11 +120,11 @@ def record_data_dir(cluster: str, cluster_id: str, data_dir: str, archive: str =
     file = folder / f"{cluster_id}-{zlib.crc32(path.encode()):08x}.json"
     try:
         folder.mkdir(mode=_FOLDER_MODE, parents=True, exist_ok=True)
-        with tempfile.NamedTemporaryFile(dir=folder, prefix=".", delete=False) as new:
-            new.write(msgspec.json.encode(place))
-            new.flush()
-            os.fsync(new.fileno())
-        Path(new.name).replace(file)
+        with tempfile.NamedTemporaryFile(dir=folder, prefix=".", delete=False) as temporary:
+            temporary.write(msgspec.json.encode(new_record))
+            temporary.flush()
+            os.fsync(temporary.fileno())
+        Path(temporary.name).replace(file)
     except OSError as error:
         logger.warning(
             "cannot record the data directory of cluster %r (%s): specify it explicitly at the next start",

@@ -140,11 +140,11 @@ class SupervisorClient:
             remaining_s = max(deadline - time.monotonic(), _POLL_S)
             try:
                 self._actor = self._actor or self._find(creates, remaining_s)
-                if self._actor is None and about is not None:
+                if self._actor is not None:
+                    return ray.get(getattr(self._actor, method).remote(*arguments), timeout=remaining_s)
+                if about is not None:
                     raise for_cluster(UnknownDeployment(f"there is no deployment {about!r}"), self.cluster)
-                if self._actor is None:
-                    return None
-                return ray.get(getattr(self._actor, method).remote(*arguments), timeout=remaining_s)
+                return None
             except (RayTaskError, RayActorError, GetTimeoutError) as error:
                 cause = error.cause if isinstance(error, RayTaskError) else error
                 if isinstance(cause, RaftlogError):

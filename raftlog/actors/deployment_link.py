@@ -67,17 +67,7 @@ class SupervisorLink:
         and reads and writes one line of JSON for each report.
         """
         if self._relay is None:
-            self._relay = subprocess.Popen(
-                # With -P, a file in the working directory cannot replace a module that the relay imports.
-                [sys.executable, "-P", "-m", __name__, self._cluster],
-                stdin=subprocess.PIPE,
-                stdout=subprocess.PIPE,
-                # VARIABLE marks a process as a deployed program, which the relay is not.
-                env={name: value for name, value in os.environ.items() if name != VARIABLE},
-                # This subprocess forwards the deployed program's reports to the supervisor. Give it its own
-                # session, so that it survives a signal to the program's process group.
-                start_new_session=True,
-            )
+            self._relay = self._start_relay()
 
         assert self._relay.stdin is not None, "the relay was started with pipes"
         assert self._relay.stdout is not None, "the relay was started with pipes"
@@ -91,6 +81,19 @@ class SupervisorLink:
             self._close_relay()
             return None
         return instruction
+
+    def _start_relay(self) -> subprocess.Popen[bytes]:
+        return subprocess.Popen(
+            # With -P, a file in the working directory cannot replace a module that the relay imports.
+            [sys.executable, "-P", "-m", __name__, self._cluster],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            # VARIABLE marks a process as a deployed program, which the relay is not.
+            env={name: value for name, value in os.environ.items() if name != VARIABLE},
+            # This subprocess forwards the deployed program's reports to the supervisor. Give it its own
+            # session, so that it survives a signal to the program's process group.
+            start_new_session=True,
+        )
 
     def _close_relay(self) -> None:
         relay = self._relay

@@ -18,7 +18,7 @@ import asyncio
 import logging
 import math
 import re
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -35,7 +35,7 @@ from raftlog.broker.bootstrap.loss_assessment import describe_replica
 from raftlog.broker.bootstrap.recovery_notes import NOTES_PATH, RecoveryNote, parse_notes
 from raftlog.errors import RaftlogError
 from raftlog.net.rpc import FormerDataRow, RemovedFolderRow
-from raftlog.storage.identity import IDENTITY_PATH, parse_identity
+from raftlog.storage.identity import IDENTITY_PATH, Identity, parse_identity
 from raftlog.storage.offline import read_offline
 from raftlog.storage.real_disk import RealDisk
 
@@ -96,20 +96,7 @@ def find_folders(
         (folder.path, folder.cluster_id): folder for folder in known if folder.ends or not folder.error
     }
     findings = Findings([], [], [])
-    for path in sorted(resolve_data_dir(data_dir).glob("broker-*")):
-        if not _FOLDER_NAME.fullmatch(path.name):
-            continue
-        try:
-            identity = parse_identity((path / IDENTITY_PATH).read_bytes())
-        except (OSError, RaftlogError):
-            # Without a readable identity file, it is unknown which cluster owns the folder, so skip it.
-            continue
-        # ``recovering`` marks an unfinished restore, and an incarnation of 0 means that no broker has run
-        # here.
-        if identity.recovering and not identity.incarnation:
-            # Skip a folder that an interrupted restore has left. It has no records that the archive lacks.
-            continue
-
+    for path, identity in _broker_folders(data_dir):
         is_own = identity.cluster_id == cluster_id
         if identity.cluster_name == name and (not is_own or identity.broker_id in given_up):
             cached = already_read.get((str(path), identity.cluster_id))
@@ -121,6 +108,24 @@ def find_folders(
         if is_own and identity.broker_id in removed:
             findings.removed.append(RemovedFolderRow(identity.broker_id, str(path), _disk_usage(path)))
     return findings
+
+
+def _broker_folders(data_dir: str) -> Iterator[tuple[Path, Identity]]:
+    """Yield each broker folder in the data directory that may hold records, with its identity."""
+    for path in sorted(resolve_data_dir(data_dir).glob("broker-*")):
+        if not _FOLDER_NAME.fullmatch(path.name):
+            continue
+        try:
+            identity = parse_identity((path / IDENTITY_PATH).read_bytes())
+        except (OSError, RaftlogError):
+            # Without a readable identity file, it is unknown which cluster owns the folder, so skip it.
+            continue
+
+        # A folder in which an interrupted restore has never run a broker has no records that the archive
+        # lacks. The incarnation counts a broker's starts.
+        is_unused_restore = identity.recovering and not identity.incarnation
+        if not is_unused_restore:
+            yield path, identity
 
 
 def _disk_usage(folder: Path) -> int:
@@ -170,13 +175,13 @@ def compare(
     # For each partition (topic id, index) that the folders hold beyond its restored offset, ``ends`` gets the
     # topic's name and the highest end offset among the replicas.
     ends: dict[Group, tuple[str, int]] = {}
-    places = set()
+    locations = set()
     cluster_id = ""
     for host, folder in folders:
         # List every folder of the earlier cluster, not only those with records that the restore lost. To get
         # those records back, the user must start the earlier cluster again, which needs a majority of its
         # brokers' folders.
-        places.add(f"{host}:{folder.path}")
+        locations.add(f"{host}:{folder.path}")
         cluster_id = folder.cluster_id
         if folder.error and not doubt:
             doubt = f"{folder.path} cannot be read: {folder.error}"
@@ -193,7 +198,7 @@ def compare(
     )
     return FormerDataRow(
         cluster_id=cluster_id,
-        folders=sorted(places),
+        folders=sorted(locations),
         partitions=len(ranges),
         ranges=ranges[:RANGES_MAX],
         doubt=doubt,
@@ -277,11 +282,7 @@ class FormerData:
         url = self._archive_url()
         hosts = self._processes.nodes.probed_hosts()
         clock = asyncio.get_running_loop().time
-        if (removed_count := len(self._removed_ids())) != self._removed_count:
-            # A broker has been removed since the last update, so its folder is now a leftover. Scan all nodes
-            # again, including those that were scanned just before the removal.
-            self._removed_count = removed_count
-            self._due = dict.fromkeys(self._due, 0.0)
+        self._rescan_all_if_broker_removed()
 
         due = [node_id for node_id in hosts if self._due.get(node_id, 0.0) <= clock()]
         has_lost_nodes = bool(self._due.keys() - hosts.keys())
@@ -289,10 +290,7 @@ class FormerData:
         if url is None or not (due or has_lost_nodes):
             return
 
-        # Forget the nodes that have gone, and add the new ones.
-        self._due = {node_id: self._due.get(node_id, 0.0) for node_id in hosts}
-        self._folders = {node_id: self._folders.get(node_id, []) for node_id in hosts}
-        self._removed_folders = {node_id: self._removed_folders.get(node_id, []) for node_id in hosts}
+        self._track_only(hosts)
 
         # ``_notes`` has an entry for each broker that ``raftlog recover`` declared lost, and scans add to it.
         note_count = len(self._notes)
@@ -307,6 +305,22 @@ class FormerData:
             self._due.clear()
         else:
             self._report_removed_folders(hosts)
+
+    def _rescan_all_if_broker_removed(self) -> None:
+        """Make all nodes due if a broker was removed since the last update, whose folder is now left over.
+
+        This includes the nodes that were scanned just before the removal.
+        """
+        removed_count = len(self._removed_ids())
+        if removed_count != self._removed_count:
+            self._removed_count = removed_count
+            self._due = dict.fromkeys(self._due, 0.0)
+
+    def _track_only(self, node_ids: Collection[str]) -> None:
+        """Forget the nodes that have gone, and add the new ones."""
+        self._due = {node_id: self._due.get(node_id, 0.0) for node_id in node_ids}
+        self._folders = {node_id: self._folders.get(node_id, []) for node_id in node_ids}
+        self._removed_folders = {node_id: self._removed_folders.get(node_id, []) for node_id in node_ids}
 
     async def _report_former_data(self, url: str, hosts: Mapping[str, str]) -> None:
         """Compare the leftover folders with what the running cluster has, and publish the differences."""

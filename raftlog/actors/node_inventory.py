@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Set
 from typing import Final, NamedTuple, Protocol
 
 import msgspec
@@ -213,17 +213,8 @@ class NodeInventory:
 
         # A usable node is probed only once, because every task resets the autoscaler's idle timer.
         unprobed = self._nodes.keys() - self._brokers_on_node.keys() - draining.keys()
-        # Ray runs no new tasks on a draining node, so its disk cannot be probed. If the metadata actor has
-        # just started and never probed that node, assume that it holds the data of the brokers that run on
-        # it.
-        for node_id in draining.keys() - self._brokers_on_node.keys():
-            if brokers := {broker_id for broker_id, its_node in running.items() if its_node == node_id}:
-                self._brokers_on_node[node_id] = brokers
-
-        for known in (self._brokers_on_node, self._unusable_reasons):
-            for node_id in known.keys() - self._nodes.keys():
-                del known[node_id]
-        self._foreign_node_ids &= self._unusable_reasons.keys()
+        self._assume_data_on_draining_nodes(draining.keys(), running)
+        self._forget_dead_nodes()
 
         # While it is unknown which nodes the autoscaler may remove, no broker is added. ``uncertainty`` is
         # then the explanation, and is reported for each node that holds no broker's data.
@@ -242,6 +233,21 @@ class NodeInventory:
         )
         reasons |= self._unusable_reasons
         return NodeSurvey(usable, unprobed, reasons, is_uncertain=bool(uncertainty))
+
+    def _assume_data_on_draining_nodes(self, draining: Set[str], running: Mapping[int, str]) -> None:
+        """Assume that a draining node which was never probed holds the data of the brokers that run on it.
+
+        Ray runs no new tasks on a draining node, so a metadata actor that has just started cannot probe it.
+        """
+        for node_id in draining - self._brokers_on_node.keys():
+            if brokers := {broker_id for broker_id, its_node in running.items() if its_node == node_id}:
+                self._brokers_on_node[node_id] = brokers
+
+    def _forget_dead_nodes(self) -> None:
+        for by_node in (self._brokers_on_node, self._unusable_reasons):
+            for node_id in by_node.keys() - self._nodes.keys():
+                del by_node[node_id]
+        self._foreign_node_ids &= self._unusable_reasons.keys()
 
     def node(self, node_id: str) -> RayNode:
         """Return a live node, or raise KeyError if it has died."""
@@ -349,9 +355,9 @@ class NodeInventory:
             # The current cluster was restored from an archive, and this node still has broker folders from
             # before the restore. Rename them out of the way. Meanwhile, hide the node from the controller, so
             # that it starts no broker there.
-            disks = self._brokers_on_node.pop(probe.node_id)
+            broker_ids = self._brokers_on_node.pop(probe.node_id)
             await self.set_aside([probe.node_id], self.predecessor)
-            self._brokers_on_node[probe.node_id] = disks
+            self._brokers_on_node[probe.node_id] = broker_ids
 
         if others := sorted(clusters - {self.predecessor}):
             raise ForeignDataDir(
@@ -375,14 +381,9 @@ class NodeInventory:
             DataDirError: A node cannot read its data directory.
             IncompatibleVersion: The data was written by a newer release.
         """
-        # If several nodes share a directory, they report the same brokers. Only the last one reads them.
-        node_of_broker = {broker_id: probe.node_id for probe in probes for broker_id in probe.identities}
-        if not node_of_broker:
+        brokers_by_node = _assign_logs_to_nodes(probes)
+        if not brokers_by_node:
             return {}
-
-        brokers_by_node: dict[str, list[int]] = {}
-        for broker_id, node_id in node_of_broker.items():
-            brokers_by_node.setdefault(node_id, []).append(broker_id)
 
         local_node_id = ray.get_runtime_context().get_node_id()
         data_dir = self.spec.data_dir
@@ -456,6 +457,16 @@ class NodeInventory:
         for probed_id, broker_ids in self._brokers_on_node.items():
             if node_id in (None, probed_id):
                 broker_ids.discard(broker_id)
+
+
+def _assign_logs_to_nodes(probes: Iterable[NodeProbe]) -> dict[str, list[int]]:
+    """Return the brokers whose metadata logs each node has to read, by node id."""
+    # If several nodes share a directory, they report the same brokers. Only the last one reads them.
+    node_of_broker = {broker_id: probe.node_id for probe in probes for broker_id in probe.identities}
+    brokers_by_node: dict[str, list[int]] = {}
+    for broker_id, node_id in node_of_broker.items():
+        brokers_by_node.setdefault(node_id, []).append(broker_id)
+    return brokers_by_node
 
 
 def alive_nodes() -> dict[str, RayNode]:

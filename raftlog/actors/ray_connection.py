@@ -189,16 +189,19 @@ def _attach(*, may_launch: bool = True, **settings: Any) -> None:
         if not address_in_use:
             raise NoRay("no Ray cluster is running on this machine") from error
         where = f"RAY_ADDRESS={env_address}" if env_address else address_in_use
-        if isinstance(error, AuthenticationError):
-            raise NoRay(
-                f"the Ray cluster at {where} requires a valid authentication token: "
-                f"{last_line(error.message)}",
-                hint="set RAY_AUTH_MODE=token, and copy the head's ~/.ray/auth_token or set RAY_AUTH_TOKEN",
-            ) from error
-        raise NoRay(
-            f"the Ray cluster at {where} did not respond, or rejected this process's token: "
-            f"{last_line(error)}"
-        ) from error
+        raise _rejection_error(where, error) from error
+
+
+def _rejection_error(where: str, error: Exception) -> NoRay:
+    """Build the error for a Ray cluster that exists, but has not accepted this process."""
+    if isinstance(error, AuthenticationError):
+        return NoRay(
+            f"the Ray cluster at {where} requires a valid authentication token: {last_line(error.message)}",
+            hint="set RAY_AUTH_MODE=token, and copy the head's ~/.ray/auth_token or set RAY_AUTH_TOKEN",
+        )
+    return NoRay(
+        f"the Ray cluster at {where} did not respond, or rejected this process's token: {last_line(error)}"
+    )
 
 
 def init_ray(**settings: Any) -> None:

@@ -18,7 +18,7 @@ import threading
 import time
 import zipfile
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import replace
@@ -213,35 +213,44 @@ class RayJobs:
                 continue
 
             job = self._corrected(_job_of(details, parts))
-            accepting_head_id = metadata.get(_HEAD_KEY)
-            if job.state == "pending" and accepting_head_id and accepting_head_id not in alive_nodes():
-                # Ray's head restarted while this job was pending, so the program will never start. Kill the
-                # job's actor, which would otherwise keep its resources reserved, and treat the job as failed.
-                _kill_job_actor(job.id)
-                self._unrecorded_ends[job.id] = _UnrecordedEnd(HEAD_RESTARTED, was_dropped=True)
-                job = self._corrected(job)
+            job = self._fail_if_head_restarted(job, metadata.get(_HEAD_KEY), alive_nodes)
             jobs.append(job)
 
-            # The metadata lists the shortened ids of the nodes on which the job was allowed to start. If all
-            # of them have died, the job cannot start.
+            # These are the shortened ids of the nodes on which the job was allowed to start.
             allowed_nodes = metadata.get(_NODES_KEY, "").split()
             if job.state == "running" and job.node_id:
                 load[job.node_id[:_NODE_ID_CHARS]] += 1
             elif job.state == "pending" and allowed_nodes:
                 load[allowed_nodes[0]] += 1
-                if not any(node_id[:_NODE_ID_CHARS] in allowed_nodes for node_id in alive_nodes()):
-                    _kill_job_actor(job.id)  # otherwise the job would wait for a node for 15 minutes
+                _kill_if_nodes_died(job, allowed_nodes, alive_nodes())
 
-        with self._placing:
-            self._load = load
-            for job in jobs:
-                self._unlisted.pop(job.id, None)
+        self._update_load(load, jobs)
 
         self._running = [job for job in jobs if job.state == "running"]
         self._forget_deleted_jobs({job.id for job in jobs})
         if self._running and time.monotonic() >= self._check_actors_at:
             self._check_actors()
         return jobs
+
+    def _fail_if_head_restarted(
+        self, job: Job, accepting_head_id: str | None, alive_nodes: Callable[[], Collection[str]]
+    ) -> Job:
+        """Return the job as failed if Ray's head has restarted while it was pending, and otherwise unchanged.
+
+        Such a job's program never starts. Its actor is killed, because it would keep its resources reserved.
+        """
+        if job.state == "pending" and accepting_head_id and accepting_head_id not in alive_nodes():
+            _kill_job_actor(job.id)
+            self._unrecorded_ends[job.id] = _UnrecordedEnd(HEAD_RESTARTED, was_dropped=True)
+            return self._corrected(job)
+        return job
+
+    def _update_load(self, load: Counter[str], listed_jobs: Sequence[Job]) -> None:
+        """Store the number of listed jobs on each node. These jobs no longer count as unlisted."""
+        with self._placing:
+            self._load = load
+            for job in listed_jobs:
+                self._unlisted.pop(job.id, None)
 
     def _forget_deleted_jobs(self, listed: set[str]) -> None:
         for remembered in (self._actors, self.memory_guard.reasons, self._unrecorded_ends):
@@ -293,7 +302,7 @@ class RayJobs:
 
         # The job's metadata records the allowed nodes and the current head node. ``_list`` uses them to
         # recognise a pending job that can never start.
-        selector, chosen = self._place(job, program)
+        selector, allowed_nodes = self._place(job, program)
         head = next((node for node, resources in _alive_nodes().items() if _HEAD_RESOURCE in resources), "")
 
         # Ray puts a job that reserves nothing on the head, and its autoscaler considers the job's node idle.
@@ -313,7 +322,11 @@ class RayJobs:
                     entrypoint=entrypoint_of(program, runtime_env),
                     submission_id=job.id,
                     runtime_env=runtime_env,
-                    metadata={_CLUSTER_KEY: self._cluster, _NODES_KEY: " ".join(chosen), _HEAD_KEY: head},
+                    metadata={
+                        _CLUSTER_KEY: self._cluster,
+                        _NODES_KEY: " ".join(allowed_nodes),
+                        _HEAD_KEY: head,
+                    },
                     entrypoint_num_cpus=program.num_cpus,
                     entrypoint_num_gpus=program.num_gpus,
                     entrypoint_memory=program.memory or placeholder_memory,
@@ -340,8 +353,7 @@ class RayJobs:
         if _reserves_resources(program):
             return None, ()
         nodes = _alive_nodes()
-        with_cpus = [node_id for node_id, resources in nodes.items() if resources.get("CPU")]
-        candidates = [node_id for node_id in with_cpus if _HEAD_RESOURCE not in nodes[node_id]] or with_cpus
+        candidates = _nodes_for_programs(nodes)
 
         with self._placing:
             load = self._load + Counter(self._unlisted.values())
@@ -359,6 +371,20 @@ class RayJobs:
         if job.state == "pending":
             # Ray only queues the request until the job has started, and it might never start.
             _kill_job_actor(job.id)
+
+
+def _nodes_for_programs(nodes: Mapping[str, Mapping[str, float]]) -> list[str]:
+    """Return the nodes that have CPUs, given each node's resources. The head counts only if it is the only
+    one.
+    """
+    with_cpus = [node_id for node_id, resources in nodes.items() if resources.get("CPU")]
+    return [node_id for node_id in with_cpus if _HEAD_RESOURCE not in nodes[node_id]] or with_cpus
+
+
+def _kill_if_nodes_died(job: Job, allowed_nodes: Collection[str], alive_nodes: Collection[str]) -> None:
+    """End a pending job whose allowed nodes have all died. It would otherwise wait for 15 minutes."""
+    if not any(node_id[:_NODE_ID_CHARS] in allowed_nodes for node_id in alive_nodes):
+        _kill_job_actor(job.id)
 
 
 def _connect() -> Any:

@@ -73,9 +73,10 @@ def restarted_spec(running: ClusterSpec, requested: ClusterSpec, archive_in_use:
     Raises:
         ConfigError: An option has changed that only a start of the whole cluster can change.
     """
-    # ``is_usual`` means that the user has named no directory, in which case the cluster keeps its own.
+    # If the user has named no directory, the cluster keeps its own.
+    has_named_dir = not requested.is_usual
     has_moved = resolve_data_dir(requested.data_dir) != resolve_data_dir(running.data_dir)
-    if has_moved and not requested.is_usual:
+    if has_named_dir and has_moved:
         raise ConfigError(
             f"a restart cannot change data_dir from {running.data_dir} to {requested.data_dir}",
             hint="shut the cluster down, move its data, and start it again",
@@ -173,16 +174,22 @@ class RollingRestart:
             # The leader of the metadata goes last, so that the leadership changes only once.
             leader = None if described.metadata is None else described.metadata.leader
             brokers.sort(key=lambda broker_id: (broker_id == leader, broker_id))
-            for restarted_count, broker_id in enumerate(brokers):
-                # ``_undo`` restores the previous options and raises ConfigError, which ends the restart.
-                if error := self._restart_broker(broker_id):
-                    self._undo(previous, broker_id, error, brokers[:restarted_count])
-                # The broker has started, but something on its node may have overridden the new settings.
-                if missing := self._missing_settings(broker_id, spec):
-                    self._undo(previous, broker_id, why_overridden(missing), brokers[:restarted_count])
-                self._wait_until_in_sync()
-                self._report(f"broker {broker_id} has restarted and is ready")
+            self._restart_in_turn(brokers, spec, previous)
             return brokers
+
+    def _restart_in_turn(self, brokers: list[int], spec: ClusterSpec, previous: ClusterSpec) -> None:
+        """Restart each broker with ``spec``, and wait until all replicas are in sync before the next.
+
+        If a broker fails, restore the ``previous`` options and raise ConfigError.
+        """
+        for restarted_count, broker_id in enumerate(brokers):
+            if error := self._restart_broker(broker_id):
+                self._undo(previous, broker_id, error, brokers[:restarted_count])
+            # The broker has started, but something on its node may have overridden the new settings.
+            if missing := self._missing_settings(broker_id, spec):
+                self._undo(previous, broker_id, why_overridden(missing), brokers[:restarted_count])
+            self._wait_until_in_sync()
+            self._report(f"broker {broker_id} has restarted and is ready")
 
     def _brokers_to_restart(
         self, described: ClusterDescription, spec: ClusterSpec, *, if_changed: bool
@@ -332,10 +339,7 @@ class RollingRestart:
             overrides_brokers=True,
             asked_by=uuid.uuid4().hex,
         )
-        self._replace_metadata_actor(
-            restored,
-            failing_broker=broker_id,
-        )
+        self._replace_metadata_actor(restored, failing_broker=broker_id)
 
         # The broker has no previous process to compare with, so any running process counts as new.
         still_fails = self._wait_for_new_process(broker_id, "")

@@ -35,19 +35,7 @@ def resolve_runtime_env(given: object) -> ResolvedRuntimeEnv:
     """
     if not isinstance(given, Mapping):
         raise ConfigError(f"runtime_env must be a mapping, got {type(given).__name__}")
-    if "working_dir" in given:
-        raise ConfigError(
-            "a deployment's runtime_env cannot have a working_dir",
-            hint="pass the folder as working_dir (--working-dir) instead",
-        )
-    for name in map(str, given):  # Ray ignores unknown fields, because they could belong to a plugin
-        if name not in RuntimeEnv.known_fields and (guess := did_you_mean(name, RuntimeEnv.known_fields)):
-            raise ConfigError(f"runtime_env has the unknown field {name!r}{guess}")
-    if not all(isinstance(module, str) and "://" in module for module in given.get("py_modules") or ()):
-        raise ConfigError(
-            "the py_modules of a deployment must be URLs, because local ones would not be stored",
-            hint="move the modules into the deployed folder",
-        )
+    _check_fields(given)
 
     try:
         environment: dict[str, Any] = RuntimeEnv(**given).to_dict()
@@ -58,3 +46,20 @@ def resolve_runtime_env(given: object) -> ResolvedRuntimeEnv:
     except Exception as error:  # Ray's validators raise errors of several libraries
         raise ConfigError(f"runtime_env is not valid: {redact_error(error)}") from error
     return ResolvedRuntimeEnv(encoded, excludes, list(environment.get("env_vars") or ()))
+
+
+def _check_fields(runtime_env: Mapping[Any, Any]) -> None:
+    """Raise ConfigError for a misspelled field, and for one that needs local files."""
+    if "working_dir" in runtime_env:
+        raise ConfigError(
+            "a deployment's runtime_env cannot have a working_dir",
+            hint="pass the folder as working_dir (--working-dir) instead",
+        )
+    for name in map(str, runtime_env):  # Ray ignores unknown fields, because they could belong to a plugin
+        if name not in RuntimeEnv.known_fields and (guess := did_you_mean(name, RuntimeEnv.known_fields)):
+            raise ConfigError(f"runtime_env has the unknown field {name!r}{guess}")
+    if not all(isinstance(module, str) and "://" in module for module in runtime_env.get("py_modules") or ()):
+        raise ConfigError(
+            "the py_modules of a deployment must be URLs, because local ones would not be stored",
+            hint="move the modules into the deployed folder",
+        )

@@ -47,9 +47,11 @@ def choose_directory(options: StartOptions, environment: Environment) -> StartDi
         defaults = read_defaults(options.name)
     # These are RAFTLOG_DATA_DIR (or ""), raftlog's default directory, and the temporary folder.
     configured, builtin_dir, temporary = defaults
+
     if options.ephemeral:
         path = str(Path(temporary) / f"raftlog-{uuid.uuid4().hex}")
         return StartDirectory(path, path, is_usual=False)
+
     # This process's own RAFTLOG_DATA_DIR takes precedence over that of the head node.
     if environment.data_dir is not None:
         configured = _absolute_data_dir(environment.data_dir, is_remote=is_remote)

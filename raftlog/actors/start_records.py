@@ -62,14 +62,14 @@ def write_here(data_dir: str, record: StartRecord) -> None:
     if (previous := read_here(data_dir)) is not None and previous.sequence >= record.sequence:
         record = msgspec.structs.replace(record, sequence=previous.sequence + 1)
 
-    with tempfile.NamedTemporaryFile(dir=folder, prefix=f".{FILE_NAME}", delete=False) as new:
+    with tempfile.NamedTemporaryFile(dir=folder, prefix=f".{FILE_NAME}", delete=False) as temporary:
         try:
-            new.write(msgspec.json.encode(record))
-            new.flush()
-            os.fsync(new.fileno())
-            Path(new.name).replace(folder / FILE_NAME)
+            temporary.write(msgspec.json.encode(record))
+            temporary.flush()
+            os.fsync(temporary.fileno())
+            Path(temporary.name).replace(folder / FILE_NAME)
         finally:
-            Path(new.name).unlink(missing_ok=True)
+            Path(temporary.name).unlink(missing_ok=True)
 
     # Sync the folder too, or a crash could undo the rename.
     descriptor = os.open(folder, os.O_RDONLY)

@@ -58,7 +58,7 @@ def _newest_records(name: str, data_dir: str | None) -> tuple[KnownDataDir | Non
         if pending:
             raise RequestTimeout(f"a node did not report how cluster {name!r} was last started")
 
-    places: list[KnownDataDir] = []
+    data_dirs: list[KnownDataDir] = []
     records: list[StartRecord] = []
     for ref in refs:
         try:
@@ -68,13 +68,13 @@ def _newest_records(name: str, data_dir: str | None) -> tuple[KnownDataDir | Non
             # installed.
             continue
         if place is not None:
-            places.append(place)
+            data_dirs.append(place)
         if record is not None:
             records.append(record)
 
-    last_place = max(places, key=lambda place: place.used_ms, default=None)
+    last_data_dir = max(data_dirs, key=lambda place: place.used_ms, default=None)
     last_record = max(records, key=lambda record: record.sequence, default=None)
-    return last_place, last_record
+    return last_data_dir, last_record
 
 
 def _read_records(name: str, data_dir: str | None) -> tuple[KnownDataDir | None, StartRecord | None]:

@@ -83,15 +83,9 @@ class WorkerGroups:
         """
         loop = asyncio.get_running_loop()
         is_kuberay = _is_kuberay_autoscaled()
-        # Ray calls a node's worker group its node type. Read the types again if there is a new node, or if
-        # they are old. An empty type means that no autoscaler manages the node.
-        if hosts.keys() - self._node_types.keys() or loop.time() - self._last_read_time >= _REFRESH_S:
-            is_autoscaled = is_kuberay or await asyncio.to_thread(self._read_monitor_config)
-            if is_autoscaled:
-                self._node_types = await asyncio.to_thread(_node_types, hosts)
-            else:
-                self._node_types = dict.fromkeys(hosts, "")
-            self._last_read_time = loop.time()
+        has_new_nodes = bool(hosts.keys() - self._node_types.keys())
+        if has_new_nodes or loop.time() - self._last_read_time >= _REFRESH_S:
+            await self._read_node_types(hosts, is_kuberay=is_kuberay)
 
         if is_kuberay:
             # A node that has joined since Kubernetes last responded may be due to a raised minimum that is
@@ -111,6 +105,15 @@ class WorkerGroups:
             elif name in minimums:
                 groups[node_id] = WorkerGroup(name, minimums[name])
         return groups
+
+    async def _read_node_types(self, hosts: Mapping[str, str], *, is_kuberay: bool) -> None:
+        """Read each node's type (Ray's name for its worker group), which is empty without an autoscaler."""
+        is_autoscaled = is_kuberay or await asyncio.to_thread(self._read_monitor_config)
+        if is_autoscaled:
+            self._node_types = await asyncio.to_thread(_node_types, hosts)
+        else:
+            self._node_types = dict.fromkeys(hosts, "")
+        self._last_read_time = asyncio.get_running_loop().time()
 
     def _read_monitor_config(self) -> bool:
         """Read the configuration file of ``ray up``'s autoscaler. Return False if there is no autoscaler."""
