@@ -71,20 +71,23 @@ def _describe(loss: PendingLoss) -> str:
     if loss.end_offset is None:
         return f"{name}: a power failure may have lost acknowledged records from offset {start} on"
 
-    place = name_ranges(
+    offsets = name_ranges(
         [(start, loss.end_offset)], is_internal=loss.topic in (GROUPS_TOPIC, TRANSACTIONS_TOPIC)
     )
     # ``brokers`` is set only if drained brokers that do not respond may still have the records.
     if loss.brokers:
-        return f"{name}, {place}: only {brokers_phrase(loss.brokers)}, drained and down, may have the records"
+        return (
+            f"{name}, {offsets}: only {brokers_phrase(loss.brokers)}, drained and down, may have the records"
+        )
     if loss.cause == UNREADABLE:
-        return f"{name}, {place}: no disk can read the records, but they may be intact"
+        return f"{name}, {offsets}: no disk can read the records, but they may be intact"
     if loss.cause == UNPROVEN:
-        return f"{name}, {place}: some of the records may be intact, but cannot be verified"
+        return f"{name}, {offsets}: some of the records may be intact, but cannot be verified"
     if loss.cause == ARCHIVE:
-        return f"{name}, {place}: the archive has the only copy, which is missing or damaged"
+        return f"{name}, {offsets}: the archive has the only copy, which is missing or damaged"
     return (
-        f"{name}, {place}: every copy of this range is corrupt, and any intact records within it are lost too"
+        f"{name}, {offsets}: every copy of this range is corrupt, and any intact records within it are "
+        "lost too"
     )
 
 

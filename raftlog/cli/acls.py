@@ -188,11 +188,11 @@ def remove(
             raise ConfigError(f"there {sought}: {suggest('raftlog acls list')} shows the existing ACLs")
 
         lines = "".join(f"{describe_acl(acl)}\n" for acl in chosen)
-        kept = [acl for acl in security.acls if acl not in chosen]
+        remaining = [acl for acl in security.acls if acl not in chosen]
         if not yes:
             typer.echo(lines, nl=False, err=True)
         # Only print the consequences here. The question below is asked whether or not there are any.
-        confirm(find_consequences(security, acls=kept), yes=True)
+        confirm(find_consequences(security, acls=remaining), yes=True)
         if not yes:
             ask("Remove this ACL?" if len(chosen) == 1 else f"Remove these {len(chosen)} ACLs?")
         log.remove_acls(chosen)

@@ -38,12 +38,13 @@ from raftlog.util.visible import redact_address
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from raftlog.api.log import Log
     from raftlog.archive.bucket import Bucket
     from raftlog.archive.cuts import Cut
     from raftlog.archive.point import RestorePlan
     from raftlog.archive.store_check import Step
     from raftlog.archive.successor_offsets import OrphanedRange
-    from raftlog.client.admin.descriptions import TopicDescription
+    from raftlog.client.admin.descriptions import ClusterDescription, TopicDescription
     from raftlog.client.cluster.start_options import StartOptions
 
 app = typer.Typer(
@@ -104,40 +105,49 @@ def status(ctx: typer.Context, cluster: ClusterOption = "default", as_json: Json
 
     with connected(ctx, cluster) as log:
         described = log.describe_cluster()
-        # No broker has reported its details, so the state of the archive is unknown.
-        if all(broker.free_bytes is None for broker in described.brokers):
-            # Call ``describe_security`` only for the error that it raises, which tells the user why: either
-            # permission to describe the cluster is missing, or no broker responds.
-            log.describe_security()
+        _raise_if_details_hidden(log, described)
 
         # The URL is "" unless another cluster has taken over this cluster's archive.
-        taken_url = next((broker.archive for broker in described.brokers if broker.archive_taken_by), "")
-        topics = [log.describe_topic(name) for name in log.topics()] if taken_url else []
-        kept, kept_line = points.summarize_points(log, described)
+        taken_over_url = next((broker.archive for broker in described.brokers if broker.archive_taken_by), "")
+        topics = [log.describe_topic(name) for name in log.topics()] if taken_over_url else []
+        points_json, points_line = points.summarize_points(log, described)
 
     problems = list(archive_problems(described))
     archive_summary = archive_line(described)
     if not as_json:
-        if not taken_url:
-            say(
-                archive_summary
-                or f"this cluster has no archive: add one with {suggest('raftlog start --archive URL')}"
-            )
-            if archive_summary:
-                say(kept_line)
+        if not taken_over_url:
+            _print_archive_summary(archive_summary, points_line)
         for problem in problems:
             say(str(problem))
 
     # After a takeover, the records that this cluster has written since are in neither the archive nor the
     # other cluster.
-    only_here = _find_unshared_ranges(taken_url, described.cluster_id, topics) if taken_url else []
+    only_here = _find_unshared_ranges(taken_over_url, described.cluster_id, topics) if taken_over_url else []
     if as_json:
-        print_json({"unsaved_s": unsaved_s(described), "problems": problems, "only_here": only_here, **kept})
-    elif taken_url:
+        print_json(
+            {"unsaved_s": unsaved_s(described), "problems": problems, "only_here": only_here, **points_json}
+        )
+    elif taken_over_url:
         _print_unshared_ranges(only_here)
 
     if problems:
         raise typer.Exit(1)
+
+
+def _raise_if_details_hidden(log: Log, described: ClusterDescription) -> None:
+    """Raise an error if no broker has reported its details, so that the state of the archive is unknown."""
+    if all(broker.free_bytes is None for broker in described.brokers):
+        # Call ``describe_security`` only for the error that it raises, which tells the user why: either
+        # permission to describe the cluster is missing, or no broker responds.
+        log.describe_security()
+
+
+def _print_archive_summary(archive_summary: str | None, points_line: str) -> None:
+    if archive_summary:
+        say(archive_summary)
+        say(points_line)
+    else:
+        say(f"this cluster has no archive: add one with {suggest('raftlog start --archive URL')}")
 
 
 def _find_unshared_ranges(
@@ -256,22 +266,29 @@ def restore(
         cut = plan.point.cut
     say("\n".join(lines))
 
-    is_confirmed = yes or (sys.stdin.isatty() and typer.confirm(f"Restore cluster {cluster}?", err=True))
-    if not is_confirmed:
+    if not (yes or _confirm_restore(cluster)):
         say("Nothing was changed. Pass --yes to proceed.")
         return
 
-    # Stop the remaining brokers. Without a majority, they could not save to the archive first.
     if running_id:
-        with contextlib.suppress(NotRunning):
-            force = True
-            session(ctx).shutdown(cluster, force)
+        _stop_remaining_brokers(ctx, cluster)
     session(ctx).start(replace(options, archive=url, take_over=take_over, cut=cut, restores=True)).close()
 
     say(f"cluster {cluster} is running: {session(ctx).origin(cluster)}")
     if point is not None:
         undo = suggest("raftlog archive restore", to=plan.undo)
         say(f"to undo the restore, shut the cluster down and run {undo}")
+
+
+def _confirm_restore(cluster: str) -> bool:
+    return sys.stdin.isatty() and typer.confirm(f"Restore cluster {cluster}?", err=True)
+
+
+def _stop_remaining_brokers(ctx: typer.Context, cluster: str) -> None:
+    """Stop a cluster that has lost its majority. This needs force, because it cannot save to the archive."""
+    with contextlib.suppress(NotRunning):
+        force = True
+        session(ctx).shutdown(cluster, force)
 
 
 def _explain_shutdown_needed(

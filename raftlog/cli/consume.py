@@ -143,18 +143,9 @@ def consume(
     progress = None if follow else lambda: output.chunk_count
 
     if group is not None:
-        source = ctx.get_parameter_source("start")
-        has_explicit_start = source is not None and source.name != "DEFAULT"
-        if partition or has_explicit_start:
-            raise typer.BadParameter(
-                "--group cannot be used with --from or --partition: a member reads its assigned partitions "
-                "from the group's committed offsets, which you can change with "
-                f"{suggest('raftlog groups reset')}"
-            )
-        if key is not None or search is not None:
-            raise typer.BadParameter(
-                "--group cannot be used with --key or --search, because it commits only printed records"
-            )
+        _check_group_options(
+            ctx, has_partitions=bool(partition), has_filter=key is not None or search is not None
+        )
 
         with connected(ctx, cluster, progress=progress) as log:
             _warn_if_group_mistyped(log, group)
@@ -172,17 +163,38 @@ def consume(
     ):
         # Turn off the warning about missed tombstones, which matters only when an earlier read is resumed.
         _only_look(consumer)
-        if position.where is Where.OFFSET:
-            _warn_if_offset_beyond_end(log, topic, position.number)
-        seek(log, consumer, position)
-        # An offset in --partition overrides --from for that partition.
-        for assigned in consumer.assignment():
-            if assigned.partition in selection.first_offsets:
-                _seek_offset(log, consumer, assigned, selection.first_offsets[assigned.partition])
+        _seek_to_start(log, consumer, topic, position, selection)
 
         read = partial(_follow if follow else _read_to_end, consumer)
         chunks = _skip_unreadable_batches(consumer, read, say) if skip_unreadable else read()
         output.print_all(selection.select(consumer, chunks))
+
+
+def _check_group_options(ctx: typer.Context, *, has_partitions: bool, has_filter: bool) -> None:
+    """Reject the options that cannot be combined with --group."""
+    source = ctx.get_parameter_source("start")
+    has_explicit_start = source is not None and source.name != "DEFAULT"
+    if has_partitions or has_explicit_start:
+        raise typer.BadParameter(
+            "--group cannot be used with --from or --partition: a member reads its assigned partitions "
+            "from the group's committed offsets, which you can change with "
+            f"{suggest('raftlog groups reset')}"
+        )
+    if has_filter:
+        raise typer.BadParameter(
+            "--group cannot be used with --key or --search, because it commits only printed records"
+        )
+
+
+def _seek_to_start(log: Log, consumer: Consumer, topic: str, position: Start, selection: Selection) -> None:
+    """Move the consumer to where --from and --partition say."""
+    if position.where is Where.OFFSET:
+        _warn_if_offset_beyond_end(log, topic, position.number)
+    seek(log, consumer, position)
+    # An offset in --partition overrides --from for that partition.
+    for assigned in consumer.assignment():
+        if assigned.partition in selection.first_offsets:
+            _seek_offset(log, consumer, assigned, selection.first_offsets[assigned.partition])
 
 
 def _warn_if_offset_beyond_end(log: Log, topic: str, offset: int) -> None:
@@ -215,39 +227,43 @@ def _consume_in_group(
     Records are committed only after they have been printed, so none are skipped if the command is
     interrupted.
     """
-    # ``chunk`` holds the records that were read but not printed yet, and ``output.last`` those that were
-    # printed but not passed to ``commit`` yet. ``uncommitted`` holds the offsets of a commit in progress.
-    chunk: list[Record] = []
-    uncommitted: dict[tuple[str, int], int] = {}
+    # ``output.last`` holds the records that were printed, but not passed to ``commit`` yet.
+    unprinted: list[Record] = []
+    offsets_being_committed: dict[tuple[str, int], int] = {}
     is_write_interrupted = False
 
     def commit(records: list[Record]) -> None:
-        uncommitted.update({(record.topic, record.partition): record.offset + 1 for record in records})
+        offsets_being_committed.update(
+            {(record.topic, record.partition): record.offset + 1 for record in records}
+        )
         output.last = []
-        if not uncommitted:
+        if not offsets_being_committed:
             return
         try:
-            consumer.commit(uncommitted)
+            consumer.commit(offsets_being_committed)
         except StaleMember:
             say(
                 f"group {group} has reassigned partitions to another member, which may print some "
                 "records again"
             )
-        uncommitted.clear()
+        offsets_being_committed.clear()
 
     # Print and commit the buffered records before giving up partitions, because the group member that
     # receives them starts at the committed offsets.
     def flush_and_commit(_: object) -> None:
-        commit(output.print(chunk))
-        chunk.clear()
+        commit(output.print(unprinted))
+        unprinted.clear()
 
-    def loss() -> str:
-        if uncommitted or output.last or is_write_interrupted:
+    def describe_loss() -> str:
+        if offsets_being_committed or output.last or is_write_interrupted:
             return f"group {group} may receive the last records again, because they were not committed"
         return ""
 
-    with warn_if_interrupted(loss), log.consumer(topic, group=group, on_revoked=flush_and_commit) as consumer:
-        read = partial(_follow, consumer) if follow else partial(_read_to_end, consumer, chunk)
+    with (
+        warn_if_interrupted(describe_loss),
+        log.consumer(topic, group=group, on_revoked=flush_and_commit) as consumer,
+    ):
+        read = partial(_follow, consumer) if follow else partial(_read_to_end, consumer, unprinted)
         try:
             chunks = _skip_unreadable_batches(consumer, read, say) if skip_unreadable else read()
             output.print_all(chunks, commit)

@@ -212,21 +212,21 @@ def _choose_reading(
     read_lines: Callable[[], Iterator[str]], layouts: Sequence[Layout], is_header_known: bool
 ) -> _Reading | None:
     """Choose the separator and the header. Return None if no layout gives a valid row."""
-    plain = [reading for layout in layouts if (reading := _read_sample(read_lines, layout))]
-    if not plain:
+    readings = [reading for layout in layouts if (reading := _read_sample(read_lines, layout))]
+    if not readings:
         return None
 
-    tables = [reading for reading in plain if reading.has_separator and not reading.misfits]
-    if len(tables) > 1:
-        raise _ambiguous_separator(tables)
+    fitting = [reading for reading in readings if reading.has_separator and not reading.misfits]
+    if len(fitting) > 1:
+        raise _ambiguous_separator(fitting)
     # If no separator fits all rows, take the likeliest one, so that the error names the row that is wrong.
-    chosen = tables[0] if tables else max(plain, key=lambda reading: len(reading.header.cells))
+    chosen = fitting[0] if fitting else max(readings, key=lambda reading: len(reading.header.cells))
 
     if is_header_known:
         return chosen
     # Only comments can be titles above a table that begins in the first line.
-    if not tables or chosen.header.is_comment:
-        chosen = _skip_titles([chosen] if tables else plain, chosen)
+    if not fitting or chosen.header.is_comment:
+        chosen = _skip_titles([chosen] if fitting else readings, chosen)
     if not chosen.titles:
         _check_first_row_is_header(chosen)
     return chosen
@@ -292,14 +292,21 @@ def _skip_titles(plain: Sequence[_Reading], default: _Reading) -> _Reading:
     clear = [table for table in possible if _is_clear_alternative(table, default)]
 
     if clear:
-        first_line = min(table.header.line for table in clear)
-        earliest = [table for table in clear if table.header.line == first_line]
-        if len(earliest) > 1:
-            raise _ambiguous_separator(earliest)
-        return earliest[0]
+        return _earliest_table(clear)
     if possible:
         raise _ambiguous_header(default, min(possible, key=lambda table: table.header.line))
     return default
+
+
+def _earliest_table(tables: Sequence[_Reading]) -> _Reading:
+    """Return the table whose header comes first. Raise an error if several separators give one in that
+    line.
+    """
+    first_line = min(table.header.line for table in tables)
+    earliest = [table for table in tables if table.header.line == first_line]
+    if len(earliest) > 1:
+        raise _ambiguous_separator(earliest)
+    return earliest[0]
 
 
 def _first_table_below_titles(reading: _Reading) -> _Reading | None:

@@ -120,12 +120,7 @@ class Rows:
         if layout is None:
             return iter(())
 
-        skipped = list(itertools.islice(lines, layout.header_line - first_line))
-        if any(map(str.strip, skipped)):
-            self._warn(
-                f"skipped {len(skipped)} line{'' if len(skipped) == 1 else 's'} above the header, which is "
-                f"line {layout.header_line}; --header-line chooses another"
-            )
+        self._skip_to_header(lines, layout.header_line, first_line)
 
         # The user has not passed --spaces, so the choice was detected. Report it if it may matter.
         if self._trims_spaces is None:
@@ -136,6 +131,15 @@ class Rows:
                 "after each separator; --spaces keep keeps them"
             )
         return layout.reader(lines)
+
+    def _skip_to_header(self, lines: Iterator[str], header_line: int, first_line: int) -> None:
+        """Consume the lines from ``first_line`` up to the header, and warn unless they are all empty."""
+        skipped = list(itertools.islice(lines, header_line - first_line))
+        if any(map(str.strip, skipped)):
+            self._warn(
+                f"skipped {len(skipped)} line{'' if len(skipped) == 1 else 's'} above the header, which is "
+                f"line {header_line}; --header-line chooses another"
+            )
 
     def _rows_with_warning_of_spaces(
         self, layout: Layout, lines: Iterator[str]

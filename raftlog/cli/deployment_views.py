@@ -68,10 +68,14 @@ def describe_lines(status: DeploymentStatus) -> Iterator[str | Table]:
     # A loop of the kind "own" is written by hand in the program, and has no consumer group to show.
     if loops := [loop for loop in status.loops if loop.kind != "own"]:
         yield from ("", _loops(loops, is_running=status.running > 0))
-        for loop in loops:
-            if loop.processor is not None and loop.processor.error:
-                age = format_rounded_duration(loop.processor.error_age_s or 0.0)
-                yield visible(f"last error of group {loop.group}, {age} ago: {loop.processor.error}")
+        yield from _last_errors(loops)
+
+
+def _last_errors(loops: Sequence[LoopStatus]) -> Iterator[str]:
+    for loop in loops:
+        if loop.processor is not None and loop.processor.error:
+            age = format_rounded_duration(loop.processor.error_age_s or 0.0)
+            yield visible(f"last error of group {loop.group}, {age} ago: {loop.processor.error}")
 
 
 def _versions(status: DeploymentStatus) -> Table:

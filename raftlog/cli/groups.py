@@ -142,23 +142,35 @@ def _print_stages(stages: list[StageRow]) -> None:
     stage_by_sink = {stage.sink: f"stage {number}" for number, stage in enumerate(stages[:-1], 1)}
 
     for number, stage in enumerate(stages, 1):
-        rates = (stage.records_in_per_s, stage.records_out_per_s)
-        notes = (stage.state, "slowest" if stage.holds_back else None)
+        is_last = stage is stages[-1]
         rows.add_row(
             str(number),
             stage.function or "-",
             ", ".join(stage_by_sink.get(topic, topic) for topic in stage.sources),
-            stage.sink if stage is stages[-1] and stage.sink else "-",
-            str(stage.workers),
-            *("-" if rate is None else f"{rate:,.0f}" for rate in rates),
-            f"{stage.lag:,}",
-            "-" if stage.busy is None else f"{stage.busy:.0%}",
-            "-" if stage.call_s is None else format_rounded_duration(stage.call_s),
-            "-" if stage.batch_size is None else f"{stage.batch_size:,.0f}",
-            ", ".join(note for note in notes if note and note != "working"),
+            stage.sink if is_last and stage.sink else "-",
+            *_stage_figures(stage),
+            _stage_notes(stage),
         )
     console().print(rows, markup=False)
     console().print()
+
+
+def _stage_figures(stage: StageRow) -> list[str]:
+    """Return the cells of a stage's workers, rates, lag, load, call duration and batch size."""
+    rates = (stage.records_in_per_s, stage.records_out_per_s)
+    return [
+        str(stage.workers),
+        *("-" if rate is None else f"{rate:,.0f}" for rate in rates),
+        f"{stage.lag:,}",
+        "-" if stage.busy is None else f"{stage.busy:.0%}",
+        "-" if stage.call_s is None else format_rounded_duration(stage.call_s),
+        "-" if stage.batch_size is None else f"{stage.batch_size:,.0f}",
+    ]
+
+
+def _stage_notes(stage: StageRow) -> str:
+    notes = (stage.state, "slowest" if stage.holds_back else None)
+    return ", ".join(note for note in notes if note and note != "working")
 
 
 def _print_group(group: GroupDescription, cluster: str = "default", late: LateRecords | None = None) -> None:
@@ -457,16 +469,18 @@ def reset(
             # The group does not exist. Fail if the user has decided that with a flag, and otherwise ask.
             if create is not None:
                 raise
-            say(f"warning: {error.message}")
-            if is_at_terminal():
-                ask("Create it?")
-            else:
-                say(
-                    "creating the group: pass --create to silence this warning, or --no-create to fail "
-                    "instead"
-                )
+            _confirm_group_creation(error)
             offsets = log.reset_offsets(group, topic, target, create=True)
     _print_offsets(offsets, as_json)
+
+
+def _confirm_group_creation(error: UnknownGroup) -> None:
+    """Warn that the group does not exist. On a terminal, ask whether to create it."""
+    say(f"warning: {error.message}")
+    if is_at_terminal():
+        ask("Create it?")
+    else:
+        say("creating the group: pass --create to silence this warning, or --no-create to fail instead")
 
 
 @app.command()
@@ -524,18 +538,22 @@ def rewind(
 
     with connected(ctx, cluster) as log:
         plan = log._call(EmptyRewind.plan(log._connected().cluster, group))
-        if to != "latest":
-            effects = "the open windows will be written incomplete" if to == "current" else REPLAY_EFFECTS
-            typer.echo(f"note: {effects}", err=True)
-        if to not in ("latest", "current"):
-            _warn_of_late_replay(log, group)
+        _warn_of_rewind_effects(log, group, to)
 
         if not yes:
             ask(f"Delete all state of group {group}, and move its offsets?")
-        # ``with_restore_point`` passes the keyword ``require_point``, which the lambda forwards. Its
-        # ``point`` is unrelated to the option --to-point.
-        offsets = with_restore_point(lambda **point: log._call(plan.run(target, **point)), asks=not yes)
+        # ``with_restore_point`` passes the keyword ``require_point``, which the lambda forwards.
+        offsets = with_restore_point(lambda **keywords: log._call(plan.run(target, **keywords)), asks=not yes)
     _print_offsets(offsets, as_json=False)
+
+
+def _warn_of_rewind_effects(log: Log, group: str, to: str) -> None:
+    """Say what a rewind with empty state does to the pipeline's results, given the value of --to."""
+    if to == "current":
+        typer.echo("note: the open windows will be written incomplete", err=True)
+    elif to != "latest":
+        typer.echo(f"note: {REPLAY_EFFECTS}", err=True)
+        _warn_of_late_replay(log, group)
 
 
 def _warn_of_late_replay(log: Log, group: str) -> None:

@@ -116,18 +116,24 @@ class TextLines:
             if self.number == 1:
                 _check_encoding(line)
                 line = line.removeprefix(_UTF8_BOM)
-                if not line.endswith(b"\n") and b"\r" in line.rstrip(b"\r") and b"\0" not in line:
-                    # Do not guess: the input could be lines that end with \r, or a single record that
-                    # contains \r.
-                    raise BadLine(
-                        "the lines end with a carriage return only, but must end with a line feed",
-                        hint="convert them: tr '\\r' '\\n' < FILE",
-                    )
+                _reject_carriage_return_endings(line)
                 is_windows = line.endswith(b"\r\n") and not self._keep_endings
 
             if len(line) >= LINE_MAX_BYTES:
                 raise BadLine(f"line {self.number} exceeds the maximum line length ({LINE_MAX_BYTES} bytes)")
             yield line[:-2] + b"\n" if is_windows and line.endswith(b"\r\n") else line
+
+
+def _reject_carriage_return_endings(first_line: bytes) -> None:
+    """Raise BadLine if the whole input is one line that contains carriage returns.
+
+    The input could be lines that end with a carriage return, or a single record, so do not guess.
+    """
+    if not first_line.endswith(b"\n") and b"\r" in first_line.rstrip(b"\r") and b"\0" not in first_line:
+        raise BadLine(
+            "the lines end with a carriage return only, but must end with a line feed",
+            hint="convert them: tr '\\r' '\\n' < FILE",
+        )
 
 
 def _lines(stream: BinaryIO) -> Iterator[bytes]:

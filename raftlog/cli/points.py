@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import time
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -184,6 +185,13 @@ def points(
         rows = zip(points, times, strict=True)
         print_json([{"number": point.cut, "time": at, **msgspec.structs.asdict(point)} for point, at in rows])
         return
+
+    _print_points(points, times)
+
+
+def _print_points(points: Sequence[Point], times: Sequence[str]) -> None:
+    """Print a line for each restore point, followed by what the point lacks."""
+    from raftlog.util.times import format_time
 
     say(f"{'point':>8}  {'contents as of':23}  {'cluster':7}  {'kept until':23}  notes")
     for point, at in zip(points, times, strict=True):

@@ -202,10 +202,13 @@ def produce(
         spaces=spaces,
         typed=typed,
     )
-    if timestamp is not None and (json or time is not None):
-        raise typer.BadParameter("--timestamp cannot be used with --time or --json")
-    if by_key and (not json or partition is not None):
-        raise typer.BadParameter("--by-key requires --json, and cannot be used with --partition")
+    _check_options(
+        json=json,
+        has_timestamp=timestamp is not None,
+        has_time=time is not None,
+        has_partition=partition is not None,
+        by_key=by_key,
+    )
 
     headers = tuple(map(parse_header, header or []))
     reader = InputReader(sys.stdin.buffer, input_format)
@@ -246,8 +249,22 @@ def produce(
         upload.run(reader)
 
     if not quiet:
-        noted = f", {upload.empty} of them empty" if upload.empty and not json else ""
-        typer.echo(f"{upload.count} record{'' if upload.count == 1 else 's'} acknowledged{noted}", err=True)
+        _print_count(upload, mentions_empty=not json)
+
+
+def _check_options(
+    *, json: bool, has_timestamp: bool, has_time: bool, has_partition: bool, by_key: bool
+) -> None:
+    """Reject the options for timestamps and partitions that contradict each other."""
+    if has_timestamp and (json or has_time):
+        raise typer.BadParameter("--timestamp cannot be used with --time or --json")
+    if by_key and (not json or has_partition):
+        raise typer.BadParameter("--by-key requires --json, and cannot be used with --partition")
+
+
+def _print_count(upload: Upload, *, mentions_empty: bool) -> None:
+    empty = f", {upload.empty} of them empty" if upload.empty and mentions_empty else ""
+    typer.echo(f"{upload.count} record{'' if upload.count == 1 else 's'} acknowledged{empty}", err=True)
 
 
 def _infer_types(reader: InputReader, files: ExitStack, tell: Callable[[str], None], *, asks: bool) -> None:

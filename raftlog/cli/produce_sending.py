@@ -94,7 +94,8 @@ class Upload:
         """
         producer = self._producer
         progress = self._progress
-        to = self._to
+        destination = self._to
+        fixed_ms = destination.timestamp_ms
         has_failures = producer._core.sender.failed.has_unreported
 
         for line in lines:
@@ -103,17 +104,17 @@ class Upload:
             if has_failures():
                 producer.flush()
 
-            line_partition = line.partition if to.keeps_partitions else None
+            line_partition = line.partition if destination.keeps_partitions else None
             # ``send`` blocks while the producer's buffer is full. The flag lets the progress report and the
             # handling of Ctrl-C tell that it is in progress.
             progress.is_sending = True
             progress.latest = producer.send(
-                to.topic,
+                destination.topic,
                 line.value,
-                key=line.key if to.key is None else to.key,
-                headers=line.headers or to.headers,
-                partition=to.partition if line_partition is None else line_partition,
-                timestamp_ms=line.timestamp_ms if to.timestamp_ms is None else to.timestamp_ms,
+                key=line.key if destination.key is None else destination.key,
+                headers=line.headers or destination.headers,
+                partition=destination.partition if line_partition is None else line_partition,
+                timestamp_ms=line.timestamp_ms if fixed_ms is None else fixed_ms,
             )
             self.count += 1
             self._sent.add(reader.number, progress.latest)

@@ -64,17 +64,10 @@ def check_readiness(
         identities = [identity for identity in stored.values() if identity]
         log = _connect_to_local_broker(cluster, identities) or connect(cluster)
     except NotRunning as error:
-        if allow_shutdown and _was_shut_down(cluster, error):
-            return Readiness(True, f"ready: cluster {cluster!r} was shut down on purpose")
-        # An automatic start is waiting for the nodes with the cluster's data.
-        if error.details.get("is_waiting"):
-            # The error's default hint recommends `raftlog start`, which would bootstrap on empty disks.
-            reason = format_error_for_shell(error) if "hint" in error.details else error.message
-            return Readiness(False, f"not ready: {reason}")
-        # Ray has no metadata actor for this cluster at all.
-        if error.details.get("is_absent"):
-            return _without_cluster(error, sorted(stored))
-        raise
+        readiness = _readiness_if_not_running(cluster, error, sorted(stored), allow_shutdown=allow_shutdown)
+        if readiness is None:
+            raise
+        return readiness
 
     # For each broker with data on this machine, this is the cluster that the data belongs to, or None if its
     # identity file is unreadable.
@@ -84,6 +77,23 @@ def check_readiness(
     with log:
         why = find_fault(log, cluster_ids)
     return Readiness(not why, f"not ready: {why}" if why else "ready")
+
+
+def _readiness_if_not_running(
+    cluster: str, error: NotRunning, stored_broker_ids: list[int], *, allow_shutdown: bool
+) -> Readiness | None:
+    """Decide whether this machine is ready although the cluster is not running, or return None if unknown."""
+    if allow_shutdown and _was_shut_down(cluster, error):
+        return Readiness(True, f"ready: cluster {cluster!r} was shut down on purpose")
+    # An automatic start is waiting for the nodes with the cluster's data.
+    if error.details.get("is_waiting"):
+        # The error's default hint recommends `raftlog start`, which would bootstrap on empty disks.
+        reason = format_error_for_shell(error) if "hint" in error.details else error.message
+        return Readiness(False, f"not ready: {reason}")
+    # Ray has no metadata actor for this cluster at all.
+    if error.details.get("is_absent"):
+        return _without_cluster(error, stored_broker_ids)
+    return None
 
 
 def _was_shut_down(cluster: str, error: NotRunning) -> bool:

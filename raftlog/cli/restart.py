@@ -65,12 +65,18 @@ def restart(
         "broker_cpus": broker_cpus,
         "broker_memory": broker_memory,
     }
-    given = {name: value for name, value in flags.items() if value is not None}
+    given_flags = {name: value for name, value in flags.items() if value is not None}
     settings = start_flags.broker_settings(
         config, kafka_port=kafka_port, kafka_host=kafka_host, kafka_advertised=kafka_advertised
     )
     options = checked_options(
-        StartOptions(cluster, options_file=options_file, config=settings, explicit=frozenset(given), **given)
+        StartOptions(
+            cluster,
+            options_file=options_file,
+            config=settings,
+            explicit=frozenset(given_flags),
+            **given_flags,
+        )
     )
 
     find_options = session.session(ctx).options
@@ -82,7 +88,7 @@ def restart(
     # them.
     if options.options_file is None:
         options = changed_options(running, options)
-    elif given or settings:
+    elif given_flags or settings:
         say(f"warning: add these options to {options.options_file}, or the next start will not have them")
 
     with connected(ctx, cluster, explain=False) as log:

@@ -70,25 +70,17 @@ def security(
     To control what users may do, use `raftlog users`, `raftlog acls` and `raftlog quotas`.
     """
     from raftlog.client.admin.security import find_consequences
-    from raftlog.security.acl_syntax import parse_principal
     from raftlog.security.settings import SecurityConfig, changed_settings
 
-    given: list[tuple[str, Any]] = [*parse_settings(config or []).items(), ("tls", tls), ("login", login)]
-    given.append(("super_users", list(map(parse_principal, super_users or [])) or None))
-    changes = {name: value for name, value in given if value is not None}
-    # In ``changes``, None resets a setting to its default.
-    for name in reset or []:
-        if name in changes:
-            raise ConfigError(f"cannot both change and reset {name} in one command")
-        changes[name] = None
+    changes = _collect_changes(config or [], reset or [], tls=tls, login=login, super_users=super_users or [])
 
     with connected(ctx, cluster) as log:
         current = log.describe_security()
         settings = current.settings
         if changes:
             # Compute the new settings locally first, to warn of their consequences before applying them.
-            before = settings.model_dump(exclude_unset=True, mode="json")
-            settings = SecurityConfig(**changed_settings(before, changes))
+            explicit_settings = settings.model_dump(exclude_unset=True, mode="json")
+            settings = SecurityConfig(**changed_settings(explicit_settings, changes))
             for principal in set(settings.super_users).difference(current.settings.super_users):
                 warn_if_unknown_user(principal, current.users)
             confirm(find_consequences(current, settings=settings), yes)
@@ -103,6 +95,22 @@ def security(
         print_json(settings.model_dump(mode="json"))
     else:
         _print_settings(settings)
+
+
+def _collect_changes(
+    config: list[str], reset: list[str], *, tls: str | None, login: str | None, super_users: list[str]
+) -> dict[str, Any]:
+    """Return the settings that the command's options change. None resets a setting to its default."""
+    from raftlog.security.acl_syntax import parse_principal
+
+    options: list[tuple[str, Any]] = [*parse_settings(config).items(), ("tls", tls), ("login", login)]
+    options.append(("super_users", list(map(parse_principal, super_users)) or None))
+    changes = {name: value for name, value in options if value is not None}
+    for name in reset:
+        if name in changes:
+            raise ConfigError(f"cannot both change and reset {name} in one command")
+        changes[name] = None
+    return changes
 
 
 def ca(

@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from raftlog.api.log import Log
     from raftlog.client.cluster.connections import Bootstrap
     from raftlog.client.cluster.start_options import StartOptions
+    from raftlog.environment import Environment
 
 CONNECT_TIMEOUT_S = 10.0
 """How long a command waits for a cluster to respond."""
@@ -209,13 +210,7 @@ def _connect(name: str) -> Log:
     from raftlog.environment import Environment
 
     environment = Environment.read()
-    has_secret = environment.password or environment.token
-    # Never prompt during shell completion.
-    may_ask = sys.stdin.isatty() and "_RAFTLOG_COMPLETE" not in os.environ
-    if environment.user and not has_secret and may_ask:
-        os.environ["RAFTLOG_PASSWORD"] = typer.prompt(
-            f"Password for {environment.user}", hide_input=True, err=True
-        )
+    _prompt_for_missing_password(environment)
 
     if environment.servers:
         from raftlog.api.connect import warn_of_unused_name
@@ -237,6 +232,17 @@ def _connect(name: str) -> Log:
 
             connection_cache.remember(log.bootstrap)
     return log
+
+
+def _prompt_for_missing_password(environment: Environment) -> None:
+    """Ask for the password of a user who has given none, and put it into the environment."""
+    has_secret = environment.password or environment.token
+    # Never prompt during shell completion.
+    may_ask = sys.stdin.isatty() and "_RAFTLOG_COMPLETE" not in os.environ
+    if environment.user and not has_secret and may_ask:
+        os.environ["RAFTLOG_PASSWORD"] = typer.prompt(
+            f"Password for {environment.user}", hide_input=True, err=True
+        )
 
 
 def _connect_from_cache(name: str) -> Log | None:
@@ -389,11 +395,11 @@ def _explain_if_slow(log: Log, ended: threading.Event, progress: Callable[[], in
     from raftlog.client.admin.health import check
 
     wait_s = LATE_S
-    last_progress = 0
+    previous_progress = 0
     was_blocked = False
     while not ended.wait(wait_s):
-        if progress is not None and progress() != last_progress:
-            last_progress = progress()
+        if progress is not None and progress() != previous_progress:
+            previous_progress = progress()
             wait_s = LATE_S
             was_blocked = False
             continue

@@ -93,12 +93,12 @@ def status(
             silence_library_stderr(ctx)
         from raftlog.client.admin.health import check_deployments, look_at, readers_of
 
-        def look() -> tuple[ClusterDescription, list[TopicDescription]]:
+        def describe_with_notice() -> tuple[ClusterDescription, list[TopicDescription]]:
             with waiting_for(WAITING_FOR_BROKERS):
                 return look_at(log, DESCRIBE_TIMEOUT_S)
 
         watcher = Watcher(
-            partial(look_at, log, DESCRIBE_TIMEOUT_S) if watch else look,
+            partial(look_at, log, DESCRIBE_TIMEOUT_S) if watch else describe_with_notice,
             partial(time.sleep, seconds or INTERVAL_S),
             readers=lambda seen: readers_of(log, seen, DESCRIBE_TIMEOUT_S),
             deployments=lambda seen, topics: check_deployments(log, seen, topics, DESCRIBE_TIMEOUT_S),
@@ -414,17 +414,8 @@ def replicas_table(topics: list[TopicDescription], cluster: ClusterDescription |
     """
     from rich.markup import escape
 
-    all_topics = [*topics, *(cluster.internal if cluster else ())]
-    partitions = [
-        (f"{topic.name}[{partition.index}]", partition)
-        for topic in all_topics
-        for partition in topic.partitions
-    ]
-    if cluster is not None and cluster.metadata is not None:
-        partitions.append(("metadata", cluster.metadata))
-
     names_by_cells: dict[tuple[str, ...], list[str]] = {}
-    for name, partition in partitions:
+    for name, partition in _named_partitions(topics, cluster):
         for replica in partition.replica_states:
             if not replica.is_well:
                 cells = str(replica.broker), replica.state, _format_lag(replica), replica.reason
@@ -439,6 +430,21 @@ def replicas_table(topics: list[TopicDescription], cluster: ClusterDescription |
         more = f" and {len(names) - 1} more" if len(names) > 1 else ""
         rows.add_row(escape(names[0]) + more, broker, f"[yellow]{state}[/yellow]", lag, escape(reason))
     return rows
+
+
+def _named_partitions(
+    topics: list[TopicDescription], cluster: ClusterDescription | None
+) -> list[tuple[str, PartitionDescription]]:
+    """Return the partitions of these topics, and the cluster's internal ones, each with its name."""
+    all_topics = [*topics, *(cluster.internal if cluster else ())]
+    partitions = [
+        (f"{topic.name}[{partition.index}]", partition)
+        for topic in all_topics
+        for partition in topic.partitions
+    ]
+    if cluster is not None and cluster.metadata is not None:
+        partitions.append(("metadata", cluster.metadata))
+    return partitions
 
 
 def _format_lag(replica: ReplicaDescription) -> str:

@@ -38,6 +38,7 @@ from raftlog.util.times import parse_time
 from raftlog.util.units import format_rounded_size, format_setting
 
 if TYPE_CHECKING:
+    from raftlog.api.log import Log
     from raftlog.client.admin.activity import TopicActivity
     from raftlog.client.admin.descriptions import Reader, TopicDescription
     from raftlog.client.admin.topics import Before
@@ -269,12 +270,7 @@ def alter(
 ) -> None:
     """Add partitions to a topic, or change its replication factor or settings. The topic can stay in use."""
     factor = None if replication_factor is None else _parse_replication_factor(replication_factor)
-    settings: dict[str, str | None] = {**parse_settings(config or [])}
-    # In ``settings``, None resets a setting to its default.
-    for name in reset or []:
-        if name in settings:
-            raise ConfigError(f"{name} cannot be in both --config and --reset")
-        settings[name] = None
+    settings = _changed_settings(config or [], reset or [])
 
     with connected(ctx, cluster) as log:
         if not settings and partitions is None and factor is None:
@@ -290,13 +286,7 @@ def alter(
             console().print(f"topic {topic} has its new settings")
 
         if partitions is not None:
-            current = len(log.describe_topic(topic).partitions)
-            if partitions < current:
-                raise ConfigError(
-                    f"topic {topic!r} has {current} partitions, and that number cannot be reduced"
-                )
-            if partitions > current:
-                log.add_partitions(topic, partitions - current, allow_key_reorder, force=force)
+            _grow_to(log, topic, partitions, allow_key_reorder=allow_key_reorder, force=force)
             console().print(f"topic {topic} has {partitions} partitions")
 
         if factor is not None:
@@ -304,6 +294,25 @@ def alter(
             console().print(
                 f"topic {topic} will have {factor} replicas; the controller applies this in the background"
             )
+
+
+def _changed_settings(config: list[str], reset: list[str]) -> dict[str, str | None]:
+    """Combine --config and --reset. None resets a setting to its default."""
+    settings: dict[str, str | None] = {**parse_settings(config)}
+    for name in reset:
+        if name in settings:
+            raise ConfigError(f"{name} cannot be in both --config and --reset")
+        settings[name] = None
+    return settings
+
+
+def _grow_to(log: Log, topic: str, partitions: int, *, allow_key_reorder: bool, force: bool) -> None:
+    """Add partitions to a topic until it has this many."""
+    current = len(log.describe_topic(topic).partitions)
+    if partitions < current:
+        raise ConfigError(f"topic {topic!r} has {current} partitions, and that number cannot be reduced")
+    if partitions > current:
+        log.add_partitions(topic, partitions - current, allow_key_reorder, force=force)
 
 
 @app.command()

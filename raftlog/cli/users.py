@@ -127,14 +127,14 @@ def _password(user: str, extra_arguments: list[str]) -> str:
         )
     parse_user(user)  # Validate the name before the user types the password twice.
 
-    given = os.environ.get(PASSWORD_VARIABLE)
-    if given:
-        return given
+    from_environment = os.environ.get(PASSWORD_VARIABLE)
+    if from_environment:
+        return from_environment
     if sys.stdin.isatty():
-        asked: str = typer.prompt(
+        typed: str = typer.prompt(
             f"New password for {user}", hide_input=True, confirmation_prompt=True, err=True
         )
-        return asked
+        return typed
 
     try:
         line = sys.stdin.readline().rstrip("\r\n")

@@ -147,10 +147,7 @@ def work(
     with contextlib.ExitStack() as stack:
         # With --until, a worker that is stopped during start-up has not done its job, so it exits with 1.
         with _ended_by_sigterm(1 if until else 0):
-            for name, path in (("serde", serde), ("result_serde", result_serde)):
-                if path is not None:
-                    import_path = f"raftlog.serde:{path}" if path in ("json", "string") else path
-                    settings[name] = _load(import_path)
+            settings |= _load_serdes(serde=serde, result_serde=result_serde)
             # Validate the settings before importing the user's module, which may be slow.
             QueueConfig(**settings)
             fn = _load(function)
@@ -161,23 +158,39 @@ def work(
 
         # Let the user's function print to the real stdout.
         stack.enter_context(contextlib.redirect_stdout(stdout()))
-        try:
-            unfinished_count = tasks.work(fn, threads, stop_timeout, until="end" if until else None)
-            if until and tasks.is_stopped:  # a script or a scheduler must not take the batch for complete
-                _exit_immediately(tasks, 1)
-            # Some tasks have outlasted --stop-timeout. A normal exit would wait for their threads.
-            if unfinished_count:
-                _exit_immediately(tasks, 0)
-        except KeyboardInterrupt:
-            _exit_immediately(tasks, _INTERRUPTED)
-        except RaftlogError as error:
-            # Handle only these exact classes, which ``work`` raises if too many threads are hanging, or if
-            # the last outcomes were not confirmed. Exit at once then, because a hanging call may have started
-            # threads for which a normal exit would wait.
-            if type(error) not in (RaftlogError, RequestTimeout):
-                raise
-            print_error(error)
+        _work_until_stopped(tasks, fn, threads, stop_timeout, until_end=bool(until))
+
+
+def _load_serdes(**paths: str | None) -> dict[str, Any]:
+    """Import the serializers that the options name, and return them under the options' names."""
+    return {
+        name: _load(f"raftlog.serde:{path}" if path in ("json", "string") else path)
+        for name, path in paths.items()
+        if path is not None
+    }
+
+
+def _work_until_stopped(
+    tasks: Queue[Any], fn: Any, threads: int | None, stop_timeout: float, *, until_end: bool
+) -> None:
+    """Run the worker, and end the process at once if a normal exit would hang or have the wrong code."""
+    try:
+        unfinished_count = tasks.work(fn, threads, stop_timeout, until="end" if until_end else None)
+        if until_end and tasks.is_stopped:  # a script or a scheduler must not take the batch for complete
             _exit_immediately(tasks, 1)
+        # Some tasks have outlasted --stop-timeout. A normal exit would wait for their threads.
+        if unfinished_count:
+            _exit_immediately(tasks, 0)
+    except KeyboardInterrupt:
+        _exit_immediately(tasks, _INTERRUPTED)
+    except RaftlogError as error:
+        # Handle only these exact classes, which ``work`` raises if too many threads are hanging, or if
+        # the last outcomes were not confirmed. Exit at once then, because a hanging call may have started
+        # threads for which a normal exit would wait.
+        if type(error) not in (RaftlogError, RequestTimeout):
+            raise
+        print_error(error)
+        _exit_immediately(tasks, 1)
 
 
 @contextlib.contextmanager

@@ -6,10 +6,11 @@ no credentials for it.
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Any, Final
 
 from aiohttp import web
 
+from raftlog.client.admin.descriptions import BrokerDescription, ClusterDescription
 from raftlog.client.admin.health import archive_problems, knows_cut, unsaved_s
 from raftlog.console.site import SITE, json_response
 from raftlog.errors import ConnectionLost
@@ -27,10 +28,7 @@ async def archive(request: web.Request) -> web.Response:
     sample = await site.latest_sample()
     cluster = sample.cluster
 
-    urls = [broker.archive for broker in cluster.brokers]
-    # Fall back to the configured URL, for brokers that have not opened the archive yet.
-    urls += [(broker.settings or {}).get("archive", "") for broker in cluster.brokers]
-    url = next(filter(None, urls), None)
+    url = _archive_url(cluster)
     # ``unsaved_s`` is how many seconds of writes the archive lacks, or None if no broker reports that.
     if url is None and unsaved_s(cluster) is None:
         if all(broker.state == "lost" for broker in cluster.brokers):
@@ -52,17 +50,25 @@ async def archive(request: web.Request) -> web.Response:
             # These topics acknowledge a write only once it is in the archive.
             "waiting_topics": sum(topic.config.get("flush") == "archive" for topic in sample.topics.values()),
             "problems": list(archive_problems(cluster)),
-            "brokers": [
-                {
-                    "id": broker.id,
-                    "state": broker.state,
-                    "fault": broker.archive_fault,
-                    "unremoved": broker.archive_unremoved,
-                    "taken_by": broker.archive_taken_by,
-                    "missing": broker.archive_missing,
-                    "rewritten": broker.archive_rewritten,
-                }
-                for broker in cluster.brokers
-            ],
+            "brokers": [_broker_row(broker) for broker in cluster.brokers],
         }
     )
+
+
+def _archive_url(cluster: ClusterDescription) -> str | None:
+    urls = [broker.archive for broker in cluster.brokers]
+    # Fall back to the configured URL, for brokers that have not opened the archive yet.
+    urls += [(broker.settings or {}).get("archive", "") for broker in cluster.brokers]
+    return next(filter(None, urls), None)
+
+
+def _broker_row(broker: BrokerDescription) -> dict[str, Any]:
+    return {
+        "id": broker.id,
+        "state": broker.state,
+        "fault": broker.archive_fault,
+        "unremoved": broker.archive_unremoved,
+        "taken_by": broker.archive_taken_by,
+        "missing": broker.archive_missing,
+        "rewritten": broker.archive_rewritten,
+    }

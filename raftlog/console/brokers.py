@@ -7,6 +7,7 @@ from typing import Any, Final
 
 from aiohttp import web
 
+from raftlog.client.admin.descriptions import BrokerDescription, ClusterDescription
 from raftlog.config import BrokerConfig
 from raftlog.console.listing import paginate, parse_number
 from raftlog.console.replicas import ReplicaRow, replica_rows
@@ -28,14 +29,14 @@ async def broker(request: web.Request) -> web.Response:
     """Return the details of one broker, with one page of its replicas."""
     sample = await request.app[SITE].latest_sample()
     number = parse_number(request.match_info["broker"], "broker")
-    described = next((each for each in sample.cluster.brokers if each.id == number), None)
-    if described is None:
-        raise ConfigError(f"broker {number} does not exist")
+    described = _find_broker(sample.cluster, number)
 
     rows = [row for row in replica_rows(sample) if row.replica.broker == number]
     topic_replicas = [row.replica for row in rows if row.topic]
     # A replica of the cluster metadata has no topic, and is listed only if it is not well.
     shown = [row for row in rows if row.topic or not row.replica.is_well]
+    replicas = paginate(request, shown, lambda row: f"{row.topic} {row.replica.state}", _SORTS)
+    settings = None if described.settings is None else setting_rows(BrokerConfig, described.settings)
     return json_response(
         {
             "state": described.state,
@@ -49,9 +50,14 @@ async def broker(request: web.Request) -> web.Response:
             "holds": len(topic_replicas),
             "leads": sum(replica.state == "leader" for replica in topic_replicas),
             "behind": sum(not replica.is_well for replica in topic_replicas),
-            "replicas": paginate(request, shown, lambda row: f"{row.topic} {row.replica.state}", _SORTS),
-            "settings": None
-            if described.settings is None
-            else setting_rows(BrokerConfig, described.settings),
+            "replicas": replicas,
+            "settings": settings,
         }
     )
+
+
+def _find_broker(cluster: ClusterDescription, number: int) -> BrokerDescription:
+    for described in cluster.brokers:
+        if described.id == number:
+            return described
+    raise ConfigError(f"broker {number} does not exist")

@@ -112,18 +112,24 @@ def _node_of_group(group: GroupDescription, sample: Sample) -> Node:
         writes = [mirror_topic] if mirror_topic in sample.topics else []
         return Node("mirror", row, pipeline, reads=[], writes=writes, dead={}, late={})
 
-    kind = "processor" if group.processor is not None or pipeline != group.name else "consumers"
-    # A group that loads tables lists them in the metadata of its committed offsets.
-    if any(offset.metadata.startswith(TABLES_PREFIX) for offset in group.offsets):
-        kind = "loader"
-
     dead = _by_topic(group.dead_letters or ())
     late = {}
     event_time = group.processor and group.processor.event_time
     if event_time and event_time.late and late_topic_of(pipeline) in sample.topics:
         late[late_topic_of(pipeline)] = event_time.late
     writes = [topic for topic in (row.sink, *dead, *late) if topic in sample.topics]
-    return Node(kind, row, pipeline, reads=row.sources, writes=writes, dead=dead, late=late)
+    return Node(
+        _kind_of(group, pipeline), row, pipeline, reads=row.sources, writes=writes, dead=dead, late=late
+    )
+
+
+def _kind_of(group: GroupDescription, pipeline: str) -> str:
+    """Return the kind of node for a group that is not a mirror."""
+    # A group that loads tables lists them in the metadata of its committed offsets.
+    if any(offset.metadata.startswith(TABLES_PREFIX) for offset in group.offsets):
+        return "loader"
+    is_regroup_stage = pipeline != group.name
+    return "processor" if group.processor is not None or is_regroup_stage else "consumers"
 
 
 def _node_of_queue(queue: QueueDescription, sample: Sample) -> Node:

@@ -123,13 +123,10 @@ def _growth_per_s(stages: Sequence[GroupDescription], sampler: Sampler) -> float
     if not points:
         return None
     last_at, last_lag = points[-1]
-    earlier = [(at, lag) for at, lag in points if at < last_at]
-    if not earlier:
+    baseline = _trend_baseline(points)
+    if baseline is None:
         return None
-
-    # Compare with the oldest point in the window or, if it has none, with the newest point before it.
-    in_window = [(at, lag) for at, lag in earlier if at >= last_at - TREND_WINDOW_S]
-    first_at, first_lag = in_window[0] if in_window else earlier[-1]
+    first_at, first_lag = baseline
     growth = last_lag - first_lag
     # Lag that grows while the processor is still starting says nothing about whether it can keep up.
     if growth > 0 and _is_starting(stages):
@@ -140,6 +137,19 @@ def _growth_per_s(stages: Sequence[GroupDescription], sampler: Sampler) -> float
     if 0 < growth <= 2 * largest_drop:
         return 0.0
     return growth / (last_at - first_at)
+
+
+def _trend_baseline(points: Sequence[tuple[float, float]]) -> tuple[float, float] | None:
+    """Return the (time, lag) with which to compare the last point, or None if there is no earlier point.
+
+    This is the oldest point in the trend's window or, if that has none, the newest point before it.
+    """
+    last_at, _ = points[-1]
+    earlier = [(at, lag) for at, lag in points if at < last_at]
+    if not earlier:
+        return None
+    in_window = [(at, lag) for at, lag in earlier if at >= last_at - TREND_WINDOW_S]
+    return in_window[0] if in_window else earlier[-1]
 
 
 # -- one group -----------------------------------------------------------------------------------------------
@@ -180,11 +190,11 @@ async def group(request: web.Request) -> web.Response:
         convert=lambda offset: _offset(name, offset, site.sampler),
     )
 
-    by_topic: Counter[str] = Counter()
-    by_member: Counter[str | None] = Counter()
+    lag_by_topic: Counter[str] = Counter()
+    lag_by_member: Counter[str | None] = Counter()
     for offset in described.offsets:
-        by_topic[offset.topic] += offset.lag
-        by_member[offset.member_id] += offset.lag
+        lag_by_topic[offset.topic] += offset.lag
+        lag_by_member[offset.member_id] += offset.lag
 
     stages = sample.with_stages(described)
     return json_response(
@@ -204,11 +214,11 @@ async def group(request: web.Request) -> web.Response:
                     "host": member.host,
                     "state": member.state,
                     "partitions": _by_topic(member.partitions),
-                    "lag": by_member[member.member_id],
+                    "lag": lag_by_member[member.member_id],
                 }
                 for member in described.members
             ],
-            "topics": sorted(by_topic.items()),
+            "topics": sorted(lag_by_topic.items()),
             "offsets": offsets,
         }
     )

@@ -49,12 +49,7 @@ def paginate(
 
     sort = request.query.get("sort", "")
     if sort:
-        sort_key = sorts.get(sort.removeprefix("-"))
-        if sort_key is None:
-            raise ConfigError(f"sort must be one of {', '.join(sorts)}, got {sort!r}")
-        known = [row for row in matching if sort_key(row) is not None]
-        unknown = [row for row in matching if sort_key(row) is None]
-        matching = sorted(known, key=sort_key, reverse=sort.startswith("-")) + unknown
+        matching = _sorted_rows(matching, sort, sorts)
 
     size = int_param(request, "rows", DEFAULT_PAGE_SIZE, highest=ROWS_MAX)
     pages = max(math.ceil(len(matching) / size), 1)
@@ -65,6 +60,16 @@ def paginate(
         "page": page,
         "pages": pages,
     }
+
+
+def _sorted_rows(rows: list[Row], sort: str, sorts: Mapping[str, Callable[[Row], Any]]) -> list[Row]:
+    """Sort the rows as the query parameter ``sort`` says. Rows whose key is None come last."""
+    sort_key = sorts.get(sort.removeprefix("-"))
+    if sort_key is None:
+        raise ConfigError(f"sort must be one of {', '.join(sorts)}, got {sort!r}")
+    with_key = [row for row in rows if sort_key(row) is not None]
+    without_key = [row for row in rows if sort_key(row) is None]
+    return sorted(with_key, key=sort_key, reverse=sort.startswith("-")) + without_key
 
 
 def int_param(request: web.Request, name: str, default: int, lowest: int = 1, highest: int = 2**53) -> int:

@@ -50,12 +50,7 @@ async def overview(request: web.Request) -> web.Response:
     internal = sum(len(topic.partitions) for topic in sample.cluster.internal)
     behind = lag_causes(sample)
 
-    # Count dead letters once per topic, because all groups of a topic share them.
-    dead = {queue.topic: queue.dead for queue in sample.queues if queue.dead is not None}
-    by_topic = Counter[str]()
-    for letters in sample.dead_letters:  # these also cover topics that only consumer groups read
-        by_topic[letters.topic] += letters.count
-    dead |= by_topic
+    dead = _dead_letters_by_topic(sample)
 
     return json_response(
         {
@@ -72,10 +67,19 @@ async def overview(request: web.Request) -> web.Response:
             "groups": len(sample.pipelines),
             "dead": sum(dead.values()) if dead else None,
             # This decides whether the count links to the list of queues or to that of groups.
-            "dead_in_queues": not by_topic or any(queue.dead for queue in sample.queues),
+            "dead_in_queues": not sample.dead_letters or any(queue.dead for queue in sample.queues),
             "traffic": {name: series.points() for name, series in site.sampler.traffic.items()},
         }
     )
+
+
+def _dead_letters_by_topic(sample: Sample) -> dict[str, int]:
+    """Count the dead letters once for each topic, because all groups of a topic share them."""
+    of_queues = {queue.topic: queue.dead for queue in sample.queues if queue.dead is not None}
+    by_topic = Counter[str]()
+    for letters in sample.dead_letters:  # these also cover topics that only consumer groups read
+        by_topic[letters.topic] += letters.count
+    return of_queues | by_topic
 
 
 def _broker(broker: BrokerDescription, sample: Sample, behind: list[LagCause]) -> dict[str, Any]:

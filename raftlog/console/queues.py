@@ -89,9 +89,9 @@ async def queue(request: web.Request) -> web.Response:
     site = request.app[SITE]
     sample = await site.latest_sample()
 
-    known = (queue for queue in sample.queues if (queue.topic, queue.group) == (topic, group))
+    sampled = (queue for queue in sample.queues if (queue.topic, queue.group) == (topic, group))
     # Ask the brokers if the queue was created after the console last polled the cluster.
-    described = next(known, None) or await site.log.describe_queue(topic, group)
+    described = next(sampled, None) or await site.log.describe_queue(topic, group)
 
     partitions = paginate(request, described.partitions, lambda row: str(row.partition), _PARTITION_SORTS)
     workers = sorted(described.workers.items(), key=_busiest_first)

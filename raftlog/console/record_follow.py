@@ -97,35 +97,9 @@ async def follow(
             scanned = 0
             while fetcher.updated_partitions:
                 partition, _ = fetcher.updated_partitions.popitem()
-                buffer = partition.buffer
-                while buffer.chunks:
-                    frames, aborted = buffer.chunks.popleft()
-                    # Count the chunk as taken, which gives the fetcher room to buffer more.
-                    buffer.taken_bytes += len(frames)
-                    first = positions[partition]
-                    search = partial(
-                        find_rows,
-                        frames,
-                        aborted,
-                        partition=partition.view.index,
-                        first=first,
-                        end=buffer.fetch_offset,
-                        record_filter=record_filter,
-                        rows_max=ROWS_MAX,
-                        newest=True,
-                        # A last stable offset of 0 shows markers too, and labels every transactional record
-                        # as open.
-                        stable=0 if show_aborted else None,
-                    )
-                    result = await loop.run_in_executor(executor, search)
-                    rows = [*rows, *result.rows][-ROWS_MAX:]
-                    scanned += result.next - first
-                    positions[partition] = result.next
-
-                # Handle the error last, because it occurred after the buffered records were fetched.
-                if buffer.error is not None:
-                    positions[partition] = _resume_offset(positions[partition], buffer.error)
-                    partition.jump(positions[partition])
+                scanned += await _search_buffer(
+                    partition, positions, rows, record_filter, show_aborted=show_aborted, executor=executor
+                )
                 # ``changed`` is an ordered set of the partitions that the fetcher should consider fetching
                 # again.
                 fetcher.changed[partition] = None
@@ -135,6 +109,54 @@ async def follow(
             await asyncio.sleep(UPDATE_INTERVAL_S)
     finally:
         fetcher.stop()
+
+
+async def _search_buffer(
+    partition: AssignedPartition,
+    positions: dict[AssignedPartition, int],
+    rows: list[Row],
+    record_filter: Filter,
+    *,
+    show_aborted: bool,
+    executor: Executor,
+) -> int:
+    """Search all data that was fetched for a partition, and return the number of offsets that it covered.
+
+    The partition's entry in ``positions`` advances. Matches are appended to ``rows``, which keeps only the
+    newest ROWS_MAX.
+    """
+    loop = asyncio.get_running_loop()
+    scanned = 0
+    buffer = partition.buffer
+    while buffer.chunks:
+        frames, aborted = buffer.chunks.popleft()
+        # Count the chunk as taken, which gives the fetcher room to buffer more.
+        buffer.taken_bytes += len(frames)
+        first = positions[partition]
+        search = partial(
+            find_rows,
+            frames,
+            aborted,
+            partition=partition.view.index,
+            first=first,
+            end=buffer.fetch_offset,
+            record_filter=record_filter,
+            rows_max=ROWS_MAX,
+            newest=True,
+            # A last stable offset of 0 shows markers too, and labels every transactional record
+            # as open.
+            stable=0 if show_aborted else None,
+        )
+        result = await loop.run_in_executor(executor, search)
+        rows[:] = [*rows, *result.rows][-ROWS_MAX:]
+        scanned += result.next - first
+        positions[partition] = result.next
+
+    # Handle the error last, because it occurred after the buffered records were fetched.
+    if buffer.error is not None:
+        positions[partition] = _resume_offset(positions[partition], buffer.error)
+        partition.jump(positions[partition])
+    return scanned
 
 
 def _resume_offset(position: int, error: Exception) -> int:

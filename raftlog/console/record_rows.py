@@ -206,24 +206,31 @@ def _entries(
             kind = "commit" if decode_marker(batch, header).commit else "abort"
             return [_Entry(offset, header, header.size, kind)]
 
-        kind = "aborted" if aborted and is_hidden(header, aborted) else ""
-        if stable is None:
-            if kind:
-                return []
-        elif header.is_transactional and offset >= stable:
+        is_aborted = bool(aborted) and is_hidden(header, aborted)
+        if is_aborted and stable is None:
+            return []
+        kind = "aborted" if is_aborted else ""
+        if stable is not None and header.is_transactional and offset >= stable:
             kind = "open"
 
-        plain = uncompressed(batch, header)
-        # Search the batch's raw bytes first, which is much cheaper than decoding its records.
-        if record_filter and not record_filter.may_match(bytes(plain)):
-            return []
-        return [
-            _Entry(record.offset, header, len(plain), kind, record)
-            for record in decode_batch(plain, "", 0, check=False)
-            if not record_filter or record_filter.matches(record.key, record.value)
-        ]
+        return _matching_entries(batch, header, record_filter, kind)
     except CorruptBatch as error:
         return [_Entry(offset, header, header.size, "unreadable", note=error.message)]
+
+
+def _matching_entries(
+    batch: memoryview, header: BatchHeader, record_filter: Filter, kind: str
+) -> list[_Entry]:
+    """Return an entry of this kind for each record of the batch that matches the filter."""
+    plain = uncompressed(batch, header)
+    # Search the batch's raw bytes first, which is much cheaper than decoding its records.
+    if record_filter and not record_filter.may_match(bytes(plain)):
+        return []
+    return [
+        _Entry(record.offset, header, len(plain), kind, record)
+        for record in decode_batch(plain, "", 0, check=False)
+        if not record_filter or record_filter.matches(record.key, record.value)
+    ]
 
 
 def _row(entry: _Entry, partition: int, size_max: int) -> Row:

@@ -1,11 +1,11 @@
 """Scans a topic forwards or backwards in timestamp order, and returns the records that match a filter.
 
-The scan keeps a cursor, called a *lane*, for each partition. It always reads next from the lane with the
+The scan keeps a cursor for each partition. It always reads next from the cursor with the
 earliest timestamp (or the latest, when the newest records come first). This merges all partitions into one
 order without having to read any of them to the end first. Memory holds only the data of a few fetches and the
 rows that will be shown next.
 
-To read backwards, a lane fetches a range of offsets just below its position. It estimates from the previous
+To read backwards, a cursor fetches a range of offsets just below its position. It estimates from the previous
 fetch how many offsets fit into the next one.
 """
 
@@ -117,6 +117,14 @@ class _PartitionCursor:
             self.prefetch = None
 
 
+def _browse_fetch_bytes(partition_count: int) -> int:
+    """Return the size of a fetch without a filter. Every record matches, so less is needed than in a
+    search.
+    """
+    share = BROWSE_BYTES // max(partition_count, 1)
+    return min(max(share, BROWSE_BYTES_MIN), SEARCH_BYTES)
+
+
 class Scan:
     """A resumable search through a topic, which returns matching records one page at a time.
 
@@ -158,12 +166,12 @@ class Scan:
     @property
     def offsets_scanned(self) -> int:
         """The number of offsets that have been scanned so far."""
-        return self.total - sum(abs(lane.limit - lane.position) for lane in self._cursors)
+        return self.total - sum(abs(cursor.limit - cursor.position) for cursor in self._cursors)
 
     @property
     def is_at_end(self) -> bool:
         """Whether all partitions have been scanned and all rows have been returned."""
-        return all(lane.is_at_end for lane in self._cursors)
+        return all(cursor.is_at_end for cursor in self._cursors)
 
     async def begin(self, views: Sequence[PartitionView], offset: int | None, time_ms: int | None) -> None:
         """Look up the range of offsets to scan in each partition.
@@ -194,7 +202,7 @@ class Scan:
             cursor = _PartitionCursor(view, begin, start if self.newest else end)
             if not cursor.is_at_end:
                 self._cursors.append(cursor)
-        self.total = sum(abs(lane.limit - lane.position) for lane in self._cursors)
+        self.total = sum(abs(cursor.limit - cursor.position) for cursor in self._cursors)
 
     async def rows(self, count: int) -> AsyncGenerator[list[Row]]:
         """Yield the next ``count`` rows, in lists, as they are found.
@@ -204,112 +212,102 @@ class Scan:
         Raises:
             RaftlogError: A partition could not be read.
         """
-        lanes = self._cursors = [lane for lane in self._cursors if not lane.is_at_end]
+        cursors = self._cursors = [cursor for cursor in self._cursors if not cursor.is_at_end]
         # A search through a few partitions requests each one's next records while it is still filtering the
-        # previous ones. An empty filter is false, and means that the user is only browsing, for which smaller
-        # fetches are enough.
-        prefetch = bool(self._filter) and len(lanes) <= PREFETCH_LANES_MAX
+        # previous ones.
+        is_searching = bool(self._filter)
+        prefetch = is_searching and len(cursors) <= PREFETCH_LANES_MAX
         # Each read buffers about twice its partition's share of the requested rows.
-        rows_max = 1 + 2 * count // max(len(lanes), 1)
-        self._fetch_bytes = SEARCH_BYTES
-        if not self._filter:
-            self._fetch_bytes = min(max(BROWSE_BYTES // max(len(lanes), 1), BROWSE_BYTES_MIN), SEARCH_BYTES)
+        rows_max = 1 + 2 * count // max(len(cursors), 1)
+        self._fetch_bytes = SEARCH_BYTES if is_searching else _browse_fetch_bytes(len(cursors))
 
         ready_rows: list[Row] = []
         try:
             # With many partitions, a request for each would be slow. Fetch their first batches together, with
             # one request per leader.
-            if len(lanes) > PREFETCH_LANES_MAX:
-                for connection, led_lanes in self._unread_lanes_by_leader(lanes):
-                    await self._fetch_combined(connection, led_lanes, rows_max)
-                    for lane in led_lanes:
-                        await self._read_next_range(lane, rows_max, prefetch)
+            if len(cursors) > PREFETCH_LANES_MAX:
+                for connection, led_cursors in self._unread_lanes_by_leader(cursors):
+                    await self._fetch_combined(connection, led_cursors, rows_max)
+                    for cursor in led_cursors:
+                        await self._read_next_range(cursor, rows_max, prefetch)
                     yield []
 
-            # Merge the partitions by timestamp. The top of the heap is the cursor ("lane") whose row comes
-            # next, or which has to read more before that can be known.
-            heap = [(self._heap_key(lane), number) for number, lane in enumerate(lanes)]
+            # Merge the partitions by timestamp. The top of the heap is the cursor whose row comes next, or
+            # which has to read more before that can be known.
+            heap = [(self._heap_key(cursor), number) for number, cursor in enumerate(cursors)]
             heapify(heap)
             while heap and count:
                 _, number = heap[0]
-                lane = lanes[number]
-                if lane.rows:
-                    ready_rows.append(lane.rows.popleft())
+                cursor = cursors[number]
+                if cursor.rows:
+                    ready_rows.append(cursor.rows.popleft())
                     count -= 1
-                elif lane.is_at_end:
+                elif cursor.is_at_end:
                     heappop(heap)
                     continue
                 else:
                     yield ready_rows
                     ready_rows = []
-                    await self._read_next_range(lane, rows_max, prefetch)
-                heapreplace(heap, (self._heap_key(lane), number))
+                    await self._read_next_range(cursor, rows_max, prefetch)
+                heapreplace(heap, (self._heap_key(cursor), number))
             yield ready_rows
         finally:
             # Drop the rows that were read but not returned, and move back, so that the next call reads them
             # again.
-            for lane in lanes:
-                lane.cancel_prefetch()
-                lane.rewind(self.newest)
+            for cursor in cursors:
+                cursor.cancel_prefetch()
+                cursor.rewind(self.newest)
 
-    def _heap_key(self, lane: _PartitionCursor) -> float:
+    def _heap_key(self, cursor: _PartitionCursor) -> float:
         """Return the heap key of a partition's cursor. The cursor with the lowest key is read next."""
-        time_ms = lane.position_ms
-        if lane.rows:
-            time_ms = None if lane.rows[0].kind in MARKER_KINDS else lane.rows[0].timestamp_ms
+        time_ms = cursor.position_ms
+        if cursor.rows:
+            time_ms = None if cursor.rows[0].kind in MARKER_KINDS else cursor.rows[0].timestamp_ms
         if time_ms is None:
             return float("-inf")
         return -time_ms if self.newest else time_ms
 
     # -- reading ---------------------------------------------------------------------------------------------
 
-    async def _read_next_range(self, lane: _PartitionCursor, rows_max: int, prefetch: bool) -> None:
-        """Read the next range of offsets from one partition, and buffer the matching rows in ``lane``."""
+    async def _read_next_range(self, cursor: _PartitionCursor, rows_max: int, prefetch: bool) -> None:
+        """Read the next range of offsets from one partition, and buffer the matching rows in ``cursor``."""
         try:
             if self.newest:
-                await self._read_backward(lane, rows_max, prefetch)
+                await self._read_backward(cursor, rows_max, prefetch)
             else:
-                await self._read_forward(lane, rows_max, prefetch)
+                await self._read_forward(cursor, rows_max, prefetch)
         # Old records were deleted during the scan, or the newest ones were lost in a power failure.
         except OffsetOutOfRange:
-            lane.cancel_prefetch()
-            start = await self._uncommitted.find(lane.view, OFFSET_EARLIEST)
-            end = await self._uncommitted.find(lane.view, OFFSET_LATEST)
-            lane.position = min(max(lane.position, start), end)
-            lane.limit = min(max(lane.limit, start), end)
+            cursor.cancel_prefetch()
+            start = await self._uncommitted.find(cursor.view, OFFSET_EARLIEST)
+            end = await self._uncommitted.find(cursor.view, OFFSET_LATEST)
+            cursor.position = min(max(cursor.position, start), end)
+            cursor.limit = min(max(cursor.limit, start), end)
 
-    async def _read_forward(self, lane: _PartitionCursor, rows_max: int, prefetch: bool) -> None:
-        fetched = await self._fetch(lane, lane.position)
+    async def _read_forward(self, cursor: _PartitionCursor, rows_max: int, prefetch: bool) -> None:
+        fetched = await self._fetch(cursor, cursor.position)
         frames, _ = fetched
         fetched_end = _end_offset(frames)
         if fetched_end is None:
-            lane.position = lane.limit
+            cursor.position = cursor.limit
             return
-        if prefetch and fetched_end < lane.limit:
-            self._start_prefetch(lane, fetched_end)
+        if prefetch and fetched_end < cursor.limit:
+            self._start_prefetch(cursor, fetched_end)
 
-        result = await self._find(lane, fetched, lane.position, rows_max)
-        lane.position = result.next
+        result = await self._find(cursor, fetched, cursor.position, rows_max)
+        cursor.position = result.next
         if result.last_ms is not None:
-            lane.position_ms = result.last_ms
-        lane.rows.extend(result.rows)
+            cursor.position_ms = result.last_ms
+        cursor.rows.extend(result.rows)
 
-    async def _read_backward(self, lane: _PartitionCursor, rows_max: int, prefetch: bool) -> None:
+    async def _read_backward(self, cursor: _PartitionCursor, rows_max: int, prefetch: bool) -> None:
         """Read a range of offsets that ends at the cursor's position, and buffer its newest matches.
 
         Fetches only go forwards, so the range is read from ``first`` up to ``end``. The cursor then moves
-        down to ``first``.
+        down to ``first``, but never below its limit, which is the partition's first offset.
         """
-        # ``lane`` is the cursor in one partition. It stops at ``lane.limit``, which here is the partition's
-        # first offset. ``lane.position_ms`` is the timestamp at its position, by which partitions are merged.
-        end = lane.position
-        # ``step`` is the estimated number of offsets that fit into one fetch, or 0 before the first read.
-        lane.step = lane.step or rows_max
-        first = max(end - lane.step, lane.limit) if lane.prefetch is None else lane.prefetch.offset
-        # Stop the range at the last stable offset, because the two sides of it are fetched with different
-        # isolation levels.
-        if first < self._last_stable_offsets[lane.view.index] < end:
-            first = self._last_stable_offsets[lane.view.index]
+        end = cursor.position
+        first = self._start_of_backward_range(cursor, rows_max)
 
         rows: deque[Row] = deque(maxlen=rows_max)
         at = first
@@ -322,58 +320,70 @@ class Scan:
                 fetches = size = 0
                 rows.clear()
 
-            fetched = await self._fetch(lane, at)
+            fetched = await self._fetch(cursor, at)
             frames, _ = fetched
             fetches += 1
             size += len(frames)
 
             fetched_end = _end_offset(frames)
-            is_first = at == first
+            is_first_fetch = at == first
             begin = end if fetched_end is None else _first_offset(frames)
             # Compaction has removed the remaining records of this offset range.
             if fetched_end is None or begin >= end:
-                if is_first:
-                    lane.step *= _STEP_GROWTH_IN_GAP
+                if is_first_fetch:
+                    cursor.step *= _STEP_GROWTH_IN_GAP
                 break
 
-            if is_first:  # a fetch returns whole batches, so the data may begin before the requested offset
-                at = first = max(min(first, begin), lane.limit)
+            # A fetch returns whole batches, so the data may begin before the requested offset.
+            if is_first_fetch:
+                at = first = max(min(first, begin), cursor.limit)
             # This fetch completes the range. Estimate the next range from its size, and start fetching that.
             if fetched_end >= end:
-                lane.step = _next_step(lane.step, size, fetched_end - first)
-                if prefetch and first > lane.limit:
-                    self._start_prefetch(lane, max(first - lane.step, lane.limit))
+                cursor.step = _next_step(cursor.step, size, fetched_end - first)
+                if prefetch and first > cursor.limit:
+                    self._start_prefetch(cursor, max(first - cursor.step, cursor.limit))
 
-            result = await self._find(lane, fetched, at, rows_max)
+            result = await self._find(cursor, fetched, at, rows_max)
             rows.extend(result.rows)
-            if is_first and result.first_ms is not None:
-                lane.position_ms = result.first_ms
+            if is_first_fetch and result.first_ms is not None:
+                cursor.position_ms = result.first_ms
             at = max(fetched_end, at + 1)
 
-        lane.position = first
+        cursor.position = first
         # ``rows`` is full and may have dropped older rows, so resume the scan at the oldest row that it kept.
         if len(rows) == rows_max:
-            lane.position = rows[0].offset
-            lane.position_ms = rows[0].timestamp_ms
-        lane.rows.extend(reversed(rows))
+            cursor.position = rows[0].offset
+            cursor.position_ms = rows[0].timestamp_ms
+        cursor.rows.extend(reversed(rows))
+
+    def _start_of_backward_range(self, cursor: _PartitionCursor, rows_max: int) -> int:
+        """Return the first offset of the next range to read below the cursor's position."""
+        end = cursor.position
+        # ``step`` is the estimated number of offsets that fit into one fetch, or 0 before the first read.
+        cursor.step = cursor.step or rows_max
+        first = max(end - cursor.step, cursor.limit) if cursor.prefetch is None else cursor.prefetch.offset
+        # Stop the range at the last stable offset, because the two sides of it are fetched with different
+        # isolation levels.
+        last_stable = self._last_stable_offsets[cursor.view.index]
+        return last_stable if first < last_stable < end else first
 
     def _unread_lanes_by_leader(
-        self, lanes: list[_PartitionCursor]
+        self, cursors: list[_PartitionCursor]
     ) -> Iterator[tuple[RpcConnection, list[_PartitionCursor]]]:
         """Yield (connection to a leader, cursors of some of its partitions) for the partitions that the scan
         has not read yet. Each pair can be served by one fetch request.
         """
-        lanes_by_leader: dict[RpcConnection, list[_PartitionCursor]] = {}
-        for lane in lanes:
-            connection = self._cluster.route(lane.view) if lane.position_ms is None else None
+        cursors_by_leader: dict[RpcConnection, list[_PartitionCursor]] = {}
+        for cursor in cursors:
+            connection = self._cluster.route(cursor.view) if cursor.position_ms is None else None
             if connection is not None:
-                lanes_by_leader.setdefault(connection, []).append(lane)
-        for connection, led_lanes in lanes_by_leader.items():
-            for first in range(0, len(led_lanes), _COMBINED_FETCHES_MAX):
-                yield connection, led_lanes[first : first + _COMBINED_FETCHES_MAX]
+                cursors_by_leader.setdefault(connection, []).append(cursor)
+        for connection, led_cursors in cursors_by_leader.items():
+            for first in range(0, len(led_cursors), _COMBINED_FETCHES_MAX):
+                yield connection, led_cursors[first : first + _COMBINED_FETCHES_MAX]
 
     async def _fetch_combined(
-        self, connection: RpcConnection, lanes: list[_PartitionCursor], rows_max: int
+        self, connection: RpcConnection, cursors: list[_PartitionCursor], rows_max: int
     ) -> None:
         """Prefetch the first batch of many partitions with one request.
 
@@ -382,19 +392,20 @@ class Scan:
         """
         # A backward scan starts reading ``rows_max`` offsets below its position.
         offsets = [
-            max(lane.position - rows_max, lane.limit) if self.newest else lane.position for lane in lanes
+            max(cursor.position - rows_max, cursor.limit) if self.newest else cursor.position
+            for cursor in cursors
         ]
-        asked = [
-            (lane, at)
-            for lane, at in zip(lanes, offsets, strict=True)
+        requested = [
+            (cursor, at)
+            for cursor, at in zip(cursors, offsets, strict=True)
             # Offsets from the last stable offset on need a separate read_uncommitted fetch.
-            if at < self._last_stable_offsets[lane.view.index]
+            if at < self._last_stable_offsets[cursor.view.index]
         ]
 
         # A limit of one byte makes the broker return just the first batch of each partition.
         fetch_partitions = [
-            FetchPartition(lane.view.topic_id, lane.view.index, offset=at, last_term=-1, bytes_max=1)
-            for lane, at in asked
+            FetchPartition(cursor.view.topic_id, cursor.view.index, offset=at, last_term=-1, bytes_max=1)
+            for cursor, at in requested
         ]
         try:
             request = FetchRequest(0, BROWSE_BYTES, fetch_partitions, READ_COMMITTED)
@@ -404,43 +415,43 @@ class Scan:
 
         # The payload is the partitions' data, one after another. Store each part as a completed prefetch.
         begin = 0
-        for (lane, at), row in zip(asked, response.partitions, strict=True):
+        for (cursor, at), row in zip(requested, response.partitions, strict=True):
             if row.error is None and row.length:
                 fetched = asyncio.get_running_loop().create_future()
                 fetched.set_result((payload[begin : begin + row.length], row.aborted))
-                lane.prefetch = _Prefetch(at, fetched)
+                cursor.prefetch = _Prefetch(at, fetched)
             begin += row.length
 
     async def _find(
-        self, lane: _PartitionCursor, fetched: _Fetched, first: int, rows_max: int
+        self, cursor: _PartitionCursor, fetched: _Fetched, first: int, rows_max: int
     ) -> SearchResult:
         frames, aborted = fetched
         search = partial(
             find_rows,
             frames,
             aborted,
-            partition=lane.view.index,
+            partition=cursor.view.index,
             first=first,
-            end=lane.position if self.newest else lane.limit,
+            end=cursor.position if self.newest else cursor.limit,
             record_filter=self._filter,
             rows_max=rows_max,
             newest=self.newest,
-            stable=self._last_stable_offsets[lane.view.index] if self._show_aborted else None,
+            stable=self._last_stable_offsets[cursor.view.index] if self._show_aborted else None,
         )
         return await asyncio.get_running_loop().run_in_executor(self._executor, search)
 
-    async def _fetch(self, lane: _PartitionCursor, offset: int) -> _Fetched:
-        if lane.prefetch is not None:
-            begin, task = lane.prefetch
+    async def _fetch(self, cursor: _PartitionCursor, offset: int) -> _Fetched:
+        if cursor.prefetch is not None:
+            begin, task = cursor.prefetch
             if begin == offset:
-                lane.prefetch = None
+                cursor.prefetch = None
                 return await task
-            lane.cancel_prefetch()
-        return await self._request(lane.view, offset)
+            cursor.cancel_prefetch()
+        return await self._request(cursor.view, offset)
 
-    def _start_prefetch(self, lane: _PartitionCursor, offset: int) -> None:
-        task = asyncio.get_running_loop().create_task(self._request(lane.view, offset))
-        lane.prefetch = _Prefetch(offset, task)
+    def _start_prefetch(self, cursor: _PartitionCursor, offset: int) -> None:
+        task = asyncio.get_running_loop().create_task(self._request(cursor.view, offset))
+        cursor.prefetch = _Prefetch(offset, task)
 
     async def _request(self, view: PartitionView, offset: int) -> _Fetched:
         is_stable = offset < self._last_stable_offsets[view.index]

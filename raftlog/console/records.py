@@ -96,12 +96,18 @@ async def records(request: web.Request) -> web.StreamResponse:
         await scan.begin(views, offset, time_ms)
         scan_id = secrets.token_urlsafe(9)
 
-    # A resumed scan was removed above and is inserted again here, so the first key is the least recently
-    # used.
+    _remember_scan(site, scan_id, scan)
+    return await _stream(request, _search_lines(scan, scan_id, count))
+
+
+def _remember_scan(site: Site, scan_id: str, scan: Scan) -> None:
+    """Keep a scan so that it can be resumed, and forget the least recently used ones beyond SCANS_MAX.
+
+    A scan is removed while it is being resumed, so the first key is the least recently used.
+    """
     site.scans[scan_id] = scan
     while len(site.scans) > SCANS_MAX:
         del site.scans[next(iter(site.scans))]
-    return await _stream(request, _search_lines(scan, scan_id, count))
 
 
 @routes.get("/api/record")

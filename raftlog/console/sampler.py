@@ -205,17 +205,17 @@ class Sampler:
         clock = asyncio.get_running_loop().time()
         deployments = await self._deployment_problems(cluster, described)
 
-        before = self.latest
+        previous = self.latest
         brokers: dict[int, Rates] = {}
         records: dict[tuple[str, int], float] = {}
         # The previous sample is too recent to compute meaningful rates, so reuse its rates.
-        if before is not None and clock - before.clock < FIRST_INTERVAL_S / 2:
-            brokers = before.brokers
-            records = before.records
-        elif before is not None:
-            seconds = clock - before.clock
-            brokers = broker_rates(before.cluster, cluster, seconds)
-            records = partition_rates(before.topics.values(), described, seconds)
+        if previous is not None and clock - previous.clock < FIRST_INTERVAL_S / 2:
+            brokers = previous.brokers
+            records = previous.records
+        elif previous is not None:
+            seconds = clock - previous.clock
+            brokers = broker_rates(previous.cluster, cluster, seconds)
+            records = partition_rates(previous.topics.values(), described, seconds)
 
         self.latest = Sample(
             at=now,
@@ -266,14 +266,7 @@ class Sampler:
         """Add a sample's rates and lags to the time series behind the charts, and drop the series that have
         ended.
         """
-        # ``sample.brokers`` has the brokers' rates. It is empty in the first sample, or if they are hidden.
-        if sample.brokers:
-            for name, series in self.traffic.items():
-                series.add(sample.at, sum(getattr(rates, name) for rates in sample.brokers.values()))
-        # Use the partitions' record rates instead, because users who may not describe the cluster cannot see
-        # the brokers' counters.
-        elif sample.records:
-            self.traffic["records_in"].add(sample.at, sum(sample.topic_rates.values()))
+        self._record_traffic(sample)
 
         for topic, rate in sample.topic_rates.items():
             _series(self.records, topic, RECENT_S).add(sample.at, rate)
@@ -289,8 +282,17 @@ class Sampler:
             self.archive_lag.add(sample.at, archive_lag_s)
 
         _drop_stale(self.records, sample.at - RECENT_S)
-        for known in (self.lag, self.partition_lag, self.tasks):
-            _drop_stale(known, sample.at - HOUR_S)
+        for series_by_key in (self.lag, self.partition_lag, self.tasks):
+            _drop_stale(series_by_key, sample.at - HOUR_S)
+
+    def _record_traffic(self, sample: Sample) -> None:
+        """Add the whole cluster's rates to their time series, if the sample has any rates."""
+        if sample.brokers:
+            for name, series in self.traffic.items():
+                series.add(sample.at, sum(getattr(rates, name) for rates in sample.brokers.values()))
+        elif sample.records:
+            # Users who may not describe the cluster cannot see the brokers' rates, so use the partitions'.
+            self.traffic["records_in"].add(sample.at, sum(sample.topic_rates.values()))
 
 
 def _series(known: dict[Any, Series], key: Any, span_s: float) -> Series:

@@ -274,7 +274,7 @@ class SetQuota(_QuotaAction, frozen=True):
         parsed_limits = self._parsed_limits()
         security = await site.log.describe_security()
 
-        given = [
+        assignments = [
             f"{name}={self.limits[name].strip()}"
             for name, limit in parsed_limits.items()
             if limit is not None
@@ -286,15 +286,15 @@ class SetQuota(_QuotaAction, frozen=True):
         ]
         commands = [
             site.shell.command(prefix, words, entity_options)
-            for prefix, words in (("raftlog quotas set", given), ("raftlog quotas remove", removed))
+            for prefix, words in (("raftlog quotas set", assignments), ("raftlog quotas remove", removed))
             if words
         ]
         if not commands:
             raise ConfigError("limits must not be empty: enter at least one limit")
 
         hints = _unknown_user_hint(f"User:{self.user}", security.users) if self.user else []
-        if kept := [name for name in self._current_limits(security) if name not in parsed_limits]:
-            hints.append(f"This quota already exists, and will keep its {' and '.join(kept)}.")
+        if unchanged := [name for name in self._current_limits(security) if name not in parsed_limits]:
+            hints.append(f"This quota already exists, and will keep its {' and '.join(unchanged)}.")
         return Plan(" && ".join(commands), " ".join(["The limits apply to each broker separately.", *hints]))
 
     async def run(self, site: Site) -> str:

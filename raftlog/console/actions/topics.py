@@ -95,21 +95,14 @@ class AlterTopic(_TopicForm, frozen=True):
             raise ConfigError("no changes have been entered yet")
 
         described = await site.log.describe_topic(self.topic)
-        current_count = len(described.partitions)
-        if self.partition_count is not None and self.partition_count < current_count:
-            raise ConfigError(
-                f"topic {self.topic!r} has {current_count} partitions, and that number cannot be reduced"
-            )
-        grows = self.partition_count is not None and self.partition_count > current_count
+        grows = self._adds_partitions(len(described.partitions))
 
         before, after = self._configs(described)
         losses = list(_data_loss_warnings(before, after))
         if grows:
             losses += await self._check_growth(site)
 
-        warnings = list(losses)
-        if grows:
-            warnings.append(_KEY_REORDER_WARNING)
+        warnings = [*losses, *([_KEY_REORDER_WARNING] if grows else [])]
         # A config's ``doubt`` is a warning about a questionable combination of settings.
         if after.doubt and after.doubt != before.doubt:
             warnings.append(after.doubt)
@@ -131,6 +124,16 @@ class AlterTopic(_TopicForm, frozen=True):
             # The action is rejected if the topic is recreated, with a new id, after this preview.
             subject=described.topic_id,
         )
+
+    def _adds_partitions(self, current_count: int) -> bool:
+        """Return whether the form asks for more partitions. Raise ConfigError if it asks for fewer."""
+        if self.partition_count is None:
+            return False
+        if self.partition_count < current_count:
+            raise ConfigError(
+                f"topic {self.topic!r} has {current_count} partitions, and that number cannot be reduced"
+            )
+        return self.partition_count > current_count
 
     async def _check_growth(self, site: Site) -> list[str]:
         """Return a warning if more partitions would make results wrong. Without ``force``, raise instead."""
