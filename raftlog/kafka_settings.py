@@ -121,11 +121,7 @@ class StoredSetting:
         Raises:
             ValueError: the value is not accepted. The message says why.
         """
-        text = str(value).lower() if isinstance(value, bool) else str(value).strip()
-        if self.kind == "boolean":
-            text = text.lower()
-        if self.kind == "list":
-            text = ",".join(part.strip() for part in text.split(",") if part.strip())
+        text = self._normalized(value)
 
         if self.values and text not in self.values:
             reason = self.rejection_reason or f"expected {' or '.join(self.values)}"
@@ -140,6 +136,15 @@ class StoredSetting:
             if not self.low <= number <= self.high:
                 raise ValueError(f"{text!r} is not a number from {self.low} to {self.high}")
             text = str(number)
+        return text
+
+    def _normalized(self, value: Any) -> str:
+        """Return a value as a string, with booleans in lower case and lists without spaces or empty items."""
+        text = str(value).lower() if isinstance(value, bool) else str(value).strip()
+        if self.kind == "boolean":
+            text = text.lower()
+        if self.kind == "list":
+            text = ",".join(part.strip() for part in text.split(",") if part.strip())
         return text
 
 
@@ -212,13 +217,8 @@ def compaction_value(name: str, value: Any) -> str | float | None:
         ConfigError: the value is invalid. The limits and messages are those of Kafka's ``LogConfig``.
     """
     kind, low, high = COMPACTION[name]
-    # The only list among these settings is ``cleanup_policy``.
-    if kind == "LIST":
-        text = str(value)
-        parts = [part.strip() for part in text.split(",")] if text.strip() else []
-        if not set(parts) <= {"compact", "delete"}:
-            raise _invalid_value(name, value, "String must be one of: compact, delete")
-        return ",".join(dict.fromkeys(parts))
+    if kind == "LIST":  # The only list among these settings is ``cleanup_policy``.
+        return _parse_cleanup_policy(name, value)
     # Kafka writes "no limit" as the largest long, whereas raftlog stores None.
     if name == "max_compaction_lag_ms" and (value is None or str(value).strip() == NEVER):
         return None
@@ -236,6 +236,14 @@ def compaction_value(name: str, value: Any) -> str | float | None:
     if number < low:
         raise _invalid_value(name, value, f"Value must be at least {low}")
     raise _invalid_value(name, value, f"Value must be no more than {high}")
+
+
+def _parse_cleanup_policy(name: str, value: Any) -> str:
+    text = str(value)
+    parts = [part.strip() for part in text.split(",")] if text.strip() else []
+    if not set(parts) <= {"compact", "delete"}:
+        raise _invalid_value(name, value, "String must be one of: compact, delete")
+    return ",".join(dict.fromkeys(parts))
 
 
 def _invalid_value(name: str, value: Any, reason: str) -> ConfigError:

@@ -150,26 +150,11 @@ def connect(
     bootstrap = find_as_user(name, timeout, transport, *login)
     if bootstrap is not None:
         return Log(bootstrap)
-    from raftlog.actors import launch
 
-    # The caller is a trusted program inside the Ray cluster. Looking the cluster up through Ray is slow, so
-    # the process caches a template Log (the "keeper") from which it derives new ones, for as long as it still
-    # describes the same cluster.
+    # The caller is a trusted program inside the Ray cluster.
     name = name or Environment.read().cluster
-    key = os.getpid(), name
-    with _lock:
-        keeper = _keepers.get(key)
-        address = _ray_addresses.get(key)
-    if (
-        keeper is not None
-        and not keeper.closed
-        and address == launch.ray_address()
-        and (transport is None or keeper.bootstrap.transport == transport)
-        and not _is_outdated(keeper)
-    ):
-        log = _new_log_from(keeper)
-    else:
-        log = _cache_and_open(find(name, timeout, transport))
+    keeper = _usable_keeper(name, transport)
+    log = _cache_and_open(find(name, timeout, transport)) if keeper is None else _new_log_from(keeper)
 
     # With "auto", the first connection decides between TCP and actor calls. Make it now, so that
     # ``log.transport`` is known and a failure is raised here.
@@ -177,6 +162,27 @@ def connect(
         client = log._connected()
         client.io.call(resolve_transport(client.cluster, timeout))
     return log
+
+
+def _usable_keeper(name: str, transport: Transport | None) -> Log | None:
+    """Return this process's template Log for a cluster, or None if there is none that is still valid.
+
+    Looking a cluster up through Ray is slow, so new Logs are derived from a cached one.
+    """
+    from raftlog.actors import launch
+
+    key = os.getpid(), name
+    with _lock:
+        keeper = _keepers.get(key)
+        address = _ray_addresses.get(key)
+    is_valid = (
+        keeper is not None
+        and not keeper.closed
+        and address == launch.ray_address()
+        and (transport is None or keeper.bootstrap.transport == transport)
+        and not _is_outdated(keeper)
+    )
+    return keeper if is_valid else None
 
 
 def _is_outdated(keeper: Log) -> bool:
@@ -224,12 +230,7 @@ def find_as_user(
     if servers is None and environment.servers:
         servers = environment.servers
         warn_of_unused_name(name, environment)
-    # Credentials in the arguments take precedence over a token in the environment.
-    if user is None and password is None and token is None:
-        token = environment.token
-    if token is None:
-        user = environment.user if user is None else user
-        password = environment.password if password is None else password
+    user, password, token = _complete_login_from(environment, user, password, token)
     if servers is None and user is None and token is None:
         if not has_login_arguments:
             return None
@@ -249,6 +250,19 @@ def find_as_user(
 
     cluster_id = io_thread().call(reach(bootstrap, timeout))
     return msgspec.structs.replace(bootstrap, cluster_id=cluster_id)
+
+
+def _complete_login_from(
+    environment: Environment, user: str | None, password: str | None, token: str | Callable[[], str] | None
+) -> tuple[str | None, str | None, str | Callable[[], str] | None]:
+    """Return (user, password, token), completed from the environment."""
+    # Credentials in the arguments take precedence over a token in the environment.
+    if user is None and password is None and token is None:
+        token = environment.token
+    if token is None:
+        user = environment.user if user is None else user
+        password = environment.password if password is None else password
+    return user, password, token
 
 
 def _with_credentials(bootstrap: Bootstrap, credentials: Credentials) -> Bootstrap:

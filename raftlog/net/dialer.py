@@ -78,18 +78,18 @@ class Dialer:
         """Connect with TLS, trying each name that the broker's certificate may have been issued for."""
         # ``_tls`` expects the dialed host's name in the certificate. Its alternatives expect the other names
         # that the user gave, or the cluster's internal name. Start with whichever was accepted last.
-        first = self._last_accepted
+        first_choice = self._last_accepted
         try:
-            return await attempt(tls=first)
+            return await attempt(tls=first_choice)
         except UntrustedCertificate as error:
             # Another name helps only if the name was the problem, or if an alternative name was tried first.
-            if first is self._tls and not is_name_mismatch(error):
+            if first_choice is self._tls and not is_name_mismatch(error):
                 raise
             rejection = error
 
         other_servers = [server for server in self._servers if server != host]
         for tls in (self._tls, *self._tls.alternatives(other_servers)):
-            if tls is first:
+            if tls is first_choice:
                 continue
             try:
                 connection = await attempt(tls=tls)

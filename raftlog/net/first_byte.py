@@ -106,18 +106,18 @@ class FirstByteListener:
         arrived.
         """
         try:
-            first = accepted.recv(1, socket.MSG_PEEK)
+            first_byte = accepted.recv(1, socket.MSG_PEEK)
         except (BlockingIOError, InterruptedError):
             if accepted not in self._sockets_awaiting_first_byte:
                 self._wait(accepted)
             return
         except OSError:
             # Treat an error like a client that has closed the connection.
-            first = b""
+            first_byte = b""
 
         if accepted in self._sockets_awaiting_first_byte:
             self._forget(accepted)
-        if not first:
+        if not first_byte:
             accepted.close()
             return
 
@@ -126,7 +126,7 @@ class FirstByteListener:
         if len(self._sockets_being_opened) >= WAITING_MAX:
             oldest = next(iter(self._sockets_being_opened))
             _abort_opening(self._sockets_being_opened.pop(oldest))
-        task = self._loop.create_task(self._open(accepted, first == _TLS_FIRST_BYTE))
+        task = self._loop.create_task(self._open(accepted, first_byte == _TLS_FIRST_BYTE))
         self._sockets_being_opened[task] = accepted
         task.add_done_callback(partial(self._on_open_done, accepted))
 

@@ -434,15 +434,15 @@ class ServerConnection(FrameStream):
         assert logins is not None, "a login began without an authenticator"
 
         try:
-            answer = await attempt.step(message)
+            response = await attempt.step(message)
             if self._closing:
                 return
             if attempt.login is None:  # The login needs another round.
                 self._on_frame = self._on_login
-                self._write(encode_handshake_frame(Kind.LOGIN, Proof(answer)), (), 0)
+                self._write(encode_handshake_frame(Kind.LOGIN, Proof(response)), (), 0)
                 return
             self._handshake.agree()
-            self._open(Client(attempt.login.principal, self.host), Proof(answer))
+            self._open(Client(attempt.login.principal, self.host), Proof(response))
             # Register the connection, so that it can be closed if its login stops being valid.
             logins.watch(self, attempt.login)
         except RaftlogError as error:
@@ -754,23 +754,28 @@ class RpcServer:
         connections cannot lock others out.
         """
         if len(self._connections_in_handshake) >= self.limits.handshakes_max:
-            silent = next(iter(self._connections_in_handshake))
-            del self._connections_in_handshake[silent]
-            self._evicted_handshakes += 1
-            now = self.runtime.clock_s()
-            if now >= self._next_report_s:
-                logger.warning(
-                    "closed %d connections, the last one from %s: too many handshakes are in progress",
-                    self._evicted_handshakes,
-                    silent.remote,
-                )
-                self._evicted_handshakes = 0
-                self._next_report_s = now + _EVICTION_LOG_INTERVAL_S
-            silent.close(
-                ProtocolError("too many handshakes are in progress, and this one had been silent the longest")
-            )
+            self._evict_longest_silent_handshake()
 
         self._connections_in_handshake[connection] = None
+
+    def _evict_longest_silent_handshake(self) -> None:
+        """Close the connection whose handshake has been silent the longest. The warning is rate-limited."""
+        silent = next(iter(self._connections_in_handshake))
+        del self._connections_in_handshake[silent]
+        self._evicted_handshakes += 1
+
+        now = self.runtime.clock_s()
+        if now >= self._next_report_s:
+            logger.warning(
+                "closed %d connections, the last one from %s: too many handshakes are in progress",
+                self._evicted_handshakes,
+                silent.remote,
+            )
+            self._evicted_handshakes = 0
+            self._next_report_s = now + _EVICTION_LOG_INTERVAL_S
+        silent.close(
+            ProtocolError("too many handshakes are in progress, and this one had been silent the longest")
+        )
 
     def _continue_handshake(self, connection: ServerConnection) -> None:
         """Record that a connection has made progress in its handshake.

@@ -234,8 +234,8 @@ class ServerTls:
         from raftlog.security.authority import Authority
 
         authority = Authority(self._secret)
-        own = context = _server_context()
-        _load_certificate(own, authority.issue((CLUSTER_NAME, *self._names), datetime.now(UTC)))
+        own_context = context = _server_context()
+        _load_certificate(own_context, authority.issue((CLUSTER_NAME, *self._names), datetime.now(UTC)))
 
         if self._files.certificate is not None:
             context = _server_context()
@@ -252,7 +252,7 @@ class ServerTls:
 
         if self._context_inputs and self._files != CertificateFiles():
             logger.info("%s: reloaded for new connections", self._files)
-        self._own = own
+        self._own = own_context
         self._context = context
         self._context_inputs = context_inputs
         self._context_built_s = time.time()
@@ -345,18 +345,8 @@ class ClientTls:
         if self._name or self._context is None:
             return []
 
-        # Find out whether a cluster's own authority is among the trusted ones. It issues certificates for
-        # CLUSTER_NAME.
-        subjects: list[Any] = [certificate.get("subject", ()) for certificate in self._context.get_ca_certs()]
-        trusts_cluster = any(
-            key == "commonName" and value.startswith(_AUTHORITY_PREFIX)
-            for subject in subjects
-            for part in subject
-            for key, value in part
-        )
-
         names = list(servers)
-        if trusts_cluster:
+        if _trusts_cluster_authority(self._context):
             names.append(CLUSTER_NAME)
 
         variants = []
@@ -385,6 +375,17 @@ class ClientTls:
             # any holder of the secret could issue a new certificate.
             context.verify_flags |= _NO_CHECK_TIME
         self._context = context
+
+
+def _trusts_cluster_authority(context: ssl.SSLContext) -> bool:
+    """Return whether the context trusts a cluster's own authority, which certifies CLUSTER_NAME."""
+    subjects: list[Any] = [certificate.get("subject", ()) for certificate in context.get_ca_certs()]
+    return any(
+        key == "commonName" and value.startswith(_AUTHORITY_PREFIX)
+        for subject in subjects
+        for part in subject
+        for key, value in part
+    )
 
 
 def trust(authority: bytes) -> ssl.SSLContext:

@@ -36,11 +36,11 @@ def timestamps_of(column: pa.ChunkedArray, name: str, null_ms: int) -> Integers:
         InvalidRecord: the column has another type, or a timestamp in milliseconds does not fit in 64 bits.
     """
     kinds = pa.types
-    # ``divisor`` is the number of the column's units in a millisecond. It becomes 0 for seconds, which are
-    # cast instead.
-    divisor = 1
+    units_per_ms = 1
+    is_in_seconds = False
     if kinds.is_timestamp(column.type):
-        divisor = _UNITS_PER_MS.get(column.type.unit, 0)
+        is_in_seconds = column.type.unit not in _UNITS_PER_MS
+        units_per_ms = _UNITS_PER_MS.get(column.type.unit, 1)
     elif not (kinds.is_integer(column.type) or kinds.is_null(column.type)):
         raise InvalidRecord(
             f"column {name!r} holds {column.type}, but a timestamp must be an integer (milliseconds) or "
@@ -48,13 +48,12 @@ def timestamps_of(column: pa.ChunkedArray, name: str, null_ms: int) -> Integers:
         )
 
     try:
-        if not divisor:  # The unit is seconds.
+        if is_in_seconds:
             column = column.cast(pa.timestamp("ms", column.type.tz))
-            divisor = 1
-        timestamps_ms: Integers = column.cast(pa.int64()).fill_null(null_ms * divisor).to_numpy()
+        timestamps_ms: Integers = column.cast(pa.int64()).fill_null(null_ms * units_per_ms).to_numpy()
     except pa.ArrowInvalid as error:  # A value overflows int64.
         raise InvalidRecord(f"column {name!r} cannot be converted to milliseconds: {error}") from error
-    return timestamps_ms if divisor == 1 else timestamps_ms // divisor
+    return timestamps_ms if units_per_ms == 1 else timestamps_ms // units_per_ms
 
 
 def headers_of(column: pa.ChunkedArray, name: str) -> pa.LargeBinaryArray | None:
@@ -104,25 +103,27 @@ def _check_type(kind: Any, name: str) -> None:
     """Raise InvalidRecord unless a column of the Arrow type ``kind`` can hold record headers. ``name`` is the
     column's name.
     """
-    kinds = pa.types
-    if kinds.is_null(kind):
-        return
-
-    is_valid = False
-    if kinds.is_map(kind):
-        is_valid = _are_header_types(kind.key_type, kind.item_type)
-    elif kinds.is_list(kind) or kinds.is_large_list(kind) or kinds.is_fixed_size_list(kind):
-        item = kind.value_type
-        if kinds.is_null(item):  # all lists are empty
-            return
-        if kinds.is_struct(item) and {field.name for field in item} == _HEADER_FIELDS:
-            is_valid = _are_header_types(item.field("key").type, item.field("value").type)
-
-    if not is_valid:
+    if not _can_hold_headers(kind):
         raise InvalidRecord(
             f"column {name!r} holds {kind}, but headers must be maps, or lists of structs of key (string) "
             "and value (bytes)"
         )
+
+
+def _can_hold_headers(kind: Any) -> bool:
+    kinds = pa.types
+    if kinds.is_null(kind):
+        return True
+    if kinds.is_map(kind):
+        return _are_header_types(kind.key_type, kind.item_type)
+    if not (kinds.is_list(kind) or kinds.is_large_list(kind) or kinds.is_fixed_size_list(kind)):
+        return False
+
+    item = kind.value_type
+    if kinds.is_null(item):  # All lists are empty.
+        return True
+    is_pair = kinds.is_struct(item) and {field.name for field in item} == _HEADER_FIELDS
+    return is_pair and _are_header_types(item.field("key").type, item.field("value").type)
 
 
 def _are_header_types(key_type: Any, value_type: Any) -> bool:

@@ -40,19 +40,19 @@ def _hash_equal_length_keys(data: Bytes, at: Integers, length: int) -> Hashes:
     mix = np.uint32(MURMUR2_M)
     h = np.full(len(at), MURMUR2_SEED ^ length, np.uint32)
 
-    whole = length & ~3  # The number of bytes in whole words of four bytes.
+    whole_word_bytes = length & ~3  # The number of bytes in whole words of four bytes.
     word = np.arange(4)
-    for place in range(0, whole, 4):
-        k = data[at[:, np.newaxis] + (word + place)].view("<u4")[:, 0] * mix
+    for word_start in range(0, whole_word_bytes, 4):
+        k = data[at[:, np.newaxis] + (word + word_start)].view("<u4")[:, 0] * mix
         k ^= k >> np.uint32(24)
         k *= mix
         h *= mix
         h ^= k
 
     # Mix in the last one to three bytes.
-    if whole != length:
-        for byte in range(length - whole):
-            h ^= data[at + (whole + byte)].astype(np.uint32) << np.uint32(8 * byte)
+    if whole_word_bytes != length:
+        for byte in range(length - whole_word_bytes):
+            h ^= data[at + (whole_word_bytes + byte)].astype(np.uint32) << np.uint32(8 * byte)
         h *= mix
 
     h ^= h >> np.uint32(13)

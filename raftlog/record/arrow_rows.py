@@ -215,17 +215,17 @@ class ArrowRows:
             block[:] = np.frombuffer(template, np.uint8)
 
             # Write the offset deltas as varints, one byte of all rows at a time.
-            place = len(head)
+            column = len(head)
             zigzag = np.arange(first, first + rows) << 1
             for byte in range(width):
                 more = 0x80 if byte + 1 < width else 0
-                block[:, place + byte] = (zigzag >> 7 * byte) & 0x7F | more
+                block[:, column + byte] = (zigzag >> 7 * byte) & 0x7F | more
 
-            place += width + len(before_key)
+            column += width + len(before_key)
             if keys is not None:
-                block[:, place : place + key_length] = keys.as_matrix(start + first, rows)
-            place += key_length + len(before_value)
-            block[:, place : place + values.uniform] = values.as_matrix(start + first, rows)
+                block[:, column : column + key_length] = keys.as_matrix(start + first, rows)
+            column += key_length + len(before_value)
+            block[:, column : column + values.uniform] = values.as_matrix(start + first, rows)
             at += block.size
         return records.data
 
@@ -320,12 +320,7 @@ def as_column(given: Any, what: str) -> pa.LargeBinaryArray:
     if isinstance(given, np.ndarray):
         return _numpy_to_column(given, what)
     if isinstance(given, (list, tuple)):
-        try:
-            return pa.array(given, BINARY_TYPE)
-        except (pa.ArrowInvalid, pa.ArrowTypeError, UnicodeError):
-            # Some items are neither bytes nor strings, so convert them one by one.
-            encode = encode_key if what == "key" else encode_value
-            return pa.array([None if item is None else encode(item) for item in given], BINARY_TYPE)
+        return _list_to_column(given, what)
 
     if not isinstance(given, (pa.Array, pa.ChunkedArray)):
         raise InvalidRecord(
@@ -336,7 +331,19 @@ def as_column(given: Any, what: str) -> pa.LargeBinaryArray:
     if not (is_bytes_or_text(given.type) or pa.types.is_null(given.type)):
         raise InvalidRecord(f"a record's {what} must be bytes, but this column holds {given.type}")
 
-    column = given.cast(BINARY_TYPE)
+    return _as_one_array(given.cast(BINARY_TYPE))
+
+
+def _list_to_column(items: Sequence[Any], what: str) -> pa.LargeBinaryArray:
+    try:
+        return pa.array(items, BINARY_TYPE)
+    except (pa.ArrowInvalid, pa.ArrowTypeError, UnicodeError):
+        # Some items are neither bytes nor strings, so convert them one by one.
+        encode = encode_key if what == "key" else encode_value
+        return pa.array([None if item is None else encode(item) for item in items], BINARY_TYPE)
+
+
+def _as_one_array(column: pa.Array | pa.ChunkedArray) -> pa.LargeBinaryArray:
     if not isinstance(column, pa.ChunkedArray):
         return column
     if column.num_chunks == 1:
@@ -435,14 +442,15 @@ def varints(numbers: Integers) -> pa.LargeBinaryArray:
     data = np.empty(int(bounds[-1]), np.uint8)
     starts = bounds[:-1]
     # Each pass writes one more byte of all varints that are long enough to have it.
-    for place in range(int(widths.max(initial=0))):
-        if place:
-            longer = widths > place
+    for byte_index in range(int(widths.max(initial=0))):
+        if byte_index:
+            longer = widths > byte_index
             zigzags = zigzags[longer]
             widths = widths[longer]
             starts = starts[longer]
-        more = (widths > place + 1).astype(np.uint8) << np.uint8(7)
-        data[starts + place] = (zigzags >> np.uint64(7 * place)).astype(np.uint8) & np.uint8(0x7F) | more
+        more = (widths > byte_index + 1).astype(np.uint8) << np.uint8(7)
+        seven_bits = (zigzags >> np.uint64(7 * byte_index)).astype(np.uint8) & np.uint8(0x7F)
+        data[starts + byte_index] = seven_bits | more
     return pa.Array.from_buffers(BINARY_TYPE, len(numbers), [None, pa.py_buffer(bounds), pa.py_buffer(data)])
 
 

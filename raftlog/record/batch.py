@@ -354,7 +354,7 @@ class UnsealedBatch(msgspec.Struct, frozen=True, gc=False):
         """
         attributes = self.compression | TRANSACTIONAL if transactional else self.compression
         last_offset_delta = self.count - 1
-        after = _AFTER_CRC.pack(
+        after_crc = _AFTER_CRC.pack(
             attributes,
             last_offset_delta,
             self.first_timestamp,
@@ -366,10 +366,10 @@ class UnsealedBatch(msgspec.Struct, frozen=True, gc=False):
         )
 
         # The CRC covers the header fields that follow it, and the records.
-        crc = crc32c(after)
+        crc = crc32c(after_crc)
         for piece in self.records:
             crc = crc32c(piece, crc)
-        head = _UNTIL_CRC.pack(0, self.size - LENGTH_END, _UNSTAMPED_EPOCH, MAGIC, crc) + after
+        head = _UNTIL_CRC.pack(0, self.size - LENGTH_END, _UNSTAMPED_EPOCH, MAGIC, crc) + after_crc
         return head, *self.records
 
 

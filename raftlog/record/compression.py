@@ -141,8 +141,8 @@ def _decompress_lz4(data: Buffer, bytes_max: int) -> bytes:
     ``bytes_max``.
     """
     # A frame may state the size of its content. That claim is not trusted, so the output is counted too.
-    claimed: int = lz4.frame.get_frame_info(data)["content_size"]  # 0 if the size is not stored
-    if claimed > bytes_max:
+    claimed_size: int = lz4.frame.get_frame_info(data)["content_size"]  # 0 if the size is not stored
+    if claimed_size > bytes_max:
         raise _too_large_error(bytes_max)
 
     view = memoryview(data)
@@ -154,7 +154,7 @@ def _decompress_lz4(data: Buffer, bytes_max: int) -> bytes:
         while not ended:
             # If the frame states its decompressed size correctly, the first call decompresses all of it.
             # Otherwise continue in small steps, so that memory use stays limited.
-            step = claimed if claimed and not pieces else _STEP_BYTES
+            step = claimed_size if claimed_size and not pieces else _STEP_BYTES
             piece, consumed, ended = lz4.frame.decompress_chunk(context, view[position:], max_length=step)
             if not piece and not consumed and not ended:
                 raise CorruptBatch("lz4 frame is truncated")
@@ -172,14 +172,14 @@ def _decompress_zstd(data: Buffer, bytes_max: int) -> bytes:
     """Decompress one or more consecutive zstd frames. Raise CorruptBatch if the result would exceed
     ``bytes_max``.
     """
-    claimed = zstandard.frame_content_size(data)  # -1 if the size is not stored
-    if claimed > bytes_max:
+    claimed_size = zstandard.frame_content_size(data)  # -1 if the size is not stored
+    if claimed_size > bytes_max:
         raise _too_large_error(bytes_max)
-    if claimed > 0:
+    if claimed_size > 0:
         # This single call fails if the data has several zstd frames. The streaming code below handles that
         # case.
         with contextlib.suppress(zstandard.ZstdError):
-            return _zstd.decompressor.decompress(data, max_output_size=claimed, allow_extra_data=False)
+            return _zstd.decompressor.decompress(data, max_output_size=claimed_size, allow_extra_data=False)
 
     # Decompress twice. The first pass enforces the size limit, but cannot detect a truncated last frame. The
     # second pass detects that.
@@ -226,14 +226,14 @@ def _decompress_streams(
         stream = begin()
         step = _FIRST_STEP_BYTES
         while not stream.eof:
-            fed = view[position : position + step]
-            if not fed:
+            chunk = view[position : position + step]
+            if not chunk:
                 raise CorruptBatch("compressed records are truncated")
-            pieces.append(decompress(stream, fed, bytes_max + 1 - total))
+            pieces.append(decompress(stream, chunk, bytes_max + 1 - total))
             total += len(pieces[-1])
             if total > bytes_max:
                 raise _too_large_error(bytes_max)
-            position += len(fed)
+            position += len(chunk)
             step *= 2
 
         # The last chunk may have reached into the next stream.

@@ -95,7 +95,7 @@ def encode_marker(marker: Marker, timestamp_ms: int) -> bytes:
         0,  # The number of headers.
     )
     # These are the header fields after the CRC, which it covers together with the record.
-    after = _AFTER_CRC.pack(
+    after_crc = _AFTER_CRC.pack(
         TRANSACTIONAL | CONTROL,
         0,  # last_offset_delta
         timestamp_ms,
@@ -106,9 +106,9 @@ def encode_marker(marker: Marker, timestamp_ms: int) -> bytes:
         1,  # record_count
     )
 
-    crc = crc32c(record, crc32c(after))
+    crc = crc32c(record, crc32c(after_crc))
     until_crc = _UNTIL_CRC.pack(0, CONTROL_BATCH_BYTES - LENGTH_END, _UNSTAMPED_EPOCH, MAGIC, crc)
-    return b"".join((until_crc, after, record))
+    return b"".join((until_crc, after_crc, record))
 
 
 def decode_marker(batch: Buffer, header: BatchHeader) -> Marker:

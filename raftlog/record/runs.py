@@ -43,23 +43,22 @@ class Runs:
         self._ends = ends
         self.size = 0
 
-        # ``last`` is the end of the last range so far.
-        last = -1
+        last_end = -1
         for start, end in ranges:  # Ranges usually arrive sorted, so appending is the fast path.
             if start >= end:
                 continue
-            if start > last:
+            if start > last_end:
                 starts.append(start)
                 ends.append(end)
                 self.size += end - start
             elif start >= starts[-1]:  # The range begins within the last one, or directly after it.
-                if end <= last:
+                if end <= last_end:
                     continue
                 ends[-1] = end
-                self.size += end - last
+                self.size += end - last_end
             else:
                 self.add(start, end)
-            last = ends[-1]
+            last_end = ends[-1]
 
     @classmethod
     def of(cls, offsets: Iterable[int]) -> Self:

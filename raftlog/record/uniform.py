@@ -81,12 +81,17 @@ def count_uniform(records: bytes, at: int, done: int, count: int) -> tuple[int, 
     run = min(min(count, same_width_end) - done, (len(records) - at) // size)
     # These bytes hold the attributes, the three lengths and the header count, so they must be equal in all
     # records.
-    fixed_places = (*range(at, body + 1), *range(key_length_at, key_at), *range(key_end, value_at), end - 1)
-    for place in fixed_places:
-        run = _count_equal(records[place : place + run * size : size], records[place])
-    for place in range(body + 1, key_length_at):  # The deltas may have any value of the same varint width.
-        high_bits = records[place : place + run * size : size].translate(_HIGH_BIT)
-        run = _count_equal(high_bits, records[place] & 0x80)
+    fixed_positions = (
+        *range(at, body + 1),
+        *range(key_length_at, key_at),
+        *range(key_end, value_at),
+        end - 1,
+    )
+    for position in fixed_positions:
+        run = _count_equal(records[position : position + run * size : size], records[position])
+    for position in range(body + 1, key_length_at):  # The deltas may have any value of the same varint width.
+        high_bits = records[position : position + run * size : size].translate(_HIGH_BIT)
+        run = _count_equal(high_bits, records[position] & 0x80)
     if run < 1:
         return 0, at
 

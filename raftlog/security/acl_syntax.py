@@ -253,41 +253,47 @@ def parse_selection(
     Raises:
         ConfigError, InvalidTopic: the words cannot describe any ACL.
     """
-    given = list(words)
+    remaining = list(words)
     permission = None
-    if given and given[0] in ("allow", "deny"):
-        permission = Permission[given.pop(0).upper()]
-    if not 1 <= len(given) <= 4:
+    if remaining and remaining[0] in ("allow", "deny"):
+        permission = Permission[remaining.pop(0).upper()]
+    if not 1 <= len(remaining) <= 4:
         raise ConfigError(
-            f"expected 1 to 4 words after allow or deny, got {len(given)}: select ACLs with "
+            f"expected 1 to 4 words after allow or deny, got {len(remaining)}: select ACLs with "
             "[allow|deny] USER [OPERATION [RESOURCE [NAME]]]"
         )
 
-    kind = name = pattern = None
-    # A third word that is a singular keyword, such as "topic", selects the type's ACLs with any name. A
-    # plural stands for the name "*".
-    names_a_resource = len(given) == 4 or (len(given) == 3 and given[2] not in _KEYWORD_BY_RESOURCE.values())
-    # The remaining words are the user, the operations, the resource type and the resource name, in that
-    # order.
-    if names_a_resource:
-        kind, name = parse_resource(*given[2:], prefix=prefix)
-        pattern = Pattern.PREFIXED if prefix else Pattern.LITERAL
-    elif prefix:
-        raise ConfigError("--prefix needs a resource name to use as the prefix")
-    elif len(given) == 3:
-        kind = _RESOURCE_BY_KEYWORD[given[2]]
+    # The remaining words are the user, the operations, the resource type and the resource name.
+    kind, name, pattern = _parse_selected_resource(remaining[2:], prefix=prefix)
 
     address = None if host is None else parse_host(host)
     acl_filter = AclFilter(
         resource=kind,
         name=name,
         pattern=pattern,
-        principal=parse_principal(given[0]),
+        principal=parse_principal(remaining[0]),
         host=address,
         permission=permission,
     )
-    operations = _split_operations(given[1]) if len(given) > 1 else list(Operation)
+    operations = _split_operations(remaining[1]) if len(remaining) > 1 else list(Operation)
     return lambda acl: acl_filter.matches(acl) and acl.operation in operations
+
+
+def _parse_selected_resource(
+    words: Sequence[str], *, prefix: bool
+) -> tuple[Resource | None, str | None, Pattern | None]:
+    """Return the type, name and pattern that up to two words select. None matches anything.
+
+    A singular keyword alone, such as "topic", selects the type's ACLs with any name. A plural stands for the
+    name "*".
+    """
+    names_a_resource = len(words) == 2 or (len(words) == 1 and words[0] not in _KEYWORD_BY_RESOURCE.values())
+    if names_a_resource:
+        kind, name = parse_resource(*words, prefix=prefix)
+        return kind, name, Pattern.PREFIXED if prefix else Pattern.LITERAL
+    if prefix:
+        raise ConfigError("--prefix needs a resource name to use as the prefix")
+    return _RESOURCE_BY_KEYWORD[words[0]] if words else None, None, None
 
 
 def check_acl(acl: Acl) -> None:

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from enum import IntEnum
-from functools import partial
 from itertools import chain
 from typing import Final
 
@@ -218,19 +217,13 @@ class Authorizer:
         """
         # A stage is a step of a pipeline, with its own group and internal topic, and a mirror copies a Kafka
         # topic. Both are normally named after a source topic, so listing them could reveal that topic.
-        may = partial(self.allows, client)
         group = stage_of_any_topic(name) if resource is Resource.TOPIC else name
         if resource not in (Resource.TOPIC, Resource.GROUP) or not group:
             return False
         mirror_topic = mirrored_topic(group)
         if mirror_topic is None and not pipeline_of_stage(group):
             return False
-
-        # Users who may describe the cluster can list all groups anyway, and their health checks need them.
-        if may(Operation.DESCRIBE, Resource.CLUSTER, CLUSTER_NAME):
-            return False
-        # Users who run or delete a pipeline must find all its stages, or they would silently miss some.
-        if may(Operation.DELETE, Resource.GROUP, group):
+        if self._must_see_all_stages(client, group):
             return False
 
         # Find the topics that the name reveals. A client that may run the stage as a worker always sees it.
@@ -238,9 +231,7 @@ class Authorizer:
         if mirror_topic is not None:
             prefix = mirror_group("")
             topics = [mirror_topic]
-        elif may(Operation.READ, Resource.GROUP, group) and may(
-            Operation.WRITE, Resource.TOPIC, internal_topic_of(group)
-        ):
+        elif self._may_run_stage(client, group):
             return False
         else:
             prefix = STAGE_PREFIX
@@ -250,12 +241,25 @@ class Authorizer:
 
         # A missing stage is denied too. Otherwise the error would confirm a guess of a hidden stage's name.
         exists = mirror_topic is not None or group in namesakes()
-        if exists and all(may(Operation.DESCRIBE, Resource.TOPIC, topic) for topic in topics):
+        if exists and all(self.allows(client, Operation.DESCRIBE, Resource.TOPIC, topic) for topic in topics):
             return False
         # An ACL that is only about stages or mirrors is deliberate.
         return not any(
             _is_allowing(acl) and acl.is_for(client) and acl.name.startswith(prefix) for acl in acls
         )
+
+    def _must_see_all_stages(self, client: Client, group: str) -> bool:
+        """Return whether the client's other permissions require it to see this stage or mirror."""
+        # Users who may describe the cluster can list all groups anyway, and their health checks need them.
+        if self.allows(client, Operation.DESCRIBE, Resource.CLUSTER, CLUSTER_NAME):
+            return True
+        # Users who run or delete a pipeline must find all its stages, or they would silently miss some.
+        return self.allows(client, Operation.DELETE, Resource.GROUP, group)
+
+    def _may_run_stage(self, client: Client, group: str) -> bool:
+        """Return whether the client may read as the stage's group, and write to its internal topic."""
+        may_read = self.allows(client, Operation.READ, Resource.GROUP, group)
+        return may_read and self.allows(client, Operation.WRITE, Resource.TOPIC, internal_topic_of(group))
 
     def allows_on_any_resource(self, client: Client, operation: Operation, resource: Resource) -> bool:
         """Return whether the client may perform the operation on at least one resource of this type

@@ -136,22 +136,28 @@ class ClientQuotas:
 
         if len(self._bucket_by_client) >= self._cache_size_max:
             self._forget_idle()
-        bucket = None
+        bucket = self._bucket_by_client[key] = self._bucket_of_first_match(client, client_id, limit)
+        return bucket
+
+    def _bucket_of_first_match(self, client: Client, client_id: str, limit: str) -> _Bucket | None:
+        """Return the bucket for the first quota that matches the client and sets the limit, creating it if
+        needed.
+        """
         _, _, user = client.principal.partition(":")
         for quota in _precedence(user, client_id, is_user=not client.is_trusted):
             rate = self._quotas.get(quota, {}).get(limit)
-            if rate is not None:
-                if limit == LOOP_TIME:
-                    rate /= 100  # Convert a percentage to seconds per second.
-                # A bucket is keyed by the client's own names, so a default quota gives each name its own
-                # bucket.
-                quota_user, quota_client_id = quota
-                bucket_user = None if quota_user is None else user
-                bucket_client_id = None if quota_client_id is None else client_id
-                bucket = self._buckets.setdefault((limit, (bucket_user, bucket_client_id)), _Bucket(rate))
-                break
-        self._bucket_by_client[key] = bucket
-        return bucket
+            if rate is None:
+                continue
+
+            if limit == LOOP_TIME:
+                rate /= 100  # Convert a percentage to seconds per second.
+            # A bucket is keyed by the client's own names, so a default quota gives each name its own
+            # bucket.
+            quota_user, quota_client_id = quota
+            bucket_user = None if quota_user is None else user
+            bucket_client_id = None if quota_client_id is None else client_id
+            return self._buckets.setdefault((limit, (bucket_user, bucket_client_id)), _Bucket(rate))
+        return None
 
     def _forget_idle(self) -> None:
         """Drop the rate-limit buckets that have refilled completely, because their clients are idle or

@@ -115,6 +115,12 @@ class SecurityConfig(Settings):
                 "principal_rules is set and client_certificates=none: no client is asked for a certificate"
             )
 
+        warnings += self._oauth_warnings()
+        return "; ".join(warnings) or None
+
+    def _oauth_warnings(self) -> list[str]:
+        """Return the warnings about settings for token logins that lack another setting."""
+        warnings = []
         oauth_settings = [
             name
             for name in ("oauth_audience", "oauth_issuer", "oauth_user_claim")
@@ -124,7 +130,7 @@ class SecurityConfig(Settings):
             warnings.append(f"{oauth_settings[0]} is set and oauth_keys is not: token logins are disabled")
         if self.oauth_keys is not None and self.oauth_audience is None:
             warnings.append("oauth_audience is not set: only tokens that name no audience are accepted")
-        return "; ".join(warnings) or None
+        return warnings
 
 
 def changed_settings(before: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[str, Any]:

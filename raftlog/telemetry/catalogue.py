@@ -579,10 +579,17 @@ def limit_series(samples: Iterable[Sample], series_max: int) -> list[Sample]:
         for position in reversed(range(len(metric.tags))):
             if len(series) <= series_max:
                 break
-            merged: dict[tuple[str, ...], float] = {}
-            for tags, values in series.items():
-                aggregated_tags = (*tags[:position], AGGREGATED_TAG, *tags[position + 1 :])
-                merged[aggregated_tags] = metric.merge(merged.get(aggregated_tags, 0), sum(values))
-            series = {tags: (value,) for tags, value in merged.items()}
+            series = _aggregate_tag(metric, series, position)
         limited += [Sample(metric, values, tags) for tags, values in series.items()]
     return limited
+
+
+def _aggregate_tag(
+    metric: Metric, series: dict[tuple[str, ...], Sequence[float]], position: int
+) -> dict[tuple[str, ...], Sequence[float]]:
+    """Replace the tag at ``position`` by ``AGGREGATED_TAG``, and merge the series that become identical."""
+    merged: dict[tuple[str, ...], float] = {}
+    for tags, values in series.items():
+        aggregated_tags = (*tags[:position], AGGREGATED_TAG, *tags[position + 1 :])
+        merged[aggregated_tags] = metric.merge(merged.get(aggregated_tags, 0), sum(values))
+    return {tags: (value,) for tags, value in merged.items()}

@@ -87,22 +87,12 @@ class LocalCluster:
         self._count = brokers
         self._temporary = data_dir is None
         self.data_dir = Path(data_dir) if data_dir is not None else Path(tempfile.mkdtemp(prefix="raftlog-"))
-        self._config = config
-        # Port 0 lets each broker choose a free port.
-        if kafka and (config is None or config.kafka_port is None):
-            given = {} if config is None else config.model_dump(exclude_unset=True)
-            self._config = BrokerConfig(**given, kafka_port=0)
+        self._config = _with_kafka_port(config) if kafka else config
 
         self._users = [
             User(parse_user(name), make_verifiers(password)) for name, password in (users or {}).items()
         ]
-        named = [super_users] if isinstance(super_users, str) else super_users
-        principals = [parse_principal(name) for name in named]
-        self._security: dict[str, Any] = {"super_users": principals} if principals else {}
-        if tls:
-            self._security["tls"] = "required"
-        if self._users:
-            self._security["login"] = "required"
+        self._security = _security_settings(super_users, tls=tls, has_users=bool(self._users))
 
         self._kafka = self._config is not None and self._config.kafka_port is not None
         self._kafka_ports: dict[int, int] = {}
@@ -381,6 +371,25 @@ class LocalCluster:
     async def _restart(self, broker_id: int) -> None:
         await self._start_one(broker_id)
         self._share_addresses()
+
+
+def _with_kafka_port(config: BrokerConfig | None) -> BrokerConfig:
+    """Return the settings with a Kafka port. If they have none, port 0 lets each broker choose a free one."""
+    if config is not None and config.kafka_port is not None:
+        return config
+    explicit = {} if config is None else config.model_dump(exclude_unset=True)
+    return BrokerConfig(**explicit, kafka_port=0)
+
+
+def _security_settings(super_users: Iterable[str], *, tls: bool, has_users: bool) -> dict[str, Any]:
+    names = [super_users] if isinstance(super_users, str) else super_users
+    principals = [parse_principal(name) for name in names]
+    settings: dict[str, Any] = {"super_users": principals} if principals else {}
+    if tls:
+        settings["tls"] = "required"
+    if has_users:
+        settings["login"] = "required"
+    return settings
 
 
 class _LocalProcesses:

@@ -90,7 +90,11 @@ def _from_tensor(value: Any) -> Any:
     if value.ndim or not is_time:
         return list(value)
 
-    # What remains is a single datetime64 (kind "M") or timedelta64 (kind "m").
+    return _from_numpy_time(value)
+
+
+def _from_numpy_time(value: Any) -> Any:
+    """Convert a single datetime64 (kind "M") or timedelta64 (kind "m"), without losing precision."""
     if type(plain := value.item()) is not int:
         return plain
     if value.dtype.kind == "m" and not value.dtype.str.endswith("s]"):
@@ -244,16 +248,21 @@ def encode_model(model: Any, value: Any) -> bytes:
     # only if they contain a masked secret. -1 means that the model has had its warning.
     checks_left = _checks_left.get(model, _CHECKED_VALUES)
     if checks_left > 0 or (checks_left == 0 and _MASKED_SECRET in data):
-        problem = _round_trip_problem(model, value, data)
-        _checks_left[model] = -1 if problem else max(checks_left - 1, 0)
-        if problem:
-            log.warning(
-                "a value of the pydantic model %s cannot be read back as it was written: %s. Make "
-                "model_dump_json() write what the model accepts, for example with a field_serializer",
-                model.__name__,
-                problem,
-            )
+        _warn_if_round_trip_fails(model, value, data, checks_left)
     return data
+
+
+def _warn_if_round_trip_fails(model: Any, value: Any, data: bytes, checks_left: int) -> None:
+    """Log a warning if ``model`` does not read ``data`` back as ``value``, and use up one of its checks."""
+    problem = _round_trip_problem(model, value, data)
+    _checks_left[model] = -1 if problem else max(checks_left - 1, 0)
+    if problem:
+        log.warning(
+            "a value of the pydantic model %s cannot be read back as it was written: %s. Make "
+            "model_dump_json() write what the model accepts, for example with a field_serializer",
+            model.__name__,
+            problem,
+        )
 
 
 def _check_dumped(dumped: Any) -> None:

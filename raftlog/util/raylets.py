@@ -88,15 +88,15 @@ def check_sockets() -> None:
         NotRunning: none of the raylets that the process could attach to has a socket. The error is not NoRay,
             because Ray is running, and a second Ray should not be started beside it.
     """
-    named = os.environ.get("RAY_ADDRESS") or "auto"
-    if "://" in named:  # Ray Client needs no raylet
+    address = os.environ.get("RAY_ADDRESS") or "auto"
+    if "://" in address:  # Ray Client needs no raylet
         return
 
-    port = named.rpartition(":")[2]  # Compare only ports, because a host can have many names.
+    port = address.rpartition(":")[2]  # Compare only ports, because a host can have many names.
     deadline = time.monotonic() + _SOCKET_WAIT_S
     while True:
         candidates = [
-            raylet for raylet in raylets() if named == "auto" or raylet.head.rpartition(":")[2] == port
+            raylet for raylet in raylets() if address == "auto" or raylet.head.rpartition(":")[2] == port
         ]
         # A raylet that is starting has not created its socket yet. If it has, but the file is missing, the
         # file was deleted. Check in this order, or a socket that is created between the two checks would seem

@@ -113,12 +113,12 @@ def number_in(unit: Unit, given: Any, name: str) -> Any:
         raise ConfigError(f"{name}={given!r} {_PARSE_ERRORS[unit]}")
     if unit == "s":
         return scaled / (_FIXED_POINT_SCALE * 1000)
-    whole = (scaled + _FIXED_POINT_SCALE // 2) // _FIXED_POINT_SCALE
-    if scaled and not whole:
+    rounded = (scaled + _FIXED_POINT_SCALE // 2) // _FIXED_POINT_SCALE
+    if scaled and not rounded:
         raise ConfigError(
             f"{name}={given!r} is less than {format_quantity(unit, 1)}, and would be rounded to 0"
         )
-    return whole
+    return rounded
 
 
 def seconds_of(given: Span, name: str) -> float:

@@ -145,16 +145,16 @@ def _split_secrets(address: str) -> _SplitAddress:
     rest = match["rest"]
 
     is_path = scheme in ("", "file://") and rest.startswith("/") and not rest.startswith("//")
-    login, at, place = ("", "", rest) if is_path else rest.rpartition("@")
-    parameters = _PARAMETERS.search(place)
+    login, at, location = ("", "", rest) if is_path else rest.rpartition("@")
+    parameters = _PARAMETERS.search(location)
     password = login.partition(":")[2]
     query = parameters[0][1:] if parameters else ""
 
-    shown = ("…@" if at else "") + _PARAMETERS.sub(r"\1…", place)
+    redacted = ("…@" if at else "") + _PARAMETERS.sub(r"\1…", location)
     # The @ may be inside a query parameter, so nothing after it is safe to show.
     if "?" in login or "#" in login:
-        shown = "…"
-    return _SplitAddress(scheme + shown, [secret for secret in (login, password, query) if secret])
+        redacted = "…"
+    return _SplitAddress(scheme + redacted, [secret for secret in (login, password, query) if secret])
 
 
 def _escape_character(match: re.Match[str]) -> str:
