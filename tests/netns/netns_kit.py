@@ -23,6 +23,7 @@ from waiting import PATIENCE_S, until
 from raftlog import Log
 from raftlog.broker.bootstrap.founding import FoundingPlan, found
 from raftlog.client.cluster.cluster_client import Bootstrap
+from raftlog.net.rpc import BrokerStatusResponse
 from raftlog.storage.identity import store_identity
 from raftlog.storage.real_disk import RealDisk
 
@@ -250,6 +251,17 @@ class Network:
 
     def undeafen(self, sender: int, receiver: int) -> None:
         ip("-n", self.namespace(sender), "route", "del", "blackhole", f"{self.address(receiver)}/32")
+
+    def end_offsets(self) -> list[int]:
+        """Return the end offset of each replica of the topic whose broker responds."""
+        cluster = self.log._connected().cluster
+
+        async def ask_brokers() -> list[BrokerStatusResponse]:
+            metadata = await cluster.metadata(["t"], timeout=PATIENCE_S)
+            return await self.log._admin()._statuses(metadata.brokers, ["t"])
+
+        statuses = self.log._call(ask_brokers())
+        return [row.end_offset for status in statuses for row in status.replicas if row.topic == "t"]
 
     def slow(self, host: int, rate: str) -> None:
         """Limit the bandwidth towards a host to ``rate``."""

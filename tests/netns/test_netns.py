@@ -47,7 +47,11 @@ def check_one_history(network: Network, *writers: Writer) -> None:
 
     def is_level() -> bool:
         partition = network.log.describe_topic("t").partitions[0]
-        return partition.leader is not None and not partition.lagging
+        if partition.leader is None or partition.lagging:
+            return False
+        # A follower does not count as lagging while it is receiving the entries that it lacks.
+        end_offsets = network.end_offsets()
+        return len(end_offsets) == network.count and min(end_offsets) >= partition.committed
 
     until("all replicas have caught up", is_level)
     values = consumed(network)

@@ -52,6 +52,8 @@ class Operator:
         self.producers = [self.programs["native-producer"], self.programs["kafka-producer"]]
         self.announced = Counter[int]()
         """The numbers that a plan has said some readers get again."""
+        self.unread_by_classic = 0
+        """How many records the plans have said that the group "classic" has yet to read."""
         self.recovered = set[int]()
         """The numbers that were deleted from the topic, and restored in a copy."""
 
@@ -133,6 +135,8 @@ class Operator:
         if result.exit_code == 0:
             for side in re.findall(r"They are in topic '(.+?)'. Readers .*? a second time", said):
                 self.announced.update(self.numbers(side))
+            if plan := re.search(rf"topic {SOURCE} gets (\d+) .* group classic continues after (\d+) ", said):
+                self.unread_by_classic += int(plan[1]) - int(plan[2])
         elif "stop the topic's producers and consumers" in said:
             self.stop(*self.programs.keys() - {"counted"})
             for step in re.findall("`(.+?)`", said):
@@ -246,7 +250,10 @@ class Operator:
         found = {name: self.programs[name].sure for name in ("native", "classic", "consumer")}
         found["raw"] = Counter(number for (number,) in self.raw.rows("n"))
         for name, counts in found.items():
-            assert not [each for each in acknowledged if counts[each] > 1 + self.announced[each]], name
+            repeated = [each for each in acknowledged if counts[each] > 1 + self.announced[each]]
+            # A classic consumer commits by the topic's name. The commit of its last records can therefore
+            # succeed in a recreated topic, and the restored topic then delivers those records again.
+            assert len(repeated) <= (self.unread_by_classic if name == "classic" else 0), (name, repeated)
         rows = self.counted.rows("count", "n")
         assert sorted(number for _, number in rows if number in acknowledged) == sorted(acknowledged)
         for key in range(5):

@@ -170,4 +170,6 @@ def test_a_handler_that_exceeds_the_time_limit_obeys_max_retries(
         found = ended(queue, queue.enqueue_task_sync("render").id)
     assert (found.status, len(calls)) == ("FAILURE", retries + 1)
     assert "time_limit" in str(found.result)
-    assert [each.attempts for each in queue._log.dead_letters(name)] == [retries + 1]
+    # If writing the dead letter also exceeds the time limit, the task is delivered once more, without a call.
+    (letter,) = queue._log.dead_letters(name)
+    assert letter.attempts >= retries + 1
