@@ -184,8 +184,7 @@ class _Batches:
         """
         core = self._core
         try:
-            # ``_unread`` yields the chunks of records that are still to be buffered. It is None at the first
-            # call.
+            # Only the first call splits the records into chunks.
             if self._unread is None:
                 await core.load_topic(self._topic, core.max_block_s, partition=self._partition)
                 self._unread = core.split(

@@ -45,14 +45,20 @@ def check_headers(headers: GivenHeaders) -> Pairs:
         raise InvalidRecord(_NOT_PAIRS) from error
 
     for name, _ in checked:
-        if not isinstance(name, str):
-            raise InvalidRecord(f"a header's name must be a string, got {name!r}")
-        if not name.isascii():
-            try:
-                name.encode()
-            except UnicodeEncodeError as error:
-                raise InvalidRecord(f"cannot encode the header's name {name!r}: {error}") from error
+        # Most names are ASCII strings, and this runs for each record, so they need no call.
+        if type(name) is not str or not name.isascii():
+            _check_name(name)
     return checked
+
+
+def _check_name(name: object) -> None:
+    """Raise InvalidRecord unless a header's name is a string that UTF-8 can encode."""
+    if not isinstance(name, str):
+        raise InvalidRecord(f"a header's name must be a string, got {name!r}")
+    try:
+        name.encode()
+    except UnicodeEncodeError as error:
+        raise InvalidRecord(f"cannot encode the header's name {name!r}: {error}") from error
 
 
 def _encoded(value: Any) -> bytes | None:

@@ -69,12 +69,14 @@ def claim_keys(topic: str, keys: Sequence[bytes | None], partition: int | None) 
     if len(distinct_keys) > LISTED_KEYS_MAX:
         return claim_all_keys(topic)
 
+    if partition is not None and not isinstance(partition, (int, Integral)):
+        partition = None  # type: ignore[unreachable]  # An invalid one is rejected once the topic is known.
+
     lanes: list[Lane] = []
     for key in distinct_keys:
         if key is not None:
             lanes.append((topic, key))
-        # An invalid partition gets no lane. It is rejected once the topic is known.
-        elif partition is not None and isinstance(partition, Integral):
+        elif partition is not None:
             lanes.append((topic, partition))
 
     if not lanes:
