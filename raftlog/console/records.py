@@ -103,7 +103,8 @@ async def records(request: web.Request) -> web.StreamResponse:
 def _remember_scan(site: Site, scan_id: str, scan: Scan) -> None:
     """Keep a scan so that it can be resumed, and forget the least recently used ones beyond SCANS_MAX.
 
-    A scan is removed while it is being resumed, so the first key is the least recently used.
+    The caller removes a scan to resume it and inserts it again here, so the first key is the least recently
+    used.
     """
     site.scans[scan_id] = scan
     while len(site.scans) > SCANS_MAX:
