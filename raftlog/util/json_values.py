@@ -238,8 +238,8 @@ def encode_model(model: Any, value: Any) -> bytes:
     has_constants = (data.find(b"NaN") >= 0 or data.find(b"Infinity") >= 0) and not _is_json(data)
     # By default pydantic writes NaN as null, so any null may hide one.
     if has_constants or data.find(b"null") >= 0:
+        dumped = value.model_dump()
         try:
-            dumped = value.model_dump()
             _check_dumped(dumped)
         except ValueError as error:
             raise _naming_field(error, dumped, _check_dumped) from error

@@ -207,3 +207,17 @@ def test_state_still_rejects_what_it_could_not_restore():
     for value in (pd.Timestamp(MOMENT), pd.NA, Photo(image=b"")):
         with pytest.raises(TypeError, match="state cannot hold"):
             values.serde_for(serde.json).serialize({"x": value})
+
+
+def test_an_error_of_a_models_own_serializer_is_not_hidden() -> None:
+    class OnlyJson(pydantic.BaseModel):
+        note: str | None = None
+
+        @pydantic.field_serializer("note")
+        def write_note(self, note, info):
+            if not info.mode_is_json():
+                raise ValueError("only for JSON")
+            return note
+
+    with pytest.raises(ValueError, match="only for JSON"):
+        json_values.encode_model(OnlyJson, OnlyJson())
