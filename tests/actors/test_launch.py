@@ -86,7 +86,7 @@ def test_a_locked_data_dir_error_suggests_an_ephemeral_cluster(monkeypatch: pyte
     monkeypatch.setattr(ray, "kill", killed.append)
     monkeypatch.setattr(launch, "MetadataActor", MagicMock())
     monkeypatch.setattr(launch, "call_actor", refuse)
-    with pytest.raises(DataDirLocked, match=r"process 7.*ephemeral=True \(--ephemeral\) uses"):
+    with pytest.raises(DataDirLocked, match=r"process 7.*--head.*ephemeral=True \(--ephemeral\) uses"):
         raftlog.start()
     assert killed, "the actor should be killed, so that the next start tries again"
 
