@@ -4,7 +4,7 @@ states.
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Sequence
+from collections.abc import AsyncGenerator, Iterator, Sequence
 from typing import Final, NamedTuple
 
 from raftlog.client.admin.methods import CALL_TIMEOUT_S
@@ -200,11 +200,7 @@ class QueuePartition:
 
             next_offset = min(next_offset, end)
             records = [record for record in records if record.offset < end]
-            # A read without records still yields one page, which reports its offsets as empty.
-            for first_index in range(0, max(len(records), 1), PAGE_RECORDS):
-                next_index = first_index + PAGE_RECORDS
-                page_records = records[first_index:next_index]
-                page_end = records[next_index].offset if next_index < len(records) else next_offset
+            for page_records, page_end in _split_into_pages(records, next_offset):
                 used_offsets = Runs.of(record.offset for record in page_records)
                 empty_offsets = Runs([(offset, page_end)]).without(used_offsets)
                 yield Page(await self.unfinished(page_records), empty_offsets)
@@ -219,3 +215,14 @@ class QueuePartition:
         rows = await self.rows([record.offset for record in records]) if records else {}
         with_rows = ((record, rows.get(record.offset)) for record in records)
         return [(record, row) for record, row in with_rows if row is None or row.state != FINISHED]
+
+
+def _split_into_pages(records: list[Record], end: int) -> Iterator[tuple[list[Record], int]]:
+    """Yield the records of each page, and the offset at which the page ends. The last one ends at ``end``.
+
+    A read without records still yields one page, which reports its offsets as empty.
+    """
+    for first_index in range(0, max(len(records), 1), PAGE_RECORDS):
+        next_index = first_index + PAGE_RECORDS
+        page_end = records[next_index].offset if next_index < len(records) else end
+        yield records[first_index:next_index], page_end

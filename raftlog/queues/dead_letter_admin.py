@@ -381,11 +381,10 @@ class DeadLetterAdmin:
         # queue. ``routes`` stays None for a removal.
         routes: dict[int, Route] | None = None
         refused: list[LetterOutcome] = []
-        queue_task_offsets: set[int] = set()
         if retry:
             routes, refused = await self._route(letters)
             letters = [letter for letter in letters if letter.offset in routes]
-            queue_task_offsets = {offset for offset, route in routes.items() if route.processor is None}
+        queue_task_offsets = _offsets_retried_as_tasks(routes or {})
 
         failures = 0
         while letters:
@@ -405,7 +404,7 @@ class DeadLetterAdmin:
                 failures += 1
                 await asyncio.sleep(BACKOFF.delay(failures, self._cluster.runtime.random))
                 # Another caller may have handled some of the dead letters meanwhile.
-                letters = [letter for letter, _ in await partition.unfinished(letters)]
+                letters = await _still_unfinished(partition, letters)
                 continue
 
             if not any(outcome.refusal for outcome in outcomes):
@@ -414,8 +413,7 @@ class DeadLetterAdmin:
             # The transaction was aborted, and ``outcomes`` has only the dead letters that cannot be retried.
             # Repeat it without those.
             refused += outcomes
-            rejected_ids = {outcome.letter for outcome in outcomes}
-            letters = [letter for letter in letters if _id_of_letter(letter) not in rejected_ids]
+            letters = _without_outcome(letters, outcomes)
         return refused
 
     async def _route(self, letters: Sequence[Record]) -> tuple[dict[int, Route], list[LetterOutcome]]:
@@ -554,6 +552,21 @@ class DeadLetterAdmin:
                 if partition < len(views):
                     return await record_at(self._cluster, views[partition], offset)
         return None
+
+
+def _offsets_retried_as_tasks(routes: Mapping[int, Route]) -> set[int]:
+    """Return the offsets of the dead letters that go back to a queue, and not to a processor."""
+    return {offset for offset, route in routes.items() if route.processor is None}
+
+
+async def _still_unfinished(partition: QueuePartition, letters: list[Record]) -> list[Record]:
+    return [letter for letter, _ in await partition.unfinished(letters)]
+
+
+def _without_outcome(letters: list[Record], outcomes: list[LetterOutcome]) -> list[Record]:
+    """Return the dead letters that have none of these outcomes."""
+    decided_ids = {outcome.letter for outcome in outcomes}
+    return [letter for letter in letters if _id_of_letter(letter) not in decided_ids]
 
 
 async def _send(txn: Transaction, out: Output) -> Delivery:

@@ -109,13 +109,7 @@ class DeadLetterRoutes:
         """
         named_group = dead_letter_headers(letter).get("group")
         original = original_record(letter)
-        # This is None for an ordinary record. Otherwise it says what has set the timer that failed.
-        timer_kind = timer_kind_of(letter)
-        if timer_kind not in (None, "window"):
-            raise UnknownTask(
-                f"cannot retry the timer of key {letter.key!r:.100}, because its dead letter holds state and "
-                f"not an input record. {_ADVICE_FOR_TIMERS.get(timer_kind or '', _ADVICE_FOR_OLD_TIMERS)}"
-            )
+        timer_kind = _retriable_timer_kind(letter)
         if original is None or original.topic != self._topic or not named_group:
             if timer_kind == "window":
                 raise UnknownTask(
@@ -132,21 +126,25 @@ class DeadLetterRoutes:
             group = await self._successor_of(group)
             positions = await self._positions_of(self._topic, group)
 
-        # Anyone who writes dead letters can name any group. A position shows that the group was allowed to
-        # read the topic. The default group of queues needs none, and neither do the dead letters of
-        # ``raftlog.data``.
-        needs_position = is_of_processor or (group != WORKERS and not _is_unfit(letter))
-        if positions == _NO_POSITION and needs_position:
-            raise UnknownTask(
-                f"cannot retry the record, because group {group!r} has no position in topic {self._topic!r}: "
-                "it was deleted, or its offsets have expired. Start the group's workers again, and then "
-                "retry the dead letter unless they have processed its record"
-            )
+        if positions == _NO_POSITION:
+            self._check_may_lack_position(letter, group, is_of_processor=is_of_processor)
         if not is_of_processor:
             return None
 
         await self._prepare_retry_partition(group, positions, original.partition)
         return group
+
+    def _check_may_lack_position(self, letter: Record, group: str, *, is_of_processor: bool) -> None:
+        """Raise UnknownTask unless the dead letter may be retried although its group has no position."""
+        # Anyone who writes dead letters can name any group. A position shows that the group was allowed to
+        # read the topic. The default group of queues needs none, and neither do the dead letters of
+        # ``raftlog.data``.
+        if is_of_processor or (group != WORKERS and not _is_unfit(letter)):
+            raise UnknownTask(
+                f"cannot retry the record, because group {group!r} has no position in topic {self._topic!r}: "
+                "it was deleted, or its offsets have expired. Start the group's workers again, and then "
+                "retry the dead letter unless they have processed its record"
+            )
 
     async def _prepare_retry_partition(
         self, group: str, positions: _Positions | PermissionDenied, partition: int
@@ -242,6 +240,21 @@ class DeadLetterRoutes:
         for view in (await current_topic(cluster, name)).partitions:
             await QueuePartition(cluster, view, group).open(keeps=True)
         return count
+
+
+def _retriable_timer_kind(letter: Record) -> str | None:
+    """Return "window" for a dead-lettered window, and None for an ordinary record.
+
+    Raises:
+        UnknownTask: the dead letter is that of another timer.
+    """
+    timer_kind = timer_kind_of(letter)
+    if timer_kind not in (None, "window"):
+        raise UnknownTask(
+            f"cannot retry the timer of key {letter.key!r:.100}, because its dead letter holds state and "
+            f"not an input record. {_ADVICE_FOR_TIMERS.get(timer_kind or '', _ADVICE_FOR_OLD_TIMERS)}"
+        )
+    return timer_kind
 
 
 def _origin_of(letter: Record) -> tuple[str | None, str | None]:

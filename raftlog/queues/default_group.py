@@ -32,6 +32,18 @@ def choose_group(topic: str, default: str, queues: Sequence[QueueRow]) -> str:
         if predates_group_results or (row.group_id == default and is_in_use(row)):
             return default
 
+    groups = _likely_groups(queues, default)
+    if len(groups) > 1:
+        raise ConfigError(
+            f"topic {topic!r} has queues of several groups ({', '.join(groups)}), and each has its own "
+            "outcome for a task",
+            hint=f"name one, as in log.queue({topic!r}, group={groups[0]!r})",
+        )
+    return groups[0] if groups else default
+
+
+def _likely_groups(queues: Sequence[QueueRow], default: str) -> list[str]:
+    """Return the sorted groups, other than ``default``, whose tasks the program may be asking about."""
     # The queues that only track handled dead letters are no candidates.
     others = [
         row
@@ -40,12 +52,4 @@ def choose_group(topic: str, default: str, queues: Sequence[QueueRow]) -> str:
     ]
     # A program that asks about tasks probably wants their results, so prefer the groups that keep them.
     with_results = [row for row in others if row.settings is not None and row.settings.results == "keep"]
-    groups = sorted({row.group_id for row in with_results or others})
-
-    if len(groups) > 1:
-        raise ConfigError(
-            f"topic {topic!r} has queues of several groups ({', '.join(groups)}), and each has its own "
-            "outcome for a task",
-            hint=f"name one, as in log.queue({topic!r}, group={groups[0]!r})",
-        )
-    return groups[0] if groups else default
+    return sorted({row.group_id for row in with_results or others})

@@ -214,9 +214,13 @@ def _dropped_fields(result: dict[Any, Any], data: bytes | None, serde: Any) -> l
     kept = json.deserialize(json_values.encode(outcome))
     if not json_values.is_model(outcome):
         return [str(name) for name in result if name not in kept and not hasattr(outcome, str(name))]
+    return _fields_dropped_by_model(result, type(outcome), kept)
 
+
+def _fields_dropped_by_model(result: dict[Any, Any], model: Any, kept: Any) -> list[str]:
+    """Return the paths in a result that a pydantic model has no field for, and that are not in ``kept``."""
     try:  # Only pydantic knows which aliases its fields have.
-        type(outcome).model_validate(result, by_name=True, extra="forbid")
+        model.model_validate(result, by_name=True, extra="forbid")
     except ValidationError as error:
         extra = [problem["loc"] for problem in error.errors() if problem["type"] == "extra_forbidden"]
         # A model with extra="allow" has kept such fields.

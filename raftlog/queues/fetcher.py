@@ -179,29 +179,43 @@ class TaskFetcher:
         links_to_ask = self._choose_brokers_to_ask(now) if wants_tasks and room > 0 else []
 
         for link in list(self._links.values()):
-            # A link is the state of the requests to one broker. A partition is *unclaimed* if the worker
-            # holds tasks there, but has not told this broker which.
-            unclaimed_partitions = [
-                partition
-                for partition in link.partitions
-                if self._leases.held.get(partition) and partition not in link.claimed_partitions
-            ]
+            # A link is the state of the requests to one broker.
+            unclaimed_partitions = self._unclaimed_partitions(link)
             has_unwanted_request = link.is_asking_for_tasks and not wants_tasks and not prefetch_target
 
             if link in links_to_ask:
-                if unclaimed_partitions or not link.is_asking_for_tasks:
-                    # While any broker has more tasks, do not wait at this one.
-                    wait_ms = 0 if self.has_more else LONG_POLL_MS
-                    self._send(link, min(room, 2 * CHUNK_MAX), wait_ms, unclaimed_partitions)
+                self._ask_for_tasks(link, room, unclaimed_partitions)
             elif unclaimed_partitions or has_unwanted_request:
                 # Tell the broker which tasks are held, or cancel a request for tasks that are no longer
                 # wanted.
                 wait_ms = LONG_POLL_MS if self._has_tasks_of(link) else 0
                 self._send(link, 0, wait_ms, unclaimed_partitions)
-            elif not link.number and link.timer is None and self._has_tasks_of(link):
-                # No request is open, but the worker holds tasks from this broker, and must show that it is
-                # alive.
-                link.timer = self._loop.call_later(_HEARTBEAT_DELAY_S, self._send_heartbeat, link)
+            else:
+                self._schedule_heartbeat(link)
+
+    def _unclaimed_partitions(self, link: _BrokerLink) -> list[int]:
+        """Return the broker's partitions in which the worker holds tasks, but has not told this broker
+        which.
+        """
+        return [
+            partition
+            for partition in link.partitions
+            if self._leases.held.get(partition) and partition not in link.claimed_partitions
+        ]
+
+    def _ask_for_tasks(self, link: _BrokerLink, room: int, unclaimed_partitions: list[int]) -> None:
+        """Request tasks from a broker, unless such a request is open and there is nothing new to report."""
+        if unclaimed_partitions or not link.is_asking_for_tasks:
+            # While any broker has more tasks, do not wait at this one.
+            wait_ms = 0 if self.has_more else LONG_POLL_MS
+            self._send(link, min(room, 2 * CHUNK_MAX), wait_ms, unclaimed_partitions)
+
+    def _schedule_heartbeat(self, link: _BrokerLink) -> None:
+        """Arrange to show that the worker is alive, if it holds tasks from a broker but has no request
+        open.
+        """
+        if not link.number and link.timer is None and self._has_tasks_of(link):
+            link.timer = self._loop.call_later(_HEARTBEAT_DELAY_S, self._send_heartbeat, link)
 
     def _find_links(self) -> None:
         """Assign each partition to the link of its current leader, and drop the links that have none left.

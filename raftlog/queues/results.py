@@ -597,8 +597,7 @@ class Results:
                 if clock() >= deadline and not found.done():
                     raise TimeoutError
                 unfinished_at_ms = asked_at_ms
-                pause_max = max(_STATE_POLL_MAX_S, _STATE_POLL_WAIT_FRACTION * (clock() - began))
-                pause = min(max(2 * pause, _STATE_POLL_FIRST_S), pause_max)
+                pause = _next_poll_interval_s(pause, waited_s=clock() - began)
 
             self._queries_state_first = False
             return found.result()
@@ -610,6 +609,12 @@ class Results:
         readers, self._readers = self._readers, {}
         for reader in readers.values():
             await reader.close()
+
+
+def _next_poll_interval_s(previous_s: float, *, waited_s: float) -> float:
+    """Double the interval between two queries of a task's state, up to a limit that grows with the wait."""
+    limit_s = max(_STATE_POLL_MAX_S, _STATE_POLL_WAIT_FRACTION * waited_s)
+    return min(max(2 * previous_s, _STATE_POLL_FIRST_S), limit_s)
 
 
 def outcome_without_result(row: TaskRow) -> Result:

@@ -322,14 +322,7 @@ class WorkThreads:
                     if monotonic() - began > PAUSE_S_MAX:
                         # The iteration has worked for a while, so this is a new outage.
                         backoff_s = _FIRST_PAUSE_S
-                    if is_first:
-                        log.warning(
-                            "cannot receive tasks from %s, retrying in %.0f s: %s",
-                            self._queue,
-                            backoff_s,
-                            error,
-                        )
-                    self._wait(running.is_stopped, backoff_s)
+                    self._back_off(error, backoff_s, is_first=is_first)
                     backoff_s = min(2 * backoff_s, PAUSE_S_MAX)
         except Exception as error:  # noqa: BLE001  run() raises it
             self._error = self._error or error
@@ -337,6 +330,17 @@ class WorkThreads:
             # An abandoned thread has a replacement. If any other thread ends, the whole ``work`` call ends.
             if not is_abandoned:
                 self._running.end()
+
+    def _back_off(self, error: RaftlogError, backoff_s: float, *, is_first: bool) -> None:
+        """Wait after a failure to receive tasks. Only the first thread logs it."""
+        if is_first:
+            log.warning(
+                "cannot receive tasks from %s, retrying in %.0f s: %s",
+                self._queue,
+                backoff_s,
+                error,
+            )
+        self._wait(self._running.is_stopped, backoff_s)
 
     def _iterate(self, *, logs_start: bool) -> bool:
         """Process tasks one at a time, until the queue is stopped or closed.

@@ -101,11 +101,7 @@ class TaskAdmin:
     async def some(self, state: Unfinished | None, limit: int, after: str | None) -> list[TaskDetails]:
         """Return up to ``limit`` unfinished tasks. See :meth:`raftlog.Log.tasks`."""
         check_count(limit, "limit")
-        if state is not None and state not in _UNFINISHED:
-            raise ConfigError(
-                f"state must be 'waiting', 'delayed' or 'running', got {state!r}",
-                hint="tasks that failed permanently are listed as dead letters",
-            )
+        _check_unfinished_state(state)
 
         listed: list[TaskDetails] = []
         async with self._open_inspection_queue() as (queue, partitions):
@@ -179,13 +175,18 @@ class TaskAdmin:
             details = TaskDetails(task_id, status.state, result=result, reason=status.note or None)
 
         if details.result is None:  # a queue that keeps no results still has dead letters
-            with suppress(PermissionDenied):
-                letter = await self._dead_letters.of_task(task, self._config.group, record)
-                if letter is not None:
-                    details = TaskDetails(
-                        task_id, _FAILED, letter.attempts, reason=letter.reason, letter=letter.id
-                    )
+            details = await self._details_from_dead_letter(task_id, task, record) or details
         return details if record is None else _with_record(details, record)
+
+    async def _details_from_dead_letter(
+        self, task_id: str, task: TaskId, record: Record | None
+    ) -> TaskDetails | None:
+        """Describe a failed task by its dead letter. Return None if there is none that the user may read."""
+        with suppress(PermissionDenied):
+            letter = await self._dead_letters.of_task(task, self._config.group, record)
+            if letter is not None:
+                return TaskDetails(task_id, _FAILED, letter.attempts, reason=letter.reason, letter=letter.id)
+        return None
 
     async def retry(self, task_id: str) -> str:
         """Add a finished task again, and return the new id. See :meth:`raftlog.Log.retry_task`."""
@@ -259,6 +260,14 @@ class TaskAdmin:
             return LetterOutcome("", refusal=why)
         outcomes = await self._dead_letters.finish([task.letter], retry=retry)
         return outcomes[0]
+
+
+def _check_unfinished_state(state: Unfinished | None) -> None:
+    if state is not None and state not in _UNFINISHED:
+        raise ConfigError(
+            f"state must be 'waiting', 'delayed' or 'running', got {state!r}",
+            hint="tasks that failed permanently are listed as dead letters",
+        )
 
 
 def _with_record(details: TaskDetails, record: Record) -> TaskDetails:

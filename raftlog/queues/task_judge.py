@@ -209,9 +209,8 @@ class TaskJudge:
             # A grace period starts again whenever another task has succeeded after a long wait.
             grace_since = max(failing_since, self._long_wait_ended_at[kind])
             stalled_at = -math.inf if self.stalled_at is None else self.stalled_at
-            if is_network and self.stalled_at is not None:
-                self._explain_wait(now - stalled_at, now)
-                self._advise_to_reconnect(now - stalled_at)
+            if is_network:
+                self._explain_stall(now)
 
             # The worker is *stalled* if many tasks have failed in a row. Early in a stall, excuse refusals,
             # and any failure of code that has never worked. Otherwise excuse a refusal only during its grace
@@ -227,6 +226,15 @@ class TaskJudge:
                 return None
 
         return min(self._delay_s(waited_s, retry_after_s, retry_delay_s), excuse_ends_at - now)
+
+    def _explain_stall(self, now: float) -> None:
+        """If the worker is stalled, tell the user that it is waiting for the network. Call with the lock
+        held.
+        """
+        if self.stalled_at is not None:
+            stalled_s = now - self.stalled_at
+            self._explain_wait(stalled_s, now)
+            self._advise_to_reconnect(stalled_s)
 
     def _delay_s(self, waited_s: float, retry_after_s: float | None, retry_delay_s: float) -> float:
         """Return the delay of an excused task, which grows with the time for which it has been failing."""

@@ -470,12 +470,7 @@ class Worker:
             try:
                 records = decode_batch(batch, self._topic.name, row.partition, check=False)
             except CorruptBatch as error:
-                log.error(
-                    "skipping the tasks in a corrupt batch of %s[%d]: %s",
-                    self._topic.name,
-                    row.partition,
-                    error,
-                )
+                self._log_corrupt_batch(row.partition, error)
                 continue
 
             # A batch may also hold tasks of other workers. Filter it unless one leased range covers all of
@@ -503,12 +498,7 @@ class Worker:
                 )
 
                 if failed_attempts:
-                    # Below feature level 8, the leader does not count lost workers. If the task's previous
-                    # worker was lost, assume that all its failed attempts ended that way.
-                    if row.life != NO_LIFE:
-                        task._lost_workers = lost_workers.get(offset, 0)
-                    elif row.is_suspect:
-                        task._lost_workers = failed_attempts
+                    _note_lost_workers(task, row, lost_workers, failed_attempts)
 
                 # The task was redelivered before the leader confirmed the outcome of this worker's previous
                 # attempt.
@@ -534,6 +524,9 @@ class Worker:
             self._owner.records_removed(row.partition, leased.without(Runs.of(received_offsets)), term)
         if len(held) > _UNSETTLED_TASKS_WARNING_THRESHOLD and not self._has_warned:
             self._warn_of_unsettled_tasks(len(held))
+
+    def _log_corrupt_batch(self, partition: int, error: CorruptBatch) -> None:
+        log.error("skipping the tasks in a corrupt batch of %s[%d]: %s", self._topic.name, partition, error)
 
     def _warn_of_unsettled_tasks(self, count: int) -> None:
         self._has_warned = True
@@ -591,3 +584,15 @@ class Worker:
         self.fail(Closed("the queue is closed"))
         await self._fetcher.close()
         self.leases.lose_all()
+
+
+def _note_lost_workers(
+    task: Task, row: TakenTasks, lost_workers: dict[int, int], failed_attempts: int
+) -> None:
+    """Record in a task how many of its failed attempts have ended with the loss of a worker."""
+    # Below feature level 8, the leader does not count lost workers. If the task's previous
+    # worker was lost, assume that all its failed attempts ended that way.
+    if row.life != NO_LIFE:
+        task._lost_workers = lost_workers.get(task.offset, 0)
+    elif row.is_suspect:
+        task._lost_workers = failed_attempts

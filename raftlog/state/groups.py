@@ -958,20 +958,7 @@ class GroupsState:
 
     def snapshot(self) -> bytes:
         """Encode the whole state for :meth:`restore`."""
-        state = dict[str, Any](
-            applied_index=self.applied_index,
-            epoch_floor=self.epoch_floor,
-            groups=list(self.groups.values()),
-            offsets=[
-                (group_id, [(*key, offset) for key, offset in offsets.items()])
-                for group_id, offsets in self.offsets.items()
-            ],
-            pending=[
-                (producer_id, pending.epoch, [(*key, offset) for key, offset in pending.offsets.items()])
-                for producer_id, pending in self.pending.items()
-            ],
-            ended=list(self.ended.items()),
-        )
+        state = self._basic_snapshot_fields()
         # The oldest format has no place for the numbers of open transactions, so newer ones store them
         # separately.
         numbers = tuple(
@@ -998,6 +985,23 @@ class GroupsState:
         else:
             snapshot = _Snapshot(_SNAPSHOT_VERSION, **state)
         return msgspec.msgpack.encode(snapshot)
+
+    def _basic_snapshot_fields(self) -> dict[str, Any]:
+        """Return the fields that every snapshot format has."""
+        return dict[str, Any](
+            applied_index=self.applied_index,
+            epoch_floor=self.epoch_floor,
+            groups=list(self.groups.values()),
+            offsets=[
+                (group_id, [(*key, offset) for key, offset in offsets.items()])
+                for group_id, offsets in self.offsets.items()
+            ],
+            pending=[
+                (producer_id, pending.epoch, [(*key, offset) for key, offset in pending.offsets.items()])
+                for producer_id, pending in self.pending.items()
+            ],
+            ended=list(self.ended.items()),
+        )
 
     @classmethod
     def restore(cls, data: Buffer) -> GroupsState:

@@ -9,7 +9,7 @@ releases may differ in those rules but must agree on the state.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, ClassVar, Final, TypeAlias
 
 import msgspec
@@ -619,15 +619,7 @@ class MetadataState:
                 f"{broker_ids}"
             )
 
-        for broker_id, replica_id in command.replicas:
-            existing = [member for member, holder in partition.members if holder == broker_id]
-            # The id 0 requests a new replica, which is allowed only on a broker that has none.
-            is_valid_new_replica = not replica_id and not existing
-            if replica_id not in existing and not is_valid_new_replica:
-                return ConfigError(
-                    f"broker {broker_id} has replicas {existing} of this partition, not {replica_id}"
-                )
-        return None
+        return _check_replica_ids(command.replicas, partition.members)
 
     def _alter(self, command: AlterPartition) -> Partition:
         replicas: list[Member] = []
@@ -996,26 +988,45 @@ class MetadataState:
         # happened.
         restored.access_revision = restored.deletion_revision = state.applied_index
 
+        restored._restore_newer_fields(state)
+        return restored
+
+    def _restore_newer_fields(self, state: _Snapshot) -> None:
+        """Restore what the formats after the first have added. Each format extends the previous one."""
         if isinstance(state, _SecuredSnapshot):
-            restored.security = state.security
-            restored.users = {user.name: user for user in state.users}
-            restored.acls = dict.fromkeys(state.acls)
-            restored.quotas = dict(state.quotas)
+            self.security = state.security
+            self.users = {user.name: user for user in state.users}
+            self.acls = dict.fromkeys(state.acls)
+            self.quotas = dict(state.quotas)
         if isinstance(state, _ArchivedSnapshot):
-            restored.archive = state.archive
+            self.archive = state.archive
         if isinstance(state, _GroupedSnapshot):
-            restored.group_settings = state.group_settings
+            self.group_settings = state.group_settings
         if isinstance(state, _GapsSnapshot):
-            restored.gaps = state.gaps
+            self.gaps = state.gaps
         if isinstance(state, _DeploymentsSnapshot):
-            restored.deployments = state.deployments
+            self.deployments = state.deployments
         if isinstance(state, _LossesSnapshot):
-            restored.losses = Losses(state.losses, state.next_loss_number)
-            restored.restores = state.restores
+            self.losses = Losses(state.losses, state.next_loss_number)
+            self.restores = state.restores
         if isinstance(state, _KnownLossesSnapshot):
             for loss in state.known_losses:
-                restored._add_known_loss(loss)
-        return restored
+                self._add_known_loss(loss)
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, MetadataState) and self.snapshot() == other.snapshot()
+
+
+def _check_replica_ids(
+    replicas: Iterable[tuple[int, int]], members: Sequence[tuple[int, int]]
+) -> ConfigError | None:
+    """Return an error unless each (broker id, replica id) is new, or is among the partition's ``members``."""
+    for broker_id, replica_id in replicas:
+        existing = [member for member, holder in members if holder == broker_id]
+        # The id 0 requests a new replica, which is allowed only on a broker that has none.
+        is_valid_new_replica = not replica_id and not existing
+        if replica_id not in existing and not is_valid_new_replica:
+            return ConfigError(
+                f"broker {broker_id} has replicas {existing} of this partition, not {replica_id}"
+            )
+    return None

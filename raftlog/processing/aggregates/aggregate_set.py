@@ -11,7 +11,7 @@ from typing import Any, Final
 from raftlog.compat.former_paths import pickled_under_original_path, register_original_path
 from raftlog.errors import ConfigError, InvalidField
 from raftlog.processing.aggregates.aggregates import BUILT_IN, UNKNOWN, Aggregate, ByKey, Distinct
-from raftlog.record.fields import FieldReader, name_of
+from raftlog.record.fields import Field, FieldReader, name_of
 from raftlog.record.types import Record
 
 
@@ -30,9 +30,7 @@ class AggregateSet:
         self._is_bare = isinstance(given, Aggregate)
         named = _aggregates_by_name(given)
 
-        fields = list(
-            dict.fromkeys(aggregate._field for aggregate in named.values() if aggregate._field is not None)
-        )
+        fields = _distinct_fields(named)
         self.reader: Final = FieldReader(fields)
         self._members: list[tuple[str, Aggregate, int | None]] = []
         """Each aggregate with its name, and the index of its input field in the list that the field reader
@@ -160,6 +158,12 @@ class AggregateSet:
         # Iterating over ``self.empty`` yields the names.
         rows = map(zip, repeat(self.empty), zip(*accumulators_by_aggregate, strict=True))
         return dict(zip(stored, map(dict, rows), strict=True))
+
+
+def _distinct_fields(named: Mapping[str, Aggregate]) -> list[Field]:
+    """Return the input fields of these aggregates in order, each only once."""
+    fields = (aggregate._field for aggregate in named.values())
+    return list(dict.fromkeys(field for field in fields if field is not None))
 
 
 def _aggregates_by_name(given: Aggregate | Mapping[str, Aggregate]) -> dict[str, Aggregate]:

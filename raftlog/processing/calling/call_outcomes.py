@@ -136,8 +136,7 @@ class CallOutcomes:
         elif isinstance(error, Unpaired):
             self._call_singly(items)
         elif isinstance(error, RepeatedValues):
-            self._stats.retries += len(items)
-            self._queue.put_back([item for item in items if not item.is_discarded], size=1)
+            self._put_back_singly(items)
         # A single record has nothing left to halve. An invalid return value is a bug in the function, for
         # which ``conclude`` stops the worker.
         elif len(items) == 1 or isinstance(error, InvalidReturnValue):
@@ -148,11 +147,20 @@ class CallOutcomes:
             # The batch cannot be halved, because no record may be passed twice.
             self._fail_whole_batch(items, error, ticket)
         else:
-            # The call may have exceeded its time limit. Stop the worker if too many such calls still hang.
-            self._check_threads(items[0].record)
-            if still_wanted := [item for item in items if not item.is_discarded]:
-                self._repeat_batch(still_wanted, error, ticket)
-            release_frames(error)
+            self._repeat_wanted_items(items, error, ticket)
+
+    def _put_back_singly(self, items: list[Item[Any]]) -> None:
+        """Queue the items that are still wanted again, each for a call of its own."""
+        self._stats.retries += len(items)
+        self._queue.put_back([item for item in items if not item.is_discarded], size=1)
+
+    def _repeat_wanted_items(self, items: list[Item[Any]], error: BaseException, ticket: Ticket) -> None:
+        """Repeat a failed batch, without the items that were discarded during the call."""
+        # The call may have exceeded its time limit. Stop the worker if too many such calls still hang.
+        self._check_threads(items[0].record)
+        if still_wanted := [item for item in items if not item.is_discarded]:
+            self._repeat_batch(still_wanted, error, ticket)
+        release_frames(error)
 
     def _fail_whole_batch(self, items: list[Item[Any]], error: BaseException, ticket: Ticket) -> None:
         """Pass the first item's failure to the policy, and dead-letter the others with the same error."""
@@ -274,17 +282,14 @@ class CallOutcomes:
             are_few: whether so few items have failed that an outage is unlikely.
         """
         now = asyncio.get_running_loop().time()
-        postponed: list[Item[Any]] = []
-        longest_retry_later: RetryLater | None = None
+        postponed: list[tuple[Item[Any], RetryLater]] = []
         refused: list[FailedItem] = []
         for item, raised in failed:
             cause, failure = _failure_of(item, raised)
             if item.is_discarded:
                 continue
             if isinstance(cause, RetryLater):
-                postponed.append(item)
-                if longest_retry_later is None or cause.delay > longest_retry_later.delay:
-                    longest_retry_later = cause
+                postponed.append((item, cause))
             elif self._policy.excuses(item, cause, failure, now):
                 # A service has refused the call, as with HTTP 429, which does not count as an attempt.
                 refused.append((item, cause, failure))
@@ -295,14 +300,27 @@ class CallOutcomes:
                 self._note_failure(item, cause, failure, ticket)
 
         if refused:
-            _, first_cause, _ = refused[0]
-            self._report.note_error(reason_of(first_cause), now)
-            self._policy.refused(refused, ticket, now, is_partial=bool(good))
-        if longest_retry_later is not None:
-            self._postpone(postponed, longest_retry_later)
+            self._note_refusals(refused, ticket, now, is_partial=bool(good))
+        if postponed:
+            self._postpone_by_longest_delay(postponed)
 
         for _, raised in failed:
             release_frames(raised)
+
+    def _note_refusals(
+        self, refused: list[FailedItem], ticket: Ticket, now: float, *, is_partial: bool
+    ) -> None:
+        """Report the first error of these refused items, and let the policy schedule their next call."""
+        _, first_cause, _ = refused[0]
+        self._report.note_error(reason_of(first_cause), now)
+        self._policy.refused(refused, ticket, now, is_partial=is_partial)
+
+    def _postpone_by_longest_delay(self, postponed: list[tuple[Item[Any], RetryLater]]) -> None:
+        """Postpone these items together, by the longest delay that any of them has requested."""
+        longest = max(
+            (retry_later for _, retry_later in postponed), key=lambda retry_later: retry_later.delay
+        )
+        self._postpone([item for item, _ in postponed], longest)
 
     def _is_decided(self, failure: Failure, good: list[Item[Any]], results: list[Any], are_few: bool) -> bool:
         """Return whether a failed result in a batch can be dead-lettered at once, because the batch's

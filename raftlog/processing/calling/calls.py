@@ -224,9 +224,7 @@ class Calls:
             queue.clear()
             policy.drop_retries(has_running_calls=bool(self.running))
 
-        while (
-            (queue or policy.has_retries) and len(self.running) < self._config.threads and self.error is None
-        ):
+        while self._can_start_call():
             if rate is not None and now < rate.next_at:
                 wake_at = rate.next_at
                 break
@@ -239,13 +237,20 @@ class Calls:
                 wake_at = min(policy.pacer.wake_at, ready_at if ready_at > now else math.inf)
                 break
 
-            items = self._items_for(choice, now)
-            if rate is not None:
-                rate.spend(len(items), now)
-            call = self._call_in_sequence if self._config.batch_size is None else self._call_as_batch
-            self.running.start(partial(call, items, policy.ticket(now)))
+            self._start_call(self._items_for(choice, now), now)
 
         self._set_timer(loop, wake_at)
+
+    def _can_start_call(self) -> bool:
+        """Return whether a call is waiting, a thread is free, and no error has stopped the worker."""
+        has_waiting_call = bool(self._queue) or self.policy.has_retries
+        return has_waiting_call and len(self.running) < self._config.threads and self.error is None
+
+    def _start_call(self, items: list[Item[Any]], now: float) -> None:
+        if self.rate is not None:
+            self.rate.spend(len(items), now)
+        call = self._call_in_sequence if self._config.batch_size is None else self._call_as_batch
+        self.running.start(partial(call, items, self.policy.ticket(now)))
 
     def _set_timer(self, loop: asyncio.AbstractEventLoop, wake_at: float) -> None:
         """Keep a single timer, which starts further calls at ``wake_at``. Infinity cancels it."""
@@ -355,15 +360,9 @@ class Calls:
         """Make one call for these items. If it raises, halve them, to isolate the failing records."""
         plan = None
         if self.sampler is not None:
-            # The columns are inferred. The sampler's *plan* says which of them the function receives.
-            plan = await self.sampler.plan([item.record for item in items], lambda: self.is_winding_down)
-            # The plan may cover only the first items. The others wait for a later call.
-            size = 0 if plan is None else plan.size
-            self._queue.put_back([item for item in items[size:] if not item.is_discarded])
+            plan, items = await self._plan_columns(self.sampler, items)
             if plan is None:  # the worker is stopping
-                self.policy.forget(items)
                 return
-            items = items[:size]
 
         self._stats.retries += sum(item.attempts > 0 for item in items)
         batch = batch_call(self.caller.function, self.converter, self._work, plan)
@@ -380,3 +379,16 @@ class Calls:
             await self.outcomes.conclude_failed_batch(items, outcome, ticket)
         else:
             await self.outcomes.conclude(items, outcome, ticket)
+
+    async def _plan_columns(self, sampler: Sampler, items: list[Item[Any]]) -> tuple[Any, list[Item[Any]]]:
+        """Return the *plan*, which says which inferred columns the function receives, and the items for it.
+
+        The plan may cover only the first items. The others are put back, and wait for a later call. If the
+        worker is stopping, the plan is None.
+        """
+        plan = await sampler.plan([item.record for item in items], lambda: self.is_winding_down)
+        size = 0 if plan is None else plan.size
+        self._queue.put_back([item for item in items[size:] if not item.is_discarded])
+        if plan is None:
+            self.policy.forget(items)
+        return plan, items[:size]

@@ -307,6 +307,12 @@ class Converter:
         if takes_objects and _is_one_value(returned) and not (self._is_regroup and isinstance(returned, str)):
             return [Output(encoded(returned, encode_value), record.key)]
 
+        return self._encoded_iterable(returned, record, allows_objects=takes_objects)
+
+    def _encoded_iterable(self, returned: Any, record: Record, *, allows_objects: bool) -> list[Output]:
+        """Convert a return value of no usual type. Raise InvalidReturnValue unless it holds bytes or
+        outputs.
+        """
         if isinstance(returned, Iterable) and not isinstance(returned, str | Mapping):
             # Accept only bytes and outputs here, because a DataFrame, for example, yields its column names.
             # On an error, name the container and not one of its elements.
@@ -314,7 +320,7 @@ class Converter:
                 return self._encoded(iter(returned), record, takes_objects=False)
 
         _reject_coroutine(returned)
-        advice = self._advice_for(returned, takes_objects=takes_objects)
+        advice = self._advice_for(returned, takes_objects=allows_objects)
         raise InvalidReturnValue(f"a value of type {type(returned).__name__}, {advice}")
 
     def _encoded_record(self, returned: Record, record: Record) -> list[Output]:

@@ -159,11 +159,7 @@ class StateCall:
                     # In a join's table, the timestamp 0 marks a row that is valid for all times, so that row
                     # needs no time field.
                     return 0
-                error.hint = (
-                    "load a table without times with "
-                    f"{shell_command('raftlog produce --timestamp 0', cluster=UNKNOWN_CLUSTER)} or "
-                    "timestamp_ms=0"
-                )
+                error.hint = _hint_for_table_without_times()
             # Do not pass ``is_proven=True``, which would dead-letter the record at once. The time field may
             # be missing because the producer has renamed it, and then every later record would be
             # dead-lettered too.
@@ -172,11 +168,15 @@ class StateCall:
         except Exception as error:  # noqa: BLE001  the timestamp function is user code, and may raise anything
             at = self._extract_again(extract, record, error)
 
-        is_first_result = self._last_timed is None
-        if is_first_result and (warning := timestamp_unit_warning(at)):
-            log.warning("group %s: the timestamp function's result %s", self.work.group, warning)
+        if self._last_timed is None:
+            self._warn_if_unit_seems_wrong(at)
         self._last_timed = record
         return at
+
+    def _warn_if_unit_seems_wrong(self, at: int) -> None:
+        """Warn if the timestamp function's first result does not look like milliseconds."""
+        if warning := timestamp_unit_warning(at):
+            log.warning("group %s: the timestamp function's result %s", self.work.group, warning)
 
     def _is_table(self, topic: str) -> bool:
         position = self.operator.table_input
@@ -331,3 +331,8 @@ class StateCall:
         scope = self.scope(part, key)
         self.operator.convert(scope)
         return scope.changes
+
+
+def _hint_for_table_without_times() -> str:
+    command = shell_command("raftlog produce --timestamp 0", cluster=UNKNOWN_CLUSTER)
+    return f"load a table without times with {command} or timestamp_ms=0"

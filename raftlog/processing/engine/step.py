@@ -476,19 +476,23 @@ class Step:
             return None
 
         if self.extracts_time and record.offset not in source.later_times:
-            # Drop the cached event times of records that have already been processed. The fast paths that
-            # process records in bulk do not remove them, so the cache would keep growing.
-            first_offset = source.waiting[0].offset
-            known = source.later_times = {
-                offset: at for offset, at in source.later_times.items() if offset > first_offset
-            }
-            # Cache None before calling the user's timestamp function. If that function hangs and the call is
-            # abandoned, the next attempt then does not hang on the same record again.
-            known[record.offset] = None
-            known[record.offset] = self.attempt(self.call.time_of, Item(record))
+            self._cache_later_time(source, record)
 
         at = source.later_times[record.offset] if self.extracts_time else record.timestamp_ms
         return at if isinstance(at, int) and 0 <= at <= self.call.time_max else None
+
+    def _cache_later_time(self, source: Input, record: Record) -> None:
+        """Extract the event time of a waiting record, and store it in the input's ``later_times``."""
+        # Drop the cached event times of records that have already been processed. The fast paths that
+        # process records in bulk do not remove them, so the cache would keep growing.
+        first_offset = source.waiting[0].offset
+        known = source.later_times = {
+            offset: at for offset, at in source.later_times.items() if offset > first_offset
+        }
+        # Cache None before calling the user's timestamp function. If that function hangs and the call is
+        # abandoned, the next attempt then does not hang on the same record again.
+        known[record.offset] = None
+        known[record.offset] = self.attempt(self.call.time_of, Item(record))
 
     def _accept_watermarks(self, part: PartitionState, source: Input, item: Item[Record]) -> bool:
         """Apply the watermarks in a record from the previous stage. Return False if they show that a second

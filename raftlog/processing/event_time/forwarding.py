@@ -67,7 +67,8 @@ class Forwarder:
             return changed
         # The last summary may have the low watermark of a partition that has since moved to another worker.
         # Unless it is replaced, the next stage keeps that watermark for the partitions that have stayed.
-        return promises if changed or self._summarised != self._parts.keys() else {}
+        has_assignment_changed = self._summarised != self._parts.keys()
+        return promises if changed or has_assignment_changed else {}
 
     def is_due(self, promises: Mapping[PartitionState, Promise], now: float) -> bool:
         """Return whether the next transaction should send these promises."""
@@ -110,19 +111,11 @@ class Forwarder:
         return Forwarded(
             partitions,
             watermarks={index: promise.watermark for index, promise in entries.items()},
-            idle={
-                index: promise.idle_limit
-                for index, promise in entries.items()
-                if promise.idle_limit is not None
-            },
+            idle=_idle_limits(entries),
             ended=[index for index, promise in entries.items() if promise.has_ended],
             source="+".join(self._work.source),
             group=self._work.group,
-            checked={
-                index: promise.checked_ms
-                for index, promise in entries.items()
-                if promise.checked_ms < FOREVER
-            },
+            checked=_check_times(entries),
             idle_after_ms=max(part.idle_after_ms for part in promises),
             summaries=summaries,
             topic_id=next(iter(promises)).inputs[0].topic_id,
@@ -134,6 +127,16 @@ class Forwarder:
             part.forwarded = promise
         self._summarised = {part.index for part in promises}
         self._forward_at = now + FORWARD_S
+
+
+def _idle_limits(entries: Mapping[int, Promise]) -> dict[int, int]:
+    """Return, for each idle partition, the earliest time of an output without a new record."""
+    return {index: promise.idle_limit for index, promise in entries.items() if promise.idle_limit is not None}
+
+
+def _check_times(entries: Mapping[int, Promise]) -> dict[int, int]:
+    """Return when the inputs were last found empty, for the partitions that report such a time."""
+    return {index: promise.checked_ms for index, promise in entries.items() if promise.checked_ms < FOREVER}
 
 
 def _have_one_watermark(promises: Mapping[PartitionState, Promise]) -> bool:

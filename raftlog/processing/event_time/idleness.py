@@ -112,14 +112,19 @@ def lookup_interval_ms(work: Work, quiet_ms: int, *, owns_all: bool) -> int:
     # Return the usual interval if the next stage may also get records from other workers or topics. That
     # stage holds back its results for those records until this worker confirms that its own partitions are
     # still empty, so checking less often would delay the results.
-    sources = {name for stage in work.stages for name in stage.source}.difference(work.internal_topics)
-    if time.forward and not (owns_all and work.ends_watermarks and sources <= set(work.source)):
+    if time.forward and not (owns_all and _is_only_feeder(work)):
         return 0
 
     # The worker cannot notice an outage that begins and ends between two checks. Limit the interval to half
     # the allowed lateness, so that the records which such an outage delays still arrive before their windows
     # close.
     return min(interval_ms, (time.lateness_ms or 0) // 2)
+
+
+def _is_only_feeder(work: Work) -> bool:
+    """Return whether the watermarks stay within the pipeline, and this stage reads all its input topics."""
+    sources = {name for stage in work.stages for name in stage.source}.difference(work.internal_topics)
+    return work.ends_watermarks and sources <= set(work.source)
 
 
 class Observation:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple, Protocol
 
-from msgspec import UNSET
+from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
 from raftlog.client.work.dead_letters import TIMER_OFFSET
@@ -412,9 +412,6 @@ class PartitionState:
         is_rewritten = self.needs_rewrite
         # State that was converted only in memory keeps its stored identity until it is rewritten.
         identity = self.saved.identity if self.is_converted and not is_rewritten else self._identity
-        late = self.saved.late
-        if self.late is not None:
-            late = (late or LateRecords()) + self.late
 
         return replace(
             self.saved,
@@ -430,8 +427,14 @@ class PartitionState:
             has_timers=self.store.first_timer(FOREVER) is not None,
             is_idle=event_time is not None and event_time.forward and self.is_idle,
             has_backlog=self.has_backlog or UNSET,
-            late=late,
+            late=self._total_late(),
         )
+
+    def _total_late(self) -> LateRecords | UnsetType:
+        """Return the stored count of late records, plus those since the last commit."""
+        if self.late is None:
+            return self.saved.late
+        return (self.saved.late or LateRecords()) + self.late
 
     def note_committed(self, progress: Progress) -> None:
         """Make the current state the one to which :meth:`roll_back` returns."""

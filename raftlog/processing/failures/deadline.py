@@ -168,11 +168,7 @@ class Deadline:
             if ending is not Ending.NONE:
                 return ending
 
-        # Waiting helps during an outage, but it cannot repair a missing or invalid field. Give up early if
-        # the program seems to have misspelt a field's name, or if many records have invalid fields.
-        has_many_invalid = oldest.failure.is_invalid_field and len(self._suspects) > LONE_RECORDS_MAX
-        gives_up_early = (is_misspelt or has_many_invalid) and now >= lone_at
-        if now < self.due_at and not gives_up_early:
+        if now < self.due_at and not self._gives_up_early(lone_at, now, is_misspelt=is_misspelt):
             return Ending.NONE
 
         if is_misspelt:
@@ -185,6 +181,16 @@ class Deadline:
 
         self.given_up_on = failure
         return Ending.GIVE_UP
+
+    def _gives_up_early(self, witness_deadline: float, now: float, *, is_misspelt: bool) -> bool:
+        """Return whether to give up before ``due_at``, because waiting cannot repair an invalid field.
+
+        That is the case if the program seems to have misspelt a field's name, or if many records have invalid
+        fields.
+        """
+        suspects = self._suspects
+        has_many_invalid = suspects.oldest.failure.is_invalid_field and len(suspects) > LONE_RECORDS_MAX
+        return (is_misspelt or has_many_invalid) and now >= witness_deadline
 
     def _check_unproven_code(self, lone_at: float, now: float) -> Ending:
         """Return what it means for the run that the failing code has never succeeded in any worker.

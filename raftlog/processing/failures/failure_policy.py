@@ -165,17 +165,7 @@ class FailurePolicy:
         the failure was probably not an outage.
         """
         suspects = self._suspects
-        deadline = self.deadline
-        success = self.history.weigh(success, now, is_failing=bool(self.failing or deadline.given_up_on))
-        deadline.note_success(success)
-        if deadline.given_up_on is None:
-            self._counter.note_success()
-            # The run is not past its deadline, so return from counting retries to waiting for witnesses, if
-            # the settings allow that. A success can end the counting, but never begin it.
-            if self.pacer.is_counting:
-                self._choose_judge()
-
-        self.pacer.note_success()
+        success = self._note_success(success, now)
         if not self.failing:
             if suspects.failing_since is not None:
                 self._update_streak(has_progressed=True)
@@ -193,6 +183,23 @@ class FailurePolicy:
         has_progressed = bool(ruling.bad) or not suspects or self._can_commit_any(items)
         self._update_streak(has_progressed=has_progressed)
         return ruling
+
+    def _note_success(self, success: Success, now: float) -> Success:
+        """Report a success to the history, the deadline and the pacer. Return it as the history has weighed
+        it.
+        """
+        deadline = self.deadline
+        success = self.history.weigh(success, now, is_failing=bool(self.failing or deadline.given_up_on))
+        deadline.note_success(success)
+        if deadline.given_up_on is None:
+            self._counter.note_success()
+            # The run is not past its deadline, so return from counting retries to waiting for witnesses, if
+            # the settings allow that. A success can end the counting, but never begin it.
+            if self.pacer.is_counting:
+                self._choose_judge()
+
+        self.pacer.note_success()
+        return success
 
     def _judge_suspects_after_success(
         self, items: Sequence[Item[Any]], success: Success, ticket: Ticket, now: float

@@ -193,7 +193,8 @@ class Pacer:
                 return refused
             self.wake_at = self.refusals.wake_at
             # A refused call keeps its thread while it waits.
-            if running + len(self.refusals.waiting) >= self._limit:
+            busy_threads = running + len(self.refusals.waiting)
+            if busy_threads >= self._limit:
                 return Next.NOTHING
 
         # A *suspect* is a record that has failed, and is not judged yet.
@@ -297,9 +298,8 @@ class Pacer:
         if may_probe and not current.has_tried_new:
             # The oldest suspect may be a bad record, and would then never show that the outage is over. For
             # lack of new records, probe with the other suspects that this round has not tried yet.
-            least_recently_tried = min(idle, key=lambda suspect: suspect.tried, default=None)
-            if least_recently_tried is not None and least_recently_tried.tried < current.began:
-                return current.spend(least_recently_tried)
+            if (untried := _untried_in_round(idle, current)) is not None:
+                return current.spend(untried)
 
         if now < next_round_at:
             self.wake_at = min(self.wake_at, next_round_at)
@@ -462,6 +462,9 @@ class Pacer:
 
         if self.is_counting or not (has_probed or self._rules.is_ordered):
             return []
+        return self._suspects_to_start_afresh(recovered)
+
+    def _suspects_to_start_afresh(self, recovered: Suspect) -> list[Suspect]:
         # If calls are in order, an earlier suspect keeps its backoff. If it started afresh, this success
         # would be taken back to keep the order of its key, and the same two records could take turns for
         # ever.
@@ -495,6 +498,14 @@ class Pacer:
         if not self._suspects.by_item:
             self._due.clear()
         self._round = _Round(0 if has_progressed else self._round.number)
+
+
+def _untried_in_round(idle: list[Suspect], current: _Round) -> Suspect | None:
+    """Return the suspect that was tried least recently, or None if this round has tried them all."""
+    least_recently_tried = min(idle, key=lambda suspect: suspect.tried, default=None)
+    if least_recently_tried is not None and least_recently_tried.tried < current.began:
+        return least_recently_tried
+    return None
 
 
 @dataclass(slots=True)

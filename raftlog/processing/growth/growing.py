@@ -62,14 +62,7 @@ async def needed_move(cluster: ClusterClient, stage: Stage, topics: Mapping[str,
     problem = f"group {stage.group} cannot have partitions={stage.partitions}"
     pipeline = next(filter(None, map(pipeline_of, stage.source)))
     rewind = shell_command("raftlog groups rewind", pipeline, to="earliest", cluster=cluster.name)
-    # Only the pipeline's own internal topics can be grown, and not the user's plain topics.
-    if plain := [name for name in counts if pipeline_of(name) != pipeline]:
-        raise ConfigError(
-            f"{problem}, because all its sources must grow together, and {plain[0]!r} is a plain topic with "
-            f"{counts[plain[0]]} partitions",
-            hint=f'regroup that topic too: pass raftlog.regroup("{plain[0]}") in its place. If the group '
-            f"has built state from that topic, also stop all workers and run {rewind}; {REPLAY_EFFECTS}",
-        )
+    _check_all_internal(counts, pipeline, problem=problem, rewind=rewind)
 
     # The state topic must have the same size as the sources only if it holds keyed state.
     if state_topic in topics and await sources_of_state(cluster, stage.group):
@@ -82,6 +75,20 @@ async def needed_move(cluster: ClusterClient, stage: Stage, topics: Mapping[str,
 
     await _require_growth_level(cluster, problem, former)
     return Move(stage.group, former, stage.grown(former))
+
+
+def _check_all_internal(counts: Mapping[str, int], pipeline: str, *, problem: str, rewind: str) -> None:
+    """Raise ConfigError if a source is a plain topic, because only a pipeline's internal topics can grow.
+
+    ``counts`` has the sources' partition counts, and ``rewind`` is the command to suggest.
+    """
+    if plain := [name for name in counts if pipeline_of(name) != pipeline]:
+        raise ConfigError(
+            f"{problem}, because all its sources must grow together, and {plain[0]!r} is a plain topic with "
+            f"{counts[plain[0]]} partitions",
+            hint=f'regroup that topic too: pass raftlog.regroup("{plain[0]}") in its place. If the group '
+            f"has built state from that topic, also stop all workers and run {rewind}; {REPLAY_EFFECTS}",
+        )
 
 
 async def _require_growth_level(cluster: ClusterClient, problem: str, former: int) -> None:
@@ -173,20 +180,25 @@ class Grower:
                 except ProducerFenced:  # Another worker has taken the move over.
                     other_mover_progressed_at = clock()
                 except (GroupNotEmpty, TransactionAborted, DeliveryFailed, MissedTombstones) as error:
-                    # A move cannot begin while the stage, or a stage that feeds it, still has running
-                    # workers.
-                    is_blocked = isinstance(error, GroupNotEmpty)
-                    if is_blocked:
-                        self._stats.moving = f"waiting for the previous workers of group {group} to stop"
-                    if clock() >= warn_at:
-                        warn_at = inf
-                        cause = "stop the program that still runs this pipeline" if is_blocked else error
-                        log.warning("group %s: waiting to add partitions: %s", group, cause)
+                    warn_at = self._report_obstacle(group, error, warn_at)
                 await asyncio.sleep(CHECK_S)
         except Stopped:
             log.warning("a worker has stopped while %s; the next one will continue", self._stats.moving)
         finally:
             self._stats.moving = ""
+
+    def _report_obstacle(self, group: str, error: Exception, warn_at: float) -> float:
+        """Show why a move has to wait, and warn once ``warn_at`` has come. Return when to warn next."""
+        # A move cannot begin while the stage, or a stage that feeds it, still has running workers.
+        is_blocked = isinstance(error, GroupNotEmpty)
+        if is_blocked:
+            self._stats.moving = f"waiting for the previous workers of group {group} to stop"
+        if asyncio.get_running_loop().time() < warn_at:
+            return warn_at
+
+        cause = "stop the program that still runs this pipeline" if is_blocked else error
+        log.warning("group %s: waiting to add partitions: %s", group, cause)
+        return inf
 
     async def _find_move(self, group: str, wanted: Stage | None = None) -> Move | None:
         """Return a stage's unfinished move, or else the move that it needs, or else None.

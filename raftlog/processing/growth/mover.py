@@ -215,9 +215,7 @@ class Mover:
         # children's progress by that of their parents.
         is_done = is_new and any(topic_id in source_ids and index >= move.former for topic_id, index in rows)
 
-        # The group was described before its transactions had ended, so check that none has changed it.
-        described = {_key_of(offset): offset for offset in (group.offsets if group else ())}
-        is_stable = all(described.get(key) == row for key, row in rows.items() if row.topic_id in source_ids)
+        is_stable = _are_offsets_unchanged(group, rows, source_ids)
 
         expected_move = None if is_new else move
         if is_done or not source_ids or not is_stable or move_in(group) != expected_move:
@@ -449,6 +447,17 @@ class Mover:
                         entries.pop(record.key or b"", None)
         del entries[PROGRESS_KEY]
         return entries
+
+
+def _are_offsets_unchanged(
+    group: GroupRow | None, rows: dict[tuple[bytes, int], GroupOffset], source_ids: set[bytes]
+) -> bool:
+    """Return whether the group's final offsets in its sources, ``rows``, are still the described ones.
+
+    The group was described before its transactions had ended, so one of them may have changed it.
+    """
+    described = {_key_of(offset): offset for offset in (group.offsets if group else ())}
+    return all(described.get(key) == row for key, row in rows.items() if row.topic_id in source_ids)
 
 
 def _offset_in_state(progress: Progress | None, topic: TopicView) -> int:

@@ -43,20 +43,26 @@ def check_settings(given: object) -> dict[str, Any]:
             f"or a function that returns one, got a value of type {type(given).__name__}"
         )
 
-    servers = given.get("bootstrap.servers")
+    _check_servers(given.get("bootstrap.servers"))
+    for name, value in given.items():
+        _check_not_reserved(name, value)
+    return dict(given)
+
+
+def _check_servers(servers: object) -> None:
     # An address with "@" may hold a password, and error messages show the address.
     if not isinstance(servers, str) or not servers.strip() or "@" in servers:
         raise ConfigError(
             "the settings for Kafka need 'bootstrap.servers', as a string 'host:port,host:port'"
         )
 
-    for name, value in given.items():
-        if name in _RESERVED or (name in _REQUIRED and str(value).lower() != _REQUIRED[name]):
-            raise ConfigError(
-                f"{name} cannot be passed in the settings for Kafka, because log.mirror sets it itself",
-                hint="use start= to choose where copying begins" if "offset.reset" in name else "remove it",
-            )
-    return dict(given)
+
+def _check_not_reserved(name: str, value: object) -> None:
+    if name in _RESERVED or (name in _REQUIRED and str(value).lower() != _REQUIRED[name]):
+        raise ConfigError(
+            f"{name} cannot be passed in the settings for Kafka, because log.mirror sets it itself",
+            hint="use start= to choose where copying begins" if "offset.reset" in name else "remove it",
+        )
 
 
 def with_defaults(given: Mapping[str, Any], group: str) -> dict[str, Any]:

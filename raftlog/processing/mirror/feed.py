@@ -12,7 +12,7 @@ Kafka broker therefore does not delay the checks of the other brokers' partition
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection
+from collections.abc import Awaitable, Callable, Collection
 from functools import partial
 from typing import Any, Final, TypeAlias, TypeVar
 
@@ -129,7 +129,6 @@ class Feed:
         ``is_slow`` means that their leaders did not respond in time before, so the lookup waits longer.
         """
         kafka = self._kafka
-        start = self._mirror.start
         began_ms = self._wall_ms()
         look_up = partial(kafka.offsets, is_patient=is_slow)
         # A partition that is not being read also needs its earliest offset and the one that ``start``
@@ -144,14 +143,7 @@ class Feed:
         absent = {index: 0 for index in indices if index >= topic.partitions}
         ends = await look_up(indices - absent.keys(), "high watermark")
         firsts = await look_up(not_reading & ends.keys(), "earliest")
-        if start == "earliest":
-            starts = firsts
-        else:
-            offsets_at_start = await look_up(list(firsts), start)
-            # A time that is later than all records gives -1, and then copying starts at the end.
-            starts = {
-                index: ends[index] if offset < 0 else offset for index, offset in offsets_at_start.items()
-            }
+        starts = await self._start_offsets(look_up, firsts, ends)
 
         ends = ends | absent
         firsts = firsts | absent
@@ -172,6 +164,18 @@ class Feed:
                     start=starts.get(index),
                 )
         return checks
+
+    async def _start_offsets(
+        self, look_up: Callable[..., Awaitable[dict[int, int]]], firsts: dict[int, int], ends: dict[int, int]
+    ) -> dict[int, int]:
+        """Return the offsets that the mirror's ``start`` selects in the partitions of ``firsts``."""
+        start = self._mirror.start
+        if start == "earliest":
+            return firsts
+
+        offsets_at_start = await look_up(list(firsts), start)
+        # A time that is later than all records gives -1, and then copying starts at the end.
+        return {index: ends[index] if offset < 0 else offset for index, offset in offsets_at_start.items()}
 
     def take_checks(self) -> dict[MirroredPartition, Check]:
         """Return the results of finished offset lookups, for the partitions that the worker still owns."""
@@ -196,6 +200,17 @@ class Feed:
             await asyncio.sleep(self._read_at - self._clock())
         self._read_at = self._clock() + _PACE_S
 
+        await self._assign_cursors()
+
+        fetched = await self._kafka.read()
+        # If the Kafka topic is deleted and recreated, librdkafka silently continues in the new topic at the
+        # old offsets. Its messages carry no topic id, so request the id after each fetch, to verify which
+        # topic the records came from.
+        topic_id = (await self._kafka.describe()).topic_id if fetched else None
+        return topic_id, fetched
+
+    async def _assign_cursors(self) -> None:
+        """Make Kafka's client read at the partitions' current cursors, if those have changed."""
         cursors = [part.cursor for part in self._parts if part.cursor]
         before = self._assigned
         self._assigned = set(cursors)
@@ -205,13 +220,6 @@ class Feed:
             # assigned there, and we would miss an unclean election. A seek always validates.
             for cursor in (added for added in cursors if added not in before and added.epoch is not None):
                 await self._kafka.seek(cursor)
-
-        fetched = await self._kafka.read()
-        # If the Kafka topic is deleted and recreated, librdkafka silently continues in the new topic at the
-        # old offsets. Its messages carry no topic id, so request the id after each fetch, to verify which
-        # topic the records came from.
-        topic_id = (await self._kafka.describe()).topic_id if fetched else None
-        return topic_id, fetched
 
     def take_reads(self) -> dict[MirroredPartition, Fetched]:
         """Return the records of a finished fetch, by partition.

@@ -320,20 +320,7 @@ class LibrdkafkaClient:
             request_timeout=TIMEOUT_S if is_patient else _BRIEF_TIMEOUT_S,
         )
 
-        deadline = time.monotonic() + 2 * TIMEOUT_S
-        while pending := [future for future in futures.values() if not future.done()]:
-            handle.wait(pending, _CALLBACK_INTERVAL_S, deadline)
-        offsets = {
-            place.partition: future.result().offset
-            for place, future in futures.items()
-            if not future.exception()
-        }
-
-        # If a Kafka broker hangs, librdkafka returns the offset -1001 instead of an error. Drop such results,
-        # or the mirror would treat -1001 as the partition's end offset and believe that it has caught up.
-        # For a timestamp, -1 is a valid result, and means that all records are older.
-        lowest_valid = -1 if isinstance(at, int) else 0
-        return {index: offset for index, offset in offsets.items() if offset >= lowest_valid}
+        return _wait_for_offsets(handle, futures, at)
 
     def _position(self, cursor: Cursor) -> Any:
         epoch = -1 if cursor.epoch is None else cursor.epoch
@@ -446,3 +433,19 @@ class LibrdkafkaClient:
         self._admin.close()
         self._patient_admin.close()
         self._consumer.close()
+
+
+def _wait_for_offsets(handle: _Handle, futures: Mapping[Any, Any], at: OffsetQuery) -> dict[int, int]:
+    """Wait for the futures of a ``list_offsets`` request, and return the valid offsets by partition."""
+    deadline = time.monotonic() + 2 * TIMEOUT_S
+    while pending := [future for future in futures.values() if not future.done()]:
+        handle.wait(pending, _CALLBACK_INTERVAL_S, deadline)
+    offsets = {
+        place.partition: future.result().offset for place, future in futures.items() if not future.exception()
+    }
+
+    # If a Kafka broker hangs, librdkafka returns the offset -1001 instead of an error. Drop such results,
+    # or the mirror would treat -1001 as the partition's end offset and believe that it has caught up.
+    # For a timestamp, -1 is a valid result, and means that all records are older.
+    lowest_valid = -1 if isinstance(at, int) else 0
+    return {index: offset for index, offset in offsets.items() if offset >= lowest_valid}

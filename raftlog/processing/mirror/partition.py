@@ -226,9 +226,7 @@ class MirroredPartition:
 
         if position.topic_id != topic_id:
             # Kafka's topic was recreated.
-            problem = require_accepted_topic(self._mirror, position.topic_id, topic_id)
-            at = check.start if isinstance(self._mirror.start, int) and check.start is not None else first
-            self._note_accepted(problem, at)
+            at = self._start_in_recreated_topic(position.topic_id, check, first)
             position = KafkaPosition(topic_id, at, at)
             note = replace(note, start_offset=at)
         elif invalid is not None and position.record_end >= first:
@@ -250,6 +248,15 @@ class MirroredPartition:
         # lose.
         self._is_confirmed = self.cursor is None and not position.offset
         return skipped
+
+    def _start_in_recreated_topic(self, former_id: str, check: Check, log_start: int) -> int:
+        """Return where copying begins in a recreated Kafka topic. Raise unless the user has accepted that
+        topic.
+        """
+        problem = require_accepted_topic(self._mirror, former_id, check.topic.topic_id)
+        at = check.start if isinstance(self._mirror.start, int) and check.start is not None else log_start
+        self._note_accepted(problem, at)
+        return at
 
     def _first_note(self, stored: Stored, check: Check, first: int) -> Note:
         """Return the initial progress of a partition that has just been assigned to this worker.

@@ -205,7 +205,8 @@ class MirrorSource:
         topic = self._cluster.cache.topics.get(self._mirror.topic)
         if self._assigned or self._has_compared_source or source is None or topic is None:
             return
-        if not self._member.has_full_assignment or self._member.has_change:
+        is_assignment_settled = self._member.has_full_assignment and not self._member.has_change
+        if not is_assignment_settled:
             return
 
         notes = await fetch_notes(self._cluster, topic) or {}

@@ -55,12 +55,7 @@ def describe_work(
     if not isinstance(group, str) or not group:
         raise ConfigError(f"group must be a non-empty string, got {group!r}")
 
-    topics = (source,) if isinstance(source, str) else tuple(source)
-    _check_topic_names(topics, sink)
-    if sink in topics and until is None:
-        log.warning(
-            "group %s: the sink %r is also a source, so the group will process its own outputs", group, sink
-        )
+    topics = _checked_sources(source, sink, group, until)
 
     given = ProcessConfig.given_in(settings)
     config = _config_for(fn, given, is_autoscaled=is_autoscaled)
@@ -95,6 +90,19 @@ def describe_work(
     return work
 
 
+def _checked_sources(
+    source: str | Sequence[str], sink: str | None, group: str, until: str | None
+) -> tuple[str, ...]:
+    """Validate the topic names and return the sources. Warn if the group would feed itself for ever."""
+    topics = (source,) if isinstance(source, str) else tuple(source)
+    _check_topic_names(topics, sink)
+    if sink in topics and until is None:
+        log.warning(
+            "group %s: the sink %r is also a source, so the group will process its own outputs", group, sink
+        )
+    return topics
+
+
 def _check_topic_names(sources: Sequence[str], sink: str | None) -> None:
     for topic in sources:
         validate_topic_name(topic)
@@ -123,23 +131,33 @@ def _config_for(fn: object, given: Mapping[str, Any], *, is_autoscaled: bool) ->
     if (is_autoscaled or is_callable_class(fn)) and "failures_max" not in given:
         settings = {**settings, "failures_max": FAILURES_MAX}
     if isinstance(fn, Window | Operator):
-        if settings.get("event_time") is None or settings.get("state") is not None:
-            raise ConfigError(
-                'a window or a join requires event_time, such as raftlog.EventTime(lateness="10s"), and '
-                "brings its own state, so state= cannot be passed"
-            )
-        settings = {**settings, "state": fn.state}
+        settings = _with_operator_state(settings, fn)
     config = ProcessConfig(**settings)
 
     # Named aggregates and a ``regroup`` by fields process many records at once, so they get larger batches.
     is_regroup_by_fields = isinstance(fn, CopyRecord) and bool(fn.fields)
     processes_in_bulk = isinstance(fn, NamedWindows) or (is_regroup_by_fields and config.is_stateful)
     if processes_in_bulk and "batch_records" not in given:
-        config = config.model_copy(update={"batch_records": BATCH_RECORDS})
-        # ``model_copy`` marks ``batch_records`` as set by the user, although we have only changed its
-        # default. Remove the mark, because it would stop the worker from combining several batches into one
-        # transaction.
-        config.model_fields_set.discard("batch_records")
+        config = _with_default_batch_records(config, BATCH_RECORDS)
+    return config
+
+
+def _with_operator_state(settings: Mapping[str, Any], fn: Window | Operator) -> dict[str, Any]:
+    """Add the state that a window or a join brings, or raise ConfigError if the settings do not suit it."""
+    if settings.get("event_time") is None or settings.get("state") is not None:
+        raise ConfigError(
+            'a window or a join requires event_time, such as raftlog.EventTime(lateness="10s"), and '
+            "brings its own state, so state= cannot be passed"
+        )
+    return {**settings, "state": fn.state}
+
+
+def _with_default_batch_records(config: ProcessConfig, batch_records: int) -> ProcessConfig:
+    config = config.model_copy(update={"batch_records": batch_records})
+    # ``model_copy`` marks ``batch_records`` as set by the user, although we have only changed its
+    # default. Remove the mark, because it would stop the worker from combining several batches into one
+    # transaction.
+    config.model_fields_set.discard("batch_records")
     return config
 
 
@@ -239,11 +257,7 @@ def _check_stateful(fn: object, work: Work, actors: tuple[int, int] | None) -> N
     process.
     """
     config = work.config
-    event_time = config.event_time
-    if work.drains and event_time is None:
-        raise ConfigError("until='drain' closes windows, so it requires event_time: use until='end'")
-    if event_time is not None and event_time.forward and work.sink is None:
-        raise ConfigError("EventTime(forward=True) writes watermarks to the sink, but no sink is set")
+    _check_event_time(work)
 
     if not config.is_stateful:
         return
@@ -265,6 +279,15 @@ def _check_stateful(fn: object, work: Work, actors: tuple[int, int] | None) -> N
         )
 
     _check_join_sources(work)
+
+
+def _check_event_time(work: Work) -> None:
+    """Raise ConfigError if a drain has no event time, or if forwarded watermarks have no sink."""
+    event_time = work.config.event_time
+    if work.drains and event_time is None:
+        raise ConfigError("until='drain' closes windows, so it requires event_time: use until='end'")
+    if event_time is not None and event_time.forward and work.sink is None:
+        raise ConfigError("EventTime(forward=True) writes watermarks to the sink, but no sink is set")
 
 
 def _check_join_sources(work: Work) -> None:

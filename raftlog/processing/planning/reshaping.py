@@ -170,12 +170,7 @@ async def prepare_pipeline(
                 await grower.finish(min(survey.moving))
                 continue
 
-            plan = await reshaper.plan(survey)
-            # Another worker may have deleted offsets or topics while the plan was being made. Apply changes
-            # only if a second look at the cluster shows the same pipeline.
-            changes_stages = plan.positions or plan.removed
-            if not changes_stages or await reshaper.survey() == survey:
-                await reshaper.apply(survey, plan)
+            if await reshaper.reshape_unless_changed(survey):
                 await grower.grow()
                 return not is_stopped()
         except GroupNotEmpty as error:
@@ -314,13 +309,7 @@ class _Reshaper:
             GroupNotEmpty: workers of the former program are still running.
             ConfigError, StateMismatch: the change is rejected.
         """
-        # Find the (group, topic) pairs in which a remaining stage has offsets, but no longer reads the topic.
-        dropped = [
-            (group, topic)
-            for group, sources in self._sources.items()
-            for topic in sorted(survey.read[group].difference(sources))
-            if topic in self._wanted or self._is_internal(topic)
-        ]
+        dropped = self._dropped_topics(survey)
         # A dropped topic that the program still reads (``_wanted``) has moved to another stage.
         plan = _Plan([(group, topic) for group, topic in dropped if topic in self._wanted])
 
@@ -345,6 +334,29 @@ class _Reshaper:
 
         await self.preview_growth(survey)
         return plan
+
+    def _dropped_topics(self, survey: _Survey) -> list[tuple[str, str]]:
+        """Return the (group, topic) pairs in which a remaining stage has offsets, but no longer reads the
+        topic.
+        """
+        return [
+            (group, topic)
+            for group, sources in self._sources.items()
+            for topic in sorted(survey.read[group].difference(sources))
+            if topic in self._wanted or self._is_internal(topic)
+        ]
+
+    async def reshape_unless_changed(self, survey: _Survey) -> bool:
+        """Plan and apply the changes. Return False instead if the pipeline no longer matches ``survey``."""
+        plan = await self.plan(survey)
+        # Another worker may have deleted offsets or topics while the plan was being made. Apply changes
+        # only if a second look at the cluster shows the same pipeline.
+        changes_stages = plan.positions or plan.removed
+        if changes_stages and await self.survey() != survey:
+            return False
+
+        await self.apply(survey, plan)
+        return True
 
     def _check_former_workers_stopped(self, survey: _Survey, dropped: Sequence[tuple[str, str]]) -> None:
         """Raise GroupNotEmpty if a stage that is removed, or that loses a source, still has workers."""
@@ -446,16 +458,21 @@ class _Reshaper:
         if is_unfinished:
             await self._plan_keeping_unfinished(plan, stage, position)
         elif has_dead_letters:
-            plan.kept.add(stage)
-            plan.positions[topic] = await offsets_at(cluster, topic, OFFSET_LATEST)
-            plan.warnings.append(
-                f"group {self._work.pipeline}: {topic} has dead letters, whose retries are processed only by "
-                "a version that has its stage"
-            )
+            await self._plan_keeping_dead_letters(plan, stage)
 
         # The next reader of each source continues where the removed stage has stopped.
         for name in sorted(survey.read[stage]):
             plan.hand_over(name, await committed_in(cluster, stage, name))
+
+    async def _plan_keeping_dead_letters(self, plan: _Plan, stage: str) -> None:
+        """Keep the output topic of a removed stage, whose records are all processed, for its dead letters."""
+        topic = internal_topic_of(stage)
+        plan.kept.add(stage)
+        plan.positions[topic] = await offsets_at(self._cluster, topic, OFFSET_LATEST)
+        plan.warnings.append(
+            f"group {self._work.pipeline}: {topic} has dead letters, whose retries are processed only by "
+            "a version that has its stage"
+        )
 
     def _plan_rereading(self, survey: _Survey, plan: _Plan, stage: str, start: Start) -> None:
         """Plan to read a removed stage's input again, from the offsets at which that stage began."""

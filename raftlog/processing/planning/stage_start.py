@@ -17,7 +17,7 @@ from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.consumer.offsets import LOOKUP_TIMEOUT_S, RESETS
 from raftlog.client.producer.aio_producer import Producer
 from raftlog.client.work.dead_letters import dead_letter_topic_for, exists
-from raftlog.client.work.work import Work
+from raftlog.client.work.work import Output, Work
 from raftlog.errors import ConfigError
 from raftlog.net.rpc import OFFSET_EARLIEST, OFFSET_LATEST
 from raftlog.processing.item import Item, OutputRun
@@ -96,14 +96,7 @@ async def check_destinations(work: Work, producer: Producer, items: Sequence[Ite
     Raises:
         ConfigError: an output chooses its own partition of the internal topic.
     """
-    # Collect the outputs that name a topic or a partition. Those of an OutputRun never do.
-    routed = [
-        output
-        for item in items
-        if type(item.outputs) is not OutputRun
-        for output in item.outputs
-        if (output.topic or output.partition is not None) and not item.is_dead and item.kind != "late"
-    ]
+    routed = _routed_outputs(items)
     if any(output.topic in (None, work.sink) and output.partition is not None for output in routed):
         raise ConfigError(
             f"the outputs of a regroup are placed by their keys, but one of {work.group} has a partition",
@@ -116,6 +109,17 @@ async def check_destinations(work: Work, producer: Producer, items: Sequence[Ite
         # read again.
         await _send(work, producer, _REVOKED)
     return count
+
+
+def _routed_outputs(items: Sequence[Item[Any]]) -> list[Output]:
+    """Return the outputs that name a topic or a partition. Those of an OutputRun never do."""
+    return [
+        output
+        for item in items
+        if type(item.outputs) is not OutputRun
+        for output in item.outputs
+        if (output.topic or output.partition is not None) and not item.is_dead and item.kind != "late"
+    ]
 
 
 async def _send(work: Work, producer: Producer, value: bytes) -> None:

@@ -207,24 +207,28 @@ def _paced(planned: Sequence[PlannedStage]) -> list[PlannedStage]:
     # The loop extends this set from the last stage upstream.
     topics_tolerating_delay = {planned[-1].work.sink}
     for work, function in reversed(planned):
-        # A stage that only rekeys records, or whose window has no early results, does not mind a delay
-        # itself.
-        tolerates_delay = isinstance(function, CopyRecord) or (
-            isinstance(function, Window) and not function._early
-        )
-        updates_results = isinstance(function, Operator) and function.batches_results
-
         pace_ms = 0.0
-        if tolerates_delay and work.sink in topics_tolerating_delay and not work.until_end:
+        if _tolerates_delay(function) and work.sink in topics_tolerating_delay and not work.until_end:
             topics_tolerating_delay.update(work.source)
             pace_ms = PACE_MS
-        elif (updates_results or isinstance(function, Join)) and not work.until_end:
+        elif _has_awaited_outputs(function) and not work.until_end:
             pace_ms = SHORT_PACE_MS
         if "batch_ms" in work.config.model_fields_set:
             pace_ms = min(work.config.batch_ms, pace_ms)
 
         stages.append(PlannedStage(replace(work, pace_s=pace_ms / 1000), function))
     return stages[::-1]
+
+
+def _tolerates_delay(function: object) -> bool:
+    """Return whether a stage only rekeys records, or is a window without early results."""
+    return isinstance(function, CopyRecord) or (isinstance(function, Window) and not function._early)
+
+
+def _has_awaited_outputs(function: object) -> bool:
+    """Return whether a stage is a join, or a window that updates its early results in each commit."""
+    updates_results = isinstance(function, Operator) and function.batches_results
+    return updates_results or isinstance(function, Join)
 
 
 @dataclass(slots=True)
@@ -387,8 +391,20 @@ class _Planner:
 
     def _settings_of(self, node: Regrouped, stage_name: str) -> dict[str, Any]:
         """Return the settings of a ``regroup`` stage: the shared ones of ``log.process``, and its own."""
-        given = self.settings
         time = self.time
+        settings = self._inherited_settings(node, stage_name)
+        settings |= node.settings
+        if time is not None:
+            settings["event_time"] = _time_for(node.source, time, forward=True, hold_ms=node.hold_ms)
+        # The outputs of the user's function keep the timestamps and headers of their inputs, as regrouped
+        # records do.
+        if callable(node.fn) and not isinstance(node.fn, Window | Operator):
+            settings["inherit_metadata"] = True
+        return settings
+
+    def _inherited_settings(self, node: Regrouped, stage_name: str) -> dict[str, Any]:
+        """Return the settings that a ``regroup`` stage derives from those of ``log.process``."""
+        given = self.settings
         settings = {name: value for name, value in given.items() if name in _SHARED}
         # The next stage reads this stage's outputs with the shared deserializer. If that is a serde, write
         # them with it too.
@@ -403,14 +419,6 @@ class _Planner:
         options = given.get("actor_options") or {}
         if "runtime_env" in options:
             settings["actor_options"] = {"runtime_env": options["runtime_env"]}
-
-        settings |= node.settings
-        if time is not None:
-            settings["event_time"] = _time_for(node.source, time, forward=True, hold_ms=node.hold_ms)
-        # The outputs of the user's function keep the timestamps and headers of their inputs, as regrouped
-        # records do.
-        if callable(node.fn) and not isinstance(node.fn, Window | Operator):
-            settings["inherit_metadata"] = True
         return settings
 
 

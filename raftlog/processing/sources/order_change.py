@@ -272,10 +272,7 @@ class OrderGuard:
             if row is None or (offset is not None and offset > row.start):
                 continue
             if offset is not None:
-                # The queue is ahead of the offset. That is harmless if only dead letters lie in between.
-                not_dead = partial(self._not_dead, view)
-                if await self._has_record(view, max(offset, log_start), row.start, not_dead):
-                    raise self._two_positions_error(source, view.index, offset, row.start)
+                await self._check_only_dead_letters_between(source, view, offset, row, log_start)
 
             if await self._has_finished_out_of_order(view, row, log_start):
                 raise self._finished_out_of_order_error(source, view.index, row.start)
@@ -284,6 +281,14 @@ class OrderGuard:
 
         if offsets_to_commit:
             await self._commit(source, views, offsets_to_commit)
+
+    async def _check_only_dead_letters_between(
+        self, source: str, view: PartitionView, offset: int, row: QueueRow, log_start: int
+    ) -> None:
+        """Raise ConfigError if the queue is ahead of the committed ``offset`` by more than dead letters."""
+        not_dead = partial(self._not_dead, view)
+        if await self._has_record(view, max(offset, log_start), row.start, not_dead):
+            raise self._two_positions_error(source, view.index, offset, row.start)
 
     async def _has_finished_out_of_order(self, view: PartitionView, row: QueueRow, log_start: int) -> bool:
         """Return whether the queue has processed any record behind its first unfinished one."""

@@ -194,7 +194,17 @@ class PartitionSource:
         """
         now = asyncio.get_running_loop().time()
         wants_witnesses = self._calls.wants_witnesses
+        self._resume_unblocked(wants_witnesses=wants_witnesses)
 
+        if self._advanced or self._room() > 0 or not self._calls.is_starved or wants_witnesses or self._held:
+            self._had_room_at = now
+        elif now - self._had_room_at >= POLL_S:
+            self._pause_most_blocked()
+
+    def _resume_unblocked(self, *, wants_witnesses: bool) -> None:
+        """Resume the paused partitions whose slow calls have ended, or all of them if witnesses are
+        wanted.
+        """
         resumed = [
             place
             for place in self._blocked
@@ -203,11 +213,6 @@ class PartitionSource:
         if resumed:
             self._blocked.difference_update(resumed)
             self._consumer._core.resume([sorted(resumed)])
-
-        if self._advanced or self._room() > 0 or not self._calls.is_starved or wants_witnesses or self._held:
-            self._had_room_at = now
-        elif now - self._had_room_at >= POLL_S:
-            self._pause_most_blocked()
 
     def _pause_most_blocked(self) -> None:
         """Pause the partition that has the most finished records behind an unfinished call, if any has."""
@@ -249,12 +254,7 @@ class PartitionSource:
         if items and not self._has_taken_ahead:
             self._work.note_step("polled")
 
-        now = asyncio.get_running_loop().time()
-        # Records push the next idle commit back, so it happens only after a whole interval without any.
-        if self._pending or now >= self._idle_commit_at:
-            self._idle_commit_at = now + IDLE_COMMIT_S
-            if not self._pending:
-                await self._commit_passed_offsets()
+        await self._commit_if_idle()
 
         if self._crash_counts is None:
             self._calls.submit(items)
@@ -263,6 +263,15 @@ class PartitionSource:
             # call.
             self._held.extend(items)
             await self._submit_counted(self._crash_counts)
+
+    async def _commit_if_idle(self) -> None:
+        """Commit the offsets that were passed without records, once a whole interval has had no records."""
+        now = asyncio.get_running_loop().time()
+        if self._pending:
+            self._idle_commit_at = now + IDLE_COMMIT_S
+        elif now >= self._idle_commit_at:
+            self._idle_commit_at = now + IDLE_COMMIT_S
+            await self._commit_passed_offsets()
 
     def take_ahead(self) -> None:
         """Submit up to ``batch_records`` buffered records, while those before them are being committed."""
@@ -339,6 +348,23 @@ class PartitionSource:
             calls.submit(list(held))
             held.clear()
 
+        calls.submit(await self._take_held_up_to_suspect(counts))
+        if held and calls.wants_witnesses and calls.policy.needs_witness:
+            # Failing records need another record's success to rule out an outage, so submit one without
+            # counting it. If it kills the worker, the crash is counted for a record that is failing anyway.
+            calls.submit([held.popleft()], may_wait=False)
+        # A worker that is waiting out an outage makes no progress. Undo its counts, so that its records are
+        # not blamed if it is killed.
+        if calls.is_waiting:
+            await counts.take_back()
+
+    async def _take_held_up_to_suspect(self, counts: CrashCounts) -> list[Item[Record]]:
+        """Remove and return the held records before the first one of a suspect partition.
+
+        If the worker has nothing else to do, submit that suspect's records by themselves.
+        """
+        held = self._held
+        calls = self._calls
         ready = []
         while held and not self._alone:
             record = held[0].record
@@ -351,16 +377,7 @@ class PartitionSource:
             if are_others_collected and calls.is_idle:
                 await self._submit_alone(counts, place)
             break
-
-        calls.submit(ready)
-        if held and calls.wants_witnesses and calls.policy.needs_witness:
-            # Failing records need another record's success to rule out an outage, so submit one without
-            # counting it. If it kills the worker, the crash is counted for a record that is failing anyway.
-            calls.submit([held.popleft()], may_wait=False)
-        # A worker that is waiting out an outage makes no progress. Undo its counts, so that its records are
-        # not blamed if it is killed.
-        if calls.is_waiting:
-            await counts.take_back()
+        return ready
 
     def _has_no_suspects(self, counts: CrashCounts) -> bool:
         """Return whether the attempt at each pending partition is counted, and none of them is a suspect."""
@@ -430,7 +447,8 @@ class PartitionSource:
         calls = self._calls
         if not self._may_defer or calls.is_winding_down or calls.wants_witnesses:
             return False
-        if self._held or self._alone or not self._budget.has_room() or self._may_repeat_crash(self._deferred):
+        looks_for_crash = bool(self._held or self._alone)
+        if looks_for_crash or not self._budget.has_room() or self._may_repeat_crash(self._deferred):
             return False
         if self._has_backlog and self._take_buffered():
             # Records that do not fill the room end the backlog, and belong to the next transaction.

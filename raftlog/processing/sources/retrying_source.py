@@ -154,21 +154,18 @@ class RetryingSource:
         processed twice. ``stored`` holds records from partition ``index`` of the retry topic.
         """
         cluster = self._cluster
-        group = self._work.group
         views = (await cluster.topic(source, timeout=LOOKUP_TIMEOUT_S)).partitions
         if not stored or index >= len(views):
             return set()
 
         originals = [retried_record(retry, source) for retry in stored]
         if self._config.order != "partition":
-            unfinished = await QueuePartition(cluster, views[index], group).unfinished(originals)
+            unfinished = await QueuePartition(cluster, views[index], self._work.group).unfinished(originals)
             unread = [record for record, _ in unfinished]
         else:
-            committed = await GroupAdmin(cluster).committed(group, [(source, index)], LOOKUP_TIMEOUT_S)
-            # Without an offset, the group reads old records only if it starts at the earliest one.
-            if not committed and self._work.consumer_config().auto_offset_reset != "earliest":
+            position = await self._next_offset_to_read(source, index)
+            if position is None:
                 return set()
-            position = committed.get((source, index), 0)
             unread = [record for record in originals if record.offset >= position]
 
         # Compare by identity, because several retries may have equal originals.
@@ -176,22 +173,37 @@ class RetryingSource:
         pairs = zip(stored, originals, strict=True)
         return {retry.offset for retry, original in pairs if id(original) in rewound_ids}
 
+    async def _next_offset_to_read(self, source: str, index: int) -> int | None:
+        """Return the offset at which the group continues in a partition, or None if it will read no old
+        record.
+        """
+        admin = GroupAdmin(self._cluster)
+        committed = await admin.committed(self._work.group, [(source, index)], LOOKUP_TIMEOUT_S)
+        # Without an offset, the group reads old records only if it starts at the earliest one.
+        if not committed and self._work.consumer_config().auto_offset_reset != "earliest":
+            return None
+        return committed.get((source, index), 0)
+
     # -- taking records --------------------------------------------------------------------------------------
 
     async def take(self, *, is_stopping: bool) -> None:
         """Take the source's records, unless it is the turn of some retries."""
-        calls = self._calls
         is_paused = False
         if self._held:
             if self._submitted_at is None and self._is_drained and not is_stopping:
                 await self._submit()
-            # The source's failing records need witnesses, and a hung call must not stop all partitions.
-            needs_witnesses = self._submitted_at is None and bool(calls.policy.failing)
-            is_paused = not needs_witnesses and calls.running.stuck is None
+            is_paused = self._must_pause_source()
         self._is_paused = is_paused
         await self._source.take(is_stopping=is_stopping or is_paused)
         if (self._topics.by_source or self._queues) and not (self._held or is_stopping):
             await self._receive()
+
+    def _must_pause_source(self) -> bool:
+        """Return whether the source must take no records while retries are held."""
+        calls = self._calls
+        # The source's failing records need witnesses, and a hung call must not stop all partitions.
+        needs_witnesses = self._submitted_at is None and bool(calls.policy.failing)
+        return not needs_witnesses and calls.running.stuck is None
 
     def _hold(self, queue: _RetryQueue, tasks: list[Task]) -> None:
         """Keep retries until the records that the source has already submitted are finished."""

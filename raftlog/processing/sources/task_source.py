@@ -35,7 +35,7 @@ from raftlog.processing.sources.task_results import send_task_results
 from raftlog.processing.trials import Trials
 from raftlog.queues.browsing import read_from
 from raftlog.queues.core import QueueCore
-from raftlog.queues.receiver import CHUNK_MAX, PREFETCH_S, TaskReceiver
+from raftlog.queues.receiver import CHUNK_MAX, PREFETCH_S, TaskChunk, TaskReceiver
 from raftlog.queues.task import Task, detached_task
 from raftlog.queues.worker import STUCK_CHECK_INTERVAL_S
 from raftlog.record.types import Record
@@ -138,6 +138,14 @@ class TaskSource:
         if is_stopping:
             return
 
+        await self._submit_held_task_or_trials()
+
+        room = self._room()
+        if room > 0 and await queue.worker_within(POLL_S) is not None:
+            self._request_tasks(room)
+
+    async def _submit_held_task_or_trials(self) -> None:
+        """Submit a held task if it may run now, or else look for a witness among the withheld records."""
         calls = self._calls
         # A *witness* is a record whose success shows that other records' failures are not an outage. The held
         # tasks may have killed a worker, so each runs alone unless a witness is needed.
@@ -146,10 +154,6 @@ class TaskSource:
             self._submit([self._held.popleft()], may_wait=False)
         elif needs_witness and self._config.order == "key":
             await self._try_withheld_records()
-
-        room = self._room()
-        if room > 0 and await queue.worker_within(POLL_S) is not None:
-            self._request_tasks(room)
 
     def _request_tasks(self, room: int) -> None:
         """Ask the queue for the next chunk of tasks, whose arrival wakes the loop."""
@@ -201,12 +205,7 @@ class TaskSource:
             self._peeked.clear()
         failing = [item.record for item in self._pending if item in self._calls.policy.failing]
 
-        for index in sorted({task.partition for task in failing}):
-            failing_offsets = {
-                task.key: task.offset for task in failing if task.partition == index and task.key
-            }
-            if not failing_offsets:
-                continue
+        for index, failing_offsets in _offsets_by_partition_and_key(failing).items():
             first_failing = min(failing_offsets.values())
 
             start = self._peeked.get(index, first_failing + 1)
@@ -245,22 +244,32 @@ class TaskSource:
                 task.done()
             await self._queue.flush()
         elif calls.is_sequential and not (calls.policy.failing or self._trials.verdicts()):
-            # If one task is unusually slow, the worker takes back those behind it for other workers.
-            # Each call therefore first claims its task from the chunk, through ``may_begin``, and is
-            # skipped if the chunk has none left.
-            unstarted = iter(chunk)
-            calls.may_begin = lambda: next(unstarted, None) is not None
-            for item in items:
-                item.needs_permit = True
+            self._claim_before_each_call(chunk, items)
         else:
             # Count the whole chunk as started, so that the worker takes none of its tasks back.
             chunk.at = len(chunk.tasks)
-            # A task that has failed before may have killed a worker, so it waits until it can run alone.
-            self._held.extend(item for item in items if item.record.failed)
-            items = [item for item in items if not item.record.failed]
+            items = self._hold_back_failed(items)
 
         self._work.note_step("polled")
         self._submit(items, may_wait=not calls.is_sequential)
+
+    def _claim_before_each_call(self, chunk: TaskChunk, items: list[Item[Task]]) -> None:
+        """Make each call first claim its task from the chunk, and be skipped if the chunk has none left.
+
+        If one task is unusually slow, the worker takes back those behind it for other workers.
+        """
+        unstarted = iter(chunk)
+        self._calls.may_begin = lambda: next(unstarted, None) is not None
+        for item in items:
+            item.needs_permit = True
+
+    def _hold_back_failed(self, items: list[Item[Task]]) -> list[Item[Task]]:
+        """Hold back the tasks that have failed before, and return the others.
+
+        Such a task may have killed a worker, so it waits until it can run alone.
+        """
+        self._held.extend(item for item in items if item.record.failed)
+        return [item for item in items if not item.record.failed]
 
     def _submit(self, items: list[Item[Task]], *, may_wait: bool) -> None:
         self._pending += items
@@ -330,3 +339,12 @@ class TaskSource:
             if unfinished_count and partition.start < ends.get(partition.partition, 0):
                 return False
         return len(described.partitions) >= len(ends)
+
+
+def _offsets_by_partition_and_key(tasks: list[Task]) -> dict[int, dict[bytes, int]]:
+    """Return the offsets of those tasks that have a key, with the partitions in ascending order."""
+    offsets: dict[int, dict[bytes, int]] = {}
+    for task in tasks:
+        if task.key:
+            offsets.setdefault(task.partition, {})[task.key] = task.offset
+    return dict(sorted(offsets.items()))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final
 
 import msgspec
@@ -15,6 +15,7 @@ from raftlog.processing.event_time.inputs import Input
 from raftlog.processing.event_time.partition import PartitionState, Promise
 from raftlog.processing.stored_state.layout import PROGRESS_KEY, WATERMARK_HEADER, Forwarded
 from raftlog.record.time_status import LateRecords
+from raftlog.record.types import TopicPartition
 
 
 def _pass_transaction_markers(source: Input, position: int) -> None:
@@ -54,10 +55,8 @@ class Commit:
         """
         # A former owner must not forward a watermark either, so also commit the unchanged offsets of the
         # partitions that only forward theirs.
-        for part in promises:
-            for source in part.inputs:
-                saved = part.saved.inputs[source.place.topic]
-                self.offsets.setdefault(source.place, (saved.offset, UNKNOWN_TERM))
+        for place, offset in _saved_offsets(promises):
+            self.offsets.setdefault(place, (offset, UNKNOWN_TERM))
 
         self.promises: Final = promises
         self.late: Final = sum((part.late for part in parts if part.late), LateRecords())
@@ -87,3 +86,10 @@ class Commit:
         """Make what was sent the state to which the partitions would roll back."""
         for part, progress in self._progress.items():
             part.note_committed(progress)
+
+
+def _saved_offsets(parts: Iterable[PartitionState]) -> Iterator[tuple[TopicPartition, int]]:
+    """Yield each input of these partitions, with the offset in its stored progress."""
+    for part in parts:
+        for source in part.inputs:
+            yield source.place, part.saved.inputs[source.place.topic].offset

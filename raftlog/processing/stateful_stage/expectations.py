@@ -50,13 +50,9 @@ class Expectations:
         if not self._unmet:
             return
 
-        # A *chance* is a record that could have caused such an event. Many chances justify a warning at once,
-        # and a few do after a wait. At the end of a run, one is enough.
+        # A *chance* is a record that could have caused such an event.
         chances = sum(part.chances for part in parts)
-        if chances >= _FEW_RECORDS:
-            self._check_at = min(self._check_at, now + _CHECK_S)
-        has_enough_evidence = not self._is_reported and chances >= (1 if is_at_end else _MANY_RECORDS)
-        if not has_enough_evidence and now < self._check_at:
+        if not self._is_check_due(chances, now, is_at_end=is_at_end):
             return
         self._check_at = now + _CHECK_S
 
@@ -65,6 +61,16 @@ class Expectations:
         if self._unmet and not self._is_reported:
             self._is_reported = True
             log.warning("group %s: after %d records, %s", self._group, chances, self.doubt())
+
+    def _is_check_due(self, chances: int, now: float, *, is_at_end: bool) -> bool:
+        """Return whether to check now, and schedule a check once there have been a few chances.
+
+        Many chances justify a warning at once, and a few do after a wait. At the end of a run, one is enough.
+        """
+        if chances >= _FEW_RECORDS:
+            self._check_at = min(self._check_at, now + _CHECK_S)
+        has_enough_evidence = not self._is_reported and chances >= (1 if is_at_end else _MANY_RECORDS)
+        return has_enough_evidence or now >= self._check_at
 
     async def _drop_events_seen_by_other_workers(self, own_parts: Collection[PartitionState]) -> None:
         """Stop expecting the events that the progress records of the other partitions mention."""

@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 import math
 import zlib
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from itertools import permutations
 from typing import Final, NamedTuple
 
@@ -73,20 +73,24 @@ class KeyCheck:
         if self._room[topic] <= 0:
             return
 
-        samples = self._samples[topic]
-        count_before = len(samples)
-        stride = math.ceil(len(records) / _RECORDS_PER_POLL)
-        for record in records[::stride]:
-            self._room[topic] -= 1
-            if (key := record.key) and len(key) <= _KEY_BYTES_MAX and key not in samples:
-                samples[key] = _Sample(record.partition, (murmur2(key) & 0x7FFFFFFF, zlib.crc32(key)))
-        if len(samples) == count_before:
+        count_before = len(self._samples[topic])
+        self._add_samples(topic, records)
+        if len(self._samples[topic]) == count_before:
             return
 
         # Check whether two sources place keys differently, or whether this topic has gained partitions.
         problem = self._disagreement(partitions) or self._enlargement(topic, partitions)
         if problem:
             self._report(problem)
+
+    def _add_samples(self, topic: str, records: Sequence[Record]) -> None:
+        """Remember the partitions and hashes of a few evenly spaced keys."""
+        samples = self._samples[topic]
+        stride = math.ceil(len(records) / _RECORDS_PER_POLL)
+        for record in records[::stride]:
+            self._room[topic] -= 1
+            if (key := record.key) and len(key) <= _KEY_BYTES_MAX and key not in samples:
+                samples[key] = _Sample(record.partition, (murmur2(key) & 0x7FFFFFFF, zlib.crc32(key)))
 
     def _begin_round(self, now: float) -> None:
         """Discard the samples, so that a change of the producers' partitioner is noticed."""
@@ -112,12 +116,8 @@ class KeyCheck:
         for (name, samples), (other_name, others) in permutations(self._samples.items(), 2):
             # Find the hash functions that explain the first topic's partitions, and test them on the other
             # topic.
-            kinds = [kind for kind in (_MURMUR2, _CRC32) if _follow(samples, kind, count)]
-            is_known = bool(kinds) and len(samples) >= _KEYS_MIN
-            if name in self._work.regrouped and _MURMUR2 in kinds:
-                kinds = [_MURMUR2]
-                is_known = True
-            if is_known and not any(_follow(others, kind, count) for kind in kinds):
+            kinds = self._known_hashes(name, count)
+            if kinds and not any(_follow(others, kind, count) for kind in kinds):
                 return f"the producers of {name!r} and {other_name!r} choose partitions differently"
 
             shared = samples.keys() & others.keys()
@@ -125,6 +125,14 @@ class KeyCheck:
             if len(shared) > 2 and 2 * misplaced_count > len(shared):
                 return f"{name!r} and {other_name!r} have the same keys in different partitions"
         return None
+
+    def _known_hashes(self, topic: str, count: int) -> list[int]:
+        """Return the hash functions that explain a topic's partitions, or none if the samples are too few."""
+        samples = self._samples[topic]
+        kinds = [kind for kind in (_MURMUR2, _CRC32) if _follow(samples, kind, count)]
+        if topic in self._work.regrouped and _MURMUR2 in kinds:
+            return [_MURMUR2]
+        return kinds if len(samples) >= _KEYS_MIN else []
 
     def _enlargement(self, topic: str, count: int) -> str | None:
         """Return a message if the sampled keys show that partitions were added to the topic, and otherwise
@@ -138,16 +146,26 @@ class KeyCheck:
             misplaced = [sample for sample in samples if sample.hashes[kind] % count != sample.partition]
             if not misplaced:
                 return None
-            # Look for a smaller number of partitions that explains all the misplaced keys.
-            for former in range(max(sample.partition for sample in misplaced) + 1, count):
-                if any(sample.hashes[kind] % former != sample.partition for sample in misplaced):
-                    continue
-                # Be careful with ``former == 1``. Any hash modulo 1 is 0, so every key in partition 0 passes
-                # the test above. Conclude that the topic once had a single partition only if enough keys were
-                # also seen in other partitions.
-                if former > 1 or sum(sample.partition > 0 for sample in samples) >= _KEYS_MIN:
-                    return f"{topic!r} has records from when it had {former} partitions instead of {count}"
+            if (former := _former_count(samples, misplaced, kind, count)) is not None:
+                return f"{topic!r} has records from when it had {former} partitions instead of {count}"
         return None
+
+
+def _former_count(
+    samples: Collection[_Sample], misplaced: list[_Sample], kind: int, count: int
+) -> int | None:
+    """Return a number of partitions below ``count`` that explains all misplaced keys under this kind of
+    hash.
+    """
+    for former in range(max(sample.partition for sample in misplaced) + 1, count):
+        if any(sample.hashes[kind] % former != sample.partition for sample in misplaced):
+            continue
+        # Be careful with ``former == 1``. Any hash modulo 1 is 0, so every key in partition 0 passes
+        # the test above. Conclude that the topic once had a single partition only if enough keys were
+        # also seen in other partitions.
+        if former > 1 or sum(sample.partition > 0 for sample in samples) >= _KEYS_MIN:
+            return former
+    return None
 
 
 def _follow(samples: dict[bytes, _Sample], kind: int, count: int) -> bool:

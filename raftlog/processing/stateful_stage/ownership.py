@@ -509,11 +509,7 @@ class OwnedPartitions:
         processed = source.offset if source.waiting else position
         part.is_changed |= clock.end_grace_if_due(lookup, source.end, processed)
 
-        source.has_unread = bool(source.waiting) and self._has_unread(part, source)
-        # A possible outlier waits for later records to compare it with, but only while there are any to poll.
-        source.needs_successors &= source.has_unread
-        is_at_end = position >= source.end and not self._rebuilds.holds_back(part, source)
-        source.has_lag = not (is_at_end or self._has_stopped(source))
+        is_at_end = self._update_lag(part, source, position)
 
         if clock.load_until:
             self._end_table_load_if_complete(part, source, processed)
@@ -527,6 +523,17 @@ class OwnedPartitions:
             clock.note_active(new_end.lookup.steady_ms, len(source.waiting))
         source.is_end_known = True
         return lookup if is_quiet else None
+
+    def _update_lag(self, part: PartitionState, source: Input, position: int) -> bool:
+        """Update the input's flags about records that are not polled yet, and return whether it is at its
+        end.
+        """
+        source.has_unread = bool(source.waiting) and self._has_unread(part, source)
+        # A possible outlier waits for later records to compare it with, but only while there are any to poll.
+        source.needs_successors &= source.has_unread
+        is_at_end = position >= source.end and not self._rebuilds.holds_back(part, source)
+        source.has_lag = not (is_at_end or self._has_stopped(source))
+        return is_at_end
 
     def _end_table_load_if_complete(self, part: PartitionState, source: Input, processed: int) -> None:
         """Mark a join's table as loaded if it is processed up to ``load_until``, or to the run's end."""

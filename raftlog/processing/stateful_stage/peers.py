@@ -24,7 +24,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from math import inf
 from typing import Final
 
@@ -107,10 +107,7 @@ class Peers:
         if (time := work.config.event_time) is None or not time.forward:
             return
 
-        for index, part in parts.items():
-            self._note_position(index, part.position, now)
-            has_backlog = any(map(self._has_backlog, part.inputs))
-            part.has_backlog = has_backlog and self._is_old(part.position, now_ms)
+        self._update_backlogs(now_ms, now)
 
         own_backlogged = [index for index, part in parts.items() if part.has_backlog]
         if own_backlogged and len(parts) < self._topic.partitions:
@@ -133,6 +130,13 @@ class Peers:
             if earlier > peer_position + AHEAD_MS:
                 part.waits_for = peer_slowest
 
+    def _update_backlogs(self, now_ms: int, now: float) -> None:
+        """Note each partition's position, and whether it is replaying a backlog of old records."""
+        for index, part in self._parts.items():
+            self._note_position(index, part.position, now)
+            has_backlog = any(map(self._has_backlog, part.inputs))
+            part.has_backlog = has_backlog and self._is_old(part.position, now_ms)
+
     def follow_replays(self, part: PartitionState, now_ms: int) -> None:
         """Begin or end the replay of each input, after a poll has updated its ``has_lag``."""
         for source in part.inputs:
@@ -150,8 +154,7 @@ class Peers:
         """
         work = self._work
         now = asyncio.get_running_loop().time()
-        # With ``until``, the previous stages have already ended, so their topics receive nothing more.
-        if len(part.inputs) == 1 or not work.regrouped or work.until_end or work.config.event_time is None:
+        if not self._aligns_inputs(part):
             return
 
         slowest = _slowest_regrouped_input(part, now)
@@ -171,6 +174,12 @@ class Peers:
                 part.waits_for_input = now - advanced_at < ADVANCING_S
         # A join waits for an input that has lag, so this makes the partition wait.
         slowest.has_lag |= part.waits_for_input
+
+    def _aligns_inputs(self, part: PartitionState) -> bool:
+        work = self._work
+        # With ``until``, the previous stages have already ended, so their topics receive nothing more.
+        is_fed_by_running_stages = bool(work.regrouped) and not work.until_end
+        return len(part.inputs) != 1 and is_fed_by_running_stages and work.config.event_time is not None
 
     def _has_backlog(self, source: Input) -> bool:
         end = source.end if source.stop is None else source.stop
@@ -214,9 +223,7 @@ class Peers:
             self._start_reading()
             return
 
-        # An idle partition sets no limit on the combined watermark.
-        limits = [FOREVER if is_idle else mark for mark, is_idle in known.values()]
-        target = min(combined([mark for mark, _ in known.values()], limits), present_ms)
+        target = min(_combined_watermark(known.values()), present_ms)
         for part in behind:
             part.follow_peers(target)
 
@@ -272,3 +279,9 @@ class Peers:
         """Stop reading."""
         if self._reading is not None:
             self._reading.cancel()
+
+
+def _combined_watermark(partitions: Collection[tuple[int, bool]]) -> int:
+    """Combine the watermarks of partitions, given as (watermark, is idle). An idle one sets no limit."""
+    limits = [FOREVER if is_idle else mark for mark, is_idle in partitions]
+    return combined([mark for mark, _ in partitions], limits)

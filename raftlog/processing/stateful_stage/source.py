@@ -8,7 +8,7 @@ With a backlog, several steps may share one commit (see ``transaction_budget``).
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AsyncExitStack
 from functools import partial
 from typing import Final, TypeAlias
@@ -160,7 +160,8 @@ class StateSource:
             await self._supply_trials()
             return
 
-        if is_stopping or calls.running or self._step is not None:
+        is_step_in_progress = bool(calls.running) or self._step is not None
+        if is_stopping or is_step_in_progress:
             await owned.follow_group()
         else:
             await self._prepare_step()
@@ -277,10 +278,7 @@ class StateSource:
             self._owned.advance_time()
 
         if is_first_step and self._event_time is not None and now >= self._report_at:
-            self._report_at = now + REPORT_S
-            self._report_time((), LateRecords(), now)
-            self.report.check_stalls(parts, now)
-            await self._expectations.check(parts, now)
+            await self._report_periodically(now)
 
         if parts_with_work := self._partitions_for_step():
             if is_first_step:
@@ -288,6 +286,14 @@ class StateSource:
             reject = partial(self._calls.report.make_dead_letter, attempts=1)
             self._step = Step(self._call, self._failures.verdicts, parts_with_work, reject)
             self._step_began_at = asyncio.get_running_loop().time()
+
+    async def _report_periodically(self, now: float) -> None:
+        """Report the event time, stalled watermarks and unmet expectations, and schedule the next report."""
+        parts = self._parts.values()
+        self._report_at = now + REPORT_S
+        self._report_time((), LateRecords(), now)
+        self.report.check_stalls(parts, now)
+        await self._expectations.check(parts, now)
 
     def _partitions_for_step(self) -> list[PartitionState]:
         """Return the partitions to process in the next batch.
@@ -384,13 +390,7 @@ class StateSource:
         # A *promise* is what a partition tells the next stage about its watermark.
         promises = self._promises_to_send(has_items=bool(items), now=now)
 
-        # Write the progress of each partition that has changed, or whose promise differs from the one that it
-        # has last sent (``forwarded``).
-        affected = [
-            part
-            for part in self._parts.values()
-            if part.is_changed or promises.get(part, part.forwarded) != part.forwarded
-        ]
+        affected = self._partitions_to_write(promises)
         if not (affected or promises):
             return None
 
@@ -402,6 +402,16 @@ class StateSource:
         self._commit = Commit(self._owned.positions(), affected, promises)
         self._budget.note_writing()
         return items
+
+    def _partitions_to_write(self, promises: Mapping[PartitionState, Promise]) -> list[PartitionState]:
+        """Return the partitions that have changed, or whose promise differs from the last one that they
+        sent.
+        """
+        return [
+            part
+            for part in self._parts.values()
+            if part.is_changed or promises.get(part, part.forwarded) != part.forwarded
+        ]
 
     def _may_still_continue(self, step: Step, now: float) -> bool:
         """Return whether to give an incomplete step a moment to continue, before a part of it is committed.
@@ -505,10 +515,15 @@ class StateSource:
             return False
         if self._forwarder.unsent(self._topic.partitions, self._topic.feature_level):
             return False
-        for part in parts:
-            if part.is_changed or not part.has_ended or part.has_work() or part.overrun is not None:
-                return False
+        if not all(map(_is_finished, parts)):
+            return False
+
         self.report.warn_of_missing_watermarks(parts)
         self.report.warn_of_timers_left(parts)
         await self._expectations.check(parts, asyncio.get_running_loop().time(), is_at_end=True)
         return not self._work.drains or self._drain.is_complete(parts)
+
+
+def _is_finished(part: PartitionState) -> bool:
+    """Return whether a partition has reached its end, and has nothing left to process or to commit."""
+    return not part.is_changed and part.has_ended and not part.has_work() and part.overrun is None

@@ -299,8 +299,7 @@ class StateTopic:
         inputs = await self._resume_inputs(views, committed, stored)
         if not has_progress:
             # If the group has already read records, their state may have been deleted.
-            streams = [view for view in committed if not self.is_table(view.topic)]
-            self._warn_of_no_state([(view, at) for view in streams if (at := committed[view].offset) > 0])
+            self._warn_of_no_state(self._offsets_read_in_streams(committed))
 
         # The *identity* names the operator that the state belongs to. State that was converted to new
         # aggregates only in memory keeps the stored one until it is rewritten.
@@ -319,6 +318,13 @@ class StateTopic:
             not is_recorded or len(committed) < len(views) or stored.is_drained != state.is_drained
         )
         return state
+
+    def _offsets_read_in_streams(
+        self, committed: Mapping[PartitionView, GroupOffset]
+    ) -> list[tuple[PartitionView, int]]:
+        """Return the group's offsets that are above 0, in the sources that are not a join's table."""
+        streams = [view for view in committed if not self.is_table(view.topic)]
+        return [(view, at) for view in streams if (at := committed[view].offset) > 0]
 
     def _progress_in(self, record: Record | None, store: Store) -> Progress:
         """Decode a partition's last progress record, and raise if its state was left half moved."""
@@ -431,14 +437,7 @@ class StateTopic:
         The positions in source topics that the stage no longer reads are dropped. If keyed state was built
         from the old sources, the positions are kept.
         """
-        ids = {topic.name: topic.topic_id.hex() for topic in self.sources}
-
-        def is_gone(name: str, progress: InputProgress) -> bool:
-            if pipeline_of(name):  # An internal topic may also have been recreated under the same name.
-                return progress.topic_id != ids.get(name)
-            return bool(self._work.stages) and name not in ids
-
-        gone = {name for name, progress in stored.inputs.items() if is_gone(name, progress)}
+        gone = self._inputs_gone(stored)
         if gone and stored.former is not msgspec.UNSET:
             stored = stored.returned_to(stored.former)
         if not gone or (stored.inputs and stored.identity != NO_STATE):
@@ -450,6 +449,17 @@ class StateTopic:
         return msgspec.structs.replace(
             stored, inputs=inputs, watermark=FOREVER if stored.is_drained else NEVER
         )
+
+    def _inputs_gone(self, stored: Progress) -> set[str]:
+        """Return the topics in which ``stored`` has a position, but which the stage no longer reads."""
+        ids = {topic.name: topic.topic_id.hex() for topic in self.sources}
+
+        def is_gone(name: str, progress: InputProgress) -> bool:
+            if pipeline_of(name):  # An internal topic may also have been recreated under the same name.
+                return progress.topic_id != ids.get(name)
+            return bool(self._work.stages) and name not in ids
+
+        return {name for name, progress in stored.inputs.items() if is_gone(name, progress)}
 
     def _check_owner(self, stored: Progress, store: Store) -> None:
         """Raise StateMismatch if the state belongs to other sources, or to another window or join."""
@@ -466,7 +476,8 @@ class StateTopic:
                 raise self.advice.foreign(old, new)
         elif stored.identity not in (identity, NO_STATE):
             # A function that no longer has state may ignore the state that it had.
-            if not (stored.identity == FUNCTION and identity == NO_STATE):
+            has_dropped_state = stored.identity == FUNCTION and identity == NO_STATE
+            if not has_dropped_state:
                 raise self.advice.foreign(_with_article(stored.identity), _with_article(identity))
 
     async def _check_timers(self, stored: Progress, store: Store) -> None:

@@ -129,10 +129,7 @@ class Forwarded(msgspec.Struct, omit_defaults=True):
         if not is_same_topic:
             replaced_mask |= -1 << partitions  # This sets the bits of all partitions that no longer exist.
 
-        # For each old entry, find the partitions for which it still stands, as a bit mask.
-        remaining_masks = {
-            index: mask for index in self.watermarks if (mask := self.mask_of(index) & ~replaced_mask)
-        }
+        remaining_masks = self._masks_without(replaced_mask)
         # If a summary is listed under a partition that ``new`` covers, list it under one that remains.
         new_index = {
             index: index if mask >> index & 1 else mask.bit_length() - 1
@@ -160,6 +157,12 @@ class Forwarded(msgspec.Struct, omit_defaults=True):
             summaries=rest_of(summaries) | new.summaries,
             topic_id=new.topic_id or self.topic_id,
         )
+
+    def _masks_without(self, replaced_mask: int) -> dict[int, int]:
+        """Return, for each entry that is not replaced entirely, the mask of the partitions that it
+        retains.
+        """
+        return {index: mask for index in self.watermarks if (mask := self.mask_of(index) & ~replaced_mask)}
 
 
 class InputProgress(msgspec.Struct):

@@ -124,15 +124,19 @@ class Folder(ABC):
             return False
 
         if cached_sets is not None:
-            cached_sets.note_folded(
-                part.store, chain.from_iterable(change.entries.values() for change in changes)
-            )
-        # An optional field has never had a value in this partition. Check whether it has one now.
-        if part.unseen:
-            self._window.note_fields(part, [column[run] for column in columns.fields])
+            entries = chain.from_iterable(change.entries.values() for change in changes)
+            cached_sets.note_folded(part.store, entries)
+        self._note_optional_fields(columns, run)
         self._write(changes)
         self._pass_records(columns, run)
         return True
+
+    def _note_optional_fields(self, columns: Columns, run: slice) -> None:
+        """If an optional field has never had a value in this partition, check whether the run gives it
+        one.
+        """
+        if self._part.unseen:
+            self._window.note_fields(self._part, [column[run] for column in columns.fields])
 
     def _writable_changes(self, columns: Columns, run: slice) -> list[SlotChanges] | None:
         """Return the run's changes and keep its early results. Return None if a record might fail."""

@@ -361,18 +361,7 @@ class PaneWindows(NamedFixedWindows):
             split = starts[0]
             end = split + step
 
-        # Divide time at the split, and at multiples of the size from there. Each window then consists of the
-        # end of one part and the beginning of the next.
-        # For each pane, ``to_end`` has its merge with the later panes of its part, and ``from_start`` with
-        # the earlier ones.
-        to_end = list[Any]()
-        from_start = list[Any]()
-        for number, part in groupby(panes, lambda pane: (pane[0] - split) // size):
-            forms = [pane[2] for pane in part]
-            backwards = accumulate(reversed(forms), lambda later, earlier: merge(earlier, later))
-            # The panes before the split are already stored merged with the later ones.
-            to_end += forms if number < 0 else reversed(list(backwards))
-            from_start += forms if number < 0 else accumulate(forms, merge)
+        to_end, from_start = self._partial_merges(panes, split)
 
         # ``end`` is always the end of the first window that has not been yielded yet.
         for start in starts:
@@ -385,6 +374,24 @@ class PaneWindows(NamedFixedWindows):
                 cuts = at - size, at - (at - split) % size, at
                 first, middle, stop = (bisect_left(starts, cut) for cut in cuts)
                 yield at, reduce(merge, to_end[first:middle][:1] + from_start[middle:stop][-1:])
+
+    def _partial_merges(self, panes: list[Any], split: int) -> tuple[list[Any], list[Any]]:
+        """Return each pane's merge with the later panes of its part, and its merge with the earlier ones.
+
+        Time is divided into *parts* at ``split``, and at multiples of the window size from there. Each window
+        then consists of the end of one part and the beginning of the next.
+        """
+        merge = self.aggregates.merge
+        size = self._size_ms
+        to_end = list[Any]()
+        from_start = list[Any]()
+        for number, part in groupby(panes, lambda pane: (pane[0] - split) // size):
+            forms = [pane[2] for pane in part]
+            backwards = accumulate(reversed(forms), lambda later, earlier: merge(earlier, later))
+            # The panes before the split are already stored merged with the later ones.
+            to_end += forms if number < 0 else reversed(list(backwards))
+            from_start += forms if number < 0 else accumulate(forms, merge)
+        return to_end, from_start
 
 
 @lru_cache(maxsize=64)

@@ -33,9 +33,7 @@ def update_each(
     Args:
         declines: returns whether an existing entry needs the general path.
     """
-    # The shortcut needs a single input, state in the new format with the default serde, and no early result
-    # for each record.
-    if window._early is True or not window._is_json or part.version < NEW_FORMAT or len(part.inputs) > 1:
+    if not _allows_shortcut(window, part):
         return False
 
     source = part.inputs[0]
@@ -109,3 +107,12 @@ def update_each(
         if part.watermark > due_at or step.is_cut_short:
             break
     return len(waiting) < count_before
+
+
+def _allows_shortcut(window: FixedWindows, part: PartitionState) -> bool:
+    """Return whether there is a single input, state in the new format with the default serde, and no early
+    result for each record.
+    """
+    has_result_per_record = window._early is True
+    has_plain_state = window._is_json and part.version >= NEW_FORMAT
+    return has_plain_state and not has_result_per_record and len(part.inputs) <= 1

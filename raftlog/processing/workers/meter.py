@@ -13,6 +13,7 @@ from raftlog.client.admin.groups import GroupAdmin
 from raftlog.client.admin.kept_offsets import keep_offsets
 from raftlog.client.admin.queues import QueueAdmin
 from raftlog.client.cluster.cluster_client import ClusterClient
+from raftlog.client.cluster.metadata_cache import PartitionView
 from raftlog.client.consumer.mirrors import fetch_notes
 from raftlog.client.consumer.offsets import LOOKUP_TIMEOUT_S, Offset, OffsetFinder, PartitionName
 from raftlog.client.work.retries import find_retry_topic
@@ -68,9 +69,7 @@ async def _measure_mirror(cluster: ClusterClient, name: str) -> Backlog:
 async def _measure_sources(cluster: ClusterClient, work: Work) -> Backlog:
     """Return the group's backlog in its source topics, and how many workers can share it."""
     if work.config.order != "partition":
-        # The group reads its source as a task queue, which any number of workers can share.
-        queue = await QueueAdmin(cluster).describe_queue(work.source[0], work.group)
-        return Backlog(queue.waiting + queue.running, workers_max=None, offsets={}, skipped=queue.skipped)
+        return await _measure_queue(cluster, work)
 
     rows = await GroupAdmin(cluster).offsets_in(work.group, work.source)
     topics = [await cluster.topic(name, timeout=LOOKUP_TIMEOUT_S) for name in work.source]
@@ -79,10 +78,7 @@ async def _measure_sources(cluster: ClusterClient, work: Work) -> Backlog:
     views = [view for topic in topics for view in topic.partitions]
     described = {(row.topic, row.partition) for row in rows}
     unread = [view for view in views if (view.topic, view.index) not in described]
-    finder = OffsetFinder(cluster)
-    starts = await finder.find_each(unread, OFFSET_EARLIEST)
-    ends = await finder.find_each(unread, OFFSET_LATEST)
-    lag = sum(row.lag for row in rows) + sum(map(offsets_between, starts, ends))
+    lag = sum(row.lag for row in rows) + await _count_offsets(cluster, unread)
 
     workers_max = _useful_workers_max(work, [len(topic.partitions) for topic in topics])
 
@@ -90,6 +86,20 @@ async def _measure_sources(cluster: ClusterClient, work: Work) -> Backlog:
         (row.topic, row.partition): (row.committed, row.metadata) for row in rows if row.committed is not None
     }
     return Backlog(lag, workers_max, offsets)
+
+
+async def _measure_queue(cluster: ClusterClient, work: Work) -> Backlog:
+    """Return the backlog of a group that reads its source as a task queue, which any number can share."""
+    queue = await QueueAdmin(cluster).describe_queue(work.source[0], work.group)
+    return Backlog(queue.waiting + queue.running, workers_max=None, offsets={}, skipped=queue.skipped)
+
+
+async def _count_offsets(cluster: ClusterClient, views: list[PartitionView]) -> int:
+    """Return the total number of offsets between the starts and the ends of these partitions."""
+    finder = OffsetFinder(cluster)
+    starts = await finder.find_each(views, OFFSET_EARLIEST)
+    ends = await finder.find_each(views, OFFSET_LATEST)
+    return sum(map(offsets_between, starts, ends))
 
 
 def _useful_workers_max(work: Work, partition_counts: list[int]) -> int:
