@@ -89,13 +89,8 @@ async def find_archived(
     partitions: list[ArchivedPartition] = []
     settings: dict[str, TopicConfig] = {}
     for name in dict.fromkeys(validate_topic_name(name) for name in topics):
-        topic = archived.topic(name)
-        settings[name] = TopicConfig.model_validate(topic.config)
-        sizes = [archived.size(topic, index) for index in range(len(topic.partitions))]
-        for indexes in _partition_batches(sizes):
-            partitions += await asyncio.gather(
-                *(archived.partition(topic, index, isolation) for index in indexes)
-            )
+        settings[name] = TopicConfig.model_validate(archived.topic(name).config)
+        partitions += await _load_partitions(archived, name, isolation)
 
     # Turn ``start`` and ``end`` into one offset range per partition. There are no committed offsets without a
     # cluster. A range is then split wherever its partition skipped a huge run of offsets after data loss.
@@ -140,6 +135,18 @@ async def find_archived(
         return with_size_estimates(with_files, samples, is_compacted)
 
     return await asyncio.gather(*map(complete, spans))
+
+
+async def _load_partitions(archived: ArchivedTopics, name: str, isolation: str) -> list[ArchivedPartition]:
+    """Load what the archive has for each partition of a topic, several partitions at a time."""
+    topic = archived.topic(name)
+    partitions: list[ArchivedPartition] = []
+    sizes = [archived.size(topic, index) for index in range(len(topic.partitions))]
+    for indexes in _partition_batches(sizes):
+        partitions += await asyncio.gather(
+            *(archived.partition(topic, index, isolation) for index in indexes)
+        )
+    return partitions
 
 
 def _warn_if_records_are_held_back(partition: ArchivedPartition) -> None:

@@ -83,16 +83,13 @@ class CellEncoder:
             column = _as_numpy(column)
         has_one_numpy_type = getattr(column, "ndim", 0) == 1 and column.dtype != object
         if has_one_numpy_type:
-            # NumPy's kind "M" is datetime64.
-            if isinstance(column, np.ndarray) and column.dtype.kind == "M":
-                column = column.astype(np.promote_types(column.dtype, "M8[s]"))  # Arrow has no hours.
+            column = _with_time_unit_for_arrow(column)
             with suppress(pa.ArrowNotImplementedError, ConfigError):  # such as pandas' periods
                 return self._arrow(pa.array(column, from_pandas=self.is_from_frame), given)
 
         cells = list(column)
         if self.is_from_frame:
-            # In a DataFrame, NaN stands for null.
-            cells = [None if isinstance(cell, float) and isnan(cell) else cell for cell in cells]
+            cells = _with_nan_as_none(cells)
         elif all(isinstance(cell, datetime) for cell in cells) and (times := _short_times(cells)):
             # Python datetimes are encoded in bulk too, in the coarsest unit that holds them all unchanged.
             return self._arrow(times, given)
@@ -156,11 +153,27 @@ class CellEncoder:
             self._cells([cell[name] for cell in cells for name in cell if name not in known], _NO_TYPE)
         )
         objects = [{name: next(texts.get(name, others)) for name in cell} for cell in cells]
+        return list(map(_raw, _in_one_key_order(objects)))
 
-        # If all dicts have the same keys, write them in one order, as Arrow does for a struct.
-        if all(encoded.keys() == objects[0].keys() for encoded in objects):
-            objects = [{name: encoded[name] for name in objects[0]} for encoded in objects]
-        return list(map(_raw, objects))
+
+def _with_time_unit_for_arrow(column: Any) -> Any:
+    """Convert NumPy datetimes to a unit of seconds or finer, because Arrow has no hours or days."""
+    # NumPy's kind "M" is datetime64.
+    if isinstance(column, np.ndarray) and column.dtype.kind == "M":
+        return column.astype(np.promote_types(column.dtype, "M8[s]"))
+    return column
+
+
+def _with_nan_as_none(cells: list[Any]) -> list[Any]:
+    """Return the cells of a DataFrame, in which NaN stands for null."""
+    return [None if isinstance(cell, float) and isnan(cell) else cell for cell in cells]
+
+
+def _in_one_key_order(objects: list[dict[Any, Any]]) -> list[dict[Any, Any]]:
+    """If all dicts have the same keys, put them in one order, as Arrow does for a struct."""
+    if all(encoded.keys() == objects[0].keys() for encoded in objects):
+        return [{name: encoded[name] for name in objects[0]} for encoded in objects]
+    return objects
 
 
 def _may_have_lost_digits(cells: list[Any], given: pa.DataType) -> bool:

@@ -340,15 +340,7 @@ class ColumnBatches:
         self.empty_results.note_result(all_parts, len(batch.records))
         parts = [part for part in all_parts if part.size]
 
-        # Find the position of the input record (the owner) of each returned row. If the rows cannot be paired
-        # with the records, the result is an ``Unclear`` that gives the reason.
-        owners = owners_of(parts, batch.records, batch.rows, batch.naming)
-        if owners is Unclear.REPEATED_VALUES:
-            self._warn_of_repeated_values(may_repeat=may_repeat)
-            # The repeated values may be the function's real result. If it cannot be called again to find out,
-            # assume that row i belongs to record i.
-            if not may_repeat:
-                owners = list(range(len(batch.records)))
+        owners = self._find_owners(parts, batch, may_repeat=may_repeat)
         if isinstance(owners, Unclear):
             return owners
 
@@ -369,6 +361,22 @@ class ColumnBatches:
                     None if is_tombstone else msgspec.json.encode(dict(zip(keys, cells, strict=True)))
                 )
         return values
+
+    def _find_owners(
+        self, parts: list[Part], batch: DecodedBatch, *, may_repeat: bool
+    ) -> list[int] | Unclear:
+        """Return the position of the input record (the *owner*) of each returned row.
+
+        If the rows cannot be paired with the records, return an ``Unclear`` that gives the reason.
+        """
+        owners = owners_of(parts, batch.records, batch.rows, batch.naming)
+        if owners is Unclear.REPEATED_VALUES:
+            self._warn_of_repeated_values(may_repeat=may_repeat)
+            # The repeated values may be the function's real result. If it cannot be called again to find out,
+            # assume that row i belongs to record i.
+            if not may_repeat:
+                return list(range(len(batch.records)))
+        return owners
 
     def _written_columns(self, parts: Sequence[Part], batch: DecodedBatch) -> list[str]:
         """Return the names of the returned columns that become fields of the values, in order."""
@@ -432,15 +440,17 @@ class ColumnBatches:
             given = batch.rows[name].take(owners).combine_chunks()
             if (column := part.cast(name, given.type)) is not None and column.equals(given):
                 continue
-            # These names cannot be reused for a result: those with an underscore and, without a schema, "key"
-            # and "value".
-            if name.startswith("_") or (self._typed is None and name in ("key", "value")):
-                raise ConfigError(
-                    f"other values in the column {name!r}, which describes the input record and is not "
-                    "written: give the result another name"
-                )
+            self._check_name_may_hold_result(name)
             results.append(name)
         return results
+
+    def _check_name_may_hold_result(self, name: str) -> None:
+        """Raise ConfigError for a name with an underscore and, without a schema, for "key" and "value"."""
+        if name.startswith("_") or (self._typed is None and name in ("key", "value")):
+            raise ConfigError(
+                f"other values in the column {name!r}, which describes the input record and is not "
+                "written: give the result another name"
+            )
 
 
 def _keep_original_json(

@@ -209,11 +209,8 @@ def _tombstone_marks(table: pa.Table, layout: Layout, was_read: bool) -> np.ndar
     if was_read and layout.value is not None:
         return None
 
-    fields = [] if layout.schema is None else [field.name for field in layout.schema.kind]
-    if not was_read and any(
-        column_for(name, fields, table.column_names) == TOMBSTONE_COLUMN for name in fields
-    ):
-        return None  # The user's schema declares the column as a field of the value.
+    if not was_read and _schema_has_tombstone_field(table, layout):
+        return None
 
     column = table.column(TOMBSTONE_COLUMN)
     if not (pa.types.is_boolean(column.type) or pa.types.is_null(column.type)):
@@ -223,6 +220,12 @@ def _tombstone_marks(table: pa.Table, layout: Layout, was_read: bool) -> np.ndar
         )
     marks: np.ndarray = column.cast(pa.bool_()).fill_null(False).to_numpy()
     return marks
+
+
+def _schema_has_tombstone_field(table: pa.Table, layout: Layout) -> bool:
+    """Return whether the user's schema declares the column ``_tombstone`` as a field of the value."""
+    fields = [] if layout.schema is None else [field.name for field in layout.schema.kind]
+    return any(column_for(name, fields, table.column_names) == TOMBSTONE_COLUMN for name in fields)
 
 
 def _keys(table: pa.Table, layout: Layout, name: str) -> pa.LargeBinaryArray:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
@@ -104,11 +104,7 @@ def origin_of(ds: ray.data.Dataset) -> Origin:
     if len(typed) < len(reads) or len({read.naming.is_plain for read in typed}) > 1:
         return Origin()
 
-    naming = Naming(
-        {column: name for read in typed for column, name in read.naming.record.items()},
-        {column: name for read in typed for column, name in read.naming.fields.items()},
-        typed[0].naming.is_plain,
-    )
+    naming = _merged_naming([read.naming for read in typed])
     fields = {field.name: field for read in typed for field in read.schema}
 
     operators = operators_of(ds)
@@ -119,4 +115,13 @@ def origin_of(ds: ray.data.Dataset) -> Origin:
         is_materialized=not sources,
         through_numpy=any(map(passes_numpy, operators)),
         is_inferred=any(read.is_inferred for read in typed),
+    )
+
+
+def _merged_naming(namings: Sequence[Naming]) -> Naming:
+    """Return the columns of several reads together. All must agree on ``is_plain``."""
+    return Naming(
+        {column: name for naming in namings for column, name in naming.record.items()},
+        {column: name for naming in namings for column, name in naming.fields.items()},
+        namings[0].is_plain,
     )

@@ -81,13 +81,7 @@ class Naming:
             while is_inferred and column in columns:
                 column = PREFIX + column
             if columns.setdefault(column, field) != field:
-                raise ConfigError(
-                    f"two fields of the schema would both get the column name {column!r}, because a field "
-                    f"whose name is reserved gets the prefix {PREFIX!r}",
-                    hint="pass record_columns=[…] so that fields keep their own names"
-                    if plain is not None
-                    else "",
-                )
+                raise _name_clash_error(column, has_plain_names=plain is not None)
         return cls(record, columns, plain is not None)
 
     @property
@@ -125,6 +119,20 @@ class Naming:
         clashing_fields = {
             column: self.fields[column] for column in columns if self.fields.get(column) in _PLAIN
         }
+        names = self._new_names(attribute_columns, clashing_fields, table)
+
+        renamed = [names.get(column, column) for column in columns]
+        # Keep the original names if a new name would collide with a column that the user's program added.
+        if len(set(renamed)) < len(renamed):
+            return list(columns)
+        return renamed
+
+    def _new_names(
+        self, attribute_columns: dict[str, str], clashing_fields: dict[str, str], table: Collection[str]
+    ) -> dict[str, str]:
+        """Return the table's name for each column that holds a record attribute, or a field named like
+        one.
+        """
         plain_attributes = self._plain_attributes_in(table, attribute_columns.values())
 
         prefixed = self._fields_needing_prefix(clashing_fields.values(), table, plain_attributes)
@@ -148,12 +156,7 @@ class Naming:
             else:
                 is_plain = self.is_plain and not taken_by_fields and not has_underscore_names
             names[column] = name if is_plain else f"_{name}"
-
-        renamed = [names.get(column, column) for column in columns]
-        # Keep the original names if a new name would collide with a column that the user's program added.
-        if len(set(renamed)) < len(renamed):
-            return list(columns)
-        return renamed
+        return names
 
     def _has_underscore_names(self, table: Collection[str], attributes: Iterable[str]) -> bool:
         """Return whether a table stores any of these record attributes under its underscore name."""
@@ -187,6 +190,14 @@ class Naming:
         if not usual <= {*table}:
             return set()
         return {name for name in usual if f"_{name}" not in table}
+
+
+def _name_clash_error(column: str, *, has_plain_names: bool) -> ConfigError:
+    return ConfigError(
+        f"two fields of the schema would both get the column name {column!r}, because a field "
+        f"whose name is reserved gets the prefix {PREFIX!r}",
+        hint="pass record_columns=[…] so that fields keep their own names" if has_plain_names else "",
+    )
 
 
 def warn_of_displaced(field: str) -> None:

@@ -71,16 +71,24 @@ def prepare_for_table(
         missing = tuple(name for name in needed if name not in typed.marked)
         added |= dict.fromkeys(f"_{name}" for name in missing)
         if table is not None:
-            typed = typed.for_table(table, rules, is_direct, partial(_survey_again, source))
-            # A sibling is an extra column, such as ``price__text``, for the values that do not fit the
-            # table's type. A transformation that does not expect it may drop it.
-            if not is_direct:
-                _warn_of_new_siblings(source, typed)
+            typed = _adapted_to_table(source, typed, table, rules, is_direct=is_direct)
         has_places = may_reject and is_direct and typed.on_error == "dead-letters"
         source.typed = replace(typed, marked=typed.marked + missing, has_places=has_places)
 
     keep_nans_through_numpy(ds)
     return replace(origin_of(ds), needed=tuple(f"_{name}" for name in needed), added=tuple(added))
+
+
+def _adapted_to_table(
+    source: TopicDatasource, typed: TypedValues, table: pa.Schema, rules: TableRules, *, is_direct: bool
+) -> TypedValues:
+    """Return a source's decoder with the table's types, and warn if a transformation may drop values."""
+    typed = typed.for_table(table, rules, is_direct, partial(_survey_again, source))
+    # A sibling is an extra column, such as ``price__text``, for the values that do not fit the
+    # table's type. A transformation that does not expect it may drop it.
+    if not is_direct:
+        _warn_of_new_siblings(source, typed)
+    return typed
 
 
 def _warn_of_new_siblings(source: TopicDatasource, typed: TypedValues) -> None:

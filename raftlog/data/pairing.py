@@ -163,9 +163,7 @@ def _evidence_against_positions(parts: Sequence[Part], given: pa.Table, naming: 
                 # The column has changed. If it has only input values, some rows may have been repeated and
                 # others dropped.
                 is_repeated = pc.all(pc.is_in(after, before.combine_chunks())).as_py()
-                # A record's own key or offset outweighs another column, which may match by chance.
-                identifies_record = name in ("_key", "_offset") or (name, before.type) == ("key", _KEY_TYPE)
-                if is_repeated and identifies_record:
+                if is_repeated and _identifies_record(name, before.type):
                     return Unclear.UNPAIRED
                 if name in naming.record:
                     has_repeated_records |= is_repeated
@@ -177,6 +175,11 @@ def _evidence_against_positions(parts: Sequence[Part], given: pa.Table, naming: 
     if has_repeated_records:
         return Unclear.UNPAIRED
     return Unclear.REPEATED_VALUES if has_repeated_values else None
+
+
+def _identifies_record(name: str, kind: pa.DataType) -> bool:
+    """Return whether a column is the record's own key or offset. Other columns may match by chance."""
+    return name in ("_key", "_offset") or (name, kind) == ("key", _KEY_TYPE)
 
 
 def _evidence_in_index(parts: Sequence[Part], row_count: int) -> Unclear | None:

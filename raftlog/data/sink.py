@@ -126,15 +126,7 @@ def write_topic(
 ) -> WriteResult:
     """Write a Dataset to a topic. See :func:`raftlog.write_topic`."""
     log = log or connect.connect()
-    if null_timestamp not in ("now", "none"):
-        raise ConfigError(f"null_timestamp must be 'now' or 'none', got {null_timestamp!r}")
-    if partitioner not in get_args(PartitionerName):
-        raise ConfigError(f"partitioner must be 'murmur2_random' or 'consistent_random', got {partitioner!r}")
-    if (value is None) == (schema is None):
-        raise ConfigError(
-            "specify exactly one of value= (the column that holds the values) and schema= (to build "
-            "values from several columns)"
-        )
+    _check_layout_arguments(value, schema, null_timestamp=null_timestamp, partitioner=partitioner)
 
     keys = _key_encoding(key_schema, key, topic)
 
@@ -181,6 +173,20 @@ def write_topic(
             "possible, because Ray may run a task more than once"
         )
     return WriteResult(uncommitted_group=note_of(ds).group if commit is None else None)
+
+
+def _check_layout_arguments(
+    value: str | None, schema: Schema | None, *, null_timestamp: str, partitioner: str
+) -> None:
+    if null_timestamp not in ("now", "none"):
+        raise ConfigError(f"null_timestamp must be 'now' or 'none', got {null_timestamp!r}")
+    if partitioner not in get_args(PartitionerName):
+        raise ConfigError(f"partitioner must be 'murmur2_random' or 'consistent_random', got {partitioner!r}")
+    if (value is None) == (schema is None):
+        raise ConfigError(
+            "specify exactly one of value= (the column that holds the values) and schema= (to build "
+            "values from several columns)"
+        )
 
 
 def _key_encoding(key_schema: KeySchema | None, key: str | None, topic: str) -> Keys | Literal["json"] | None:

@@ -258,20 +258,9 @@ def read_topic(
         record_columns=record_columns,
         key_schema=key_schema,
     )
-    if log is not None and (archive or cluster) is not None:
-        raise ConfigError(
-            "log= cannot be combined with archive= or cluster=, because log= already selects a running "
-            "cluster"
-        )
-    if at is not None and archive is None:
-        raise ConfigError(f"{at=} needs archive=, because only the archive has restore points")
+    _check_where_to_read(log=log, cluster=cluster, archive=archive, at=at, group=group)
 
     if archive is not None:
-        if group is not None:
-            raise ConfigError(
-                f"{group=} cannot be combined with archive=, because a group's offsets are available only "
-                "from a running cluster"
-            )
         name = cluster or Environment.read().cluster
 
         def find(start: Where = "earliest", end: Where = "latest") -> list[Span]:
@@ -291,16 +280,7 @@ def read_topic(
     runtime.io.call(warn_if_half_copied(runtime.cluster, names))
     spans = find_spans(log, names, start, end, group, checked_isolation, is_bounded=True)
 
-    if group is not None:
-        offsets = offsets_of_spans(spans)
-        GroupTombstoneCheck(log, group, offsets).before_read(offsets)
-    spans = runtime.io.call(attach_archived_volumes(runtime.cluster, spans))
-    sized_spans = runtime.io.call(estimate_sizes(runtime.cluster, spans, checked_isolation))
-
-    if group is None and end == "latest":
-        # A group needs no such check, because its next read gets the newer record, and an explicit end asks
-        # only for what compaction has left.
-        sized_spans = _requiring_every_key(sized_spans)
+    sized_spans = _prepare_spans(log, spans, group, end, checked_isolation)
 
     find_all = partial(
         find_spans, log, names, start="earliest", end="latest", group=None, isolation=checked_isolation
@@ -312,6 +292,42 @@ def read_topic(
         ),
         options,
     )
+
+
+def _check_where_to_read(
+    *, log: Log | None, cluster: str | None, archive: str | None, at: PointName | None, group: str | None
+) -> None:
+    """Raise ConfigError if arguments for a running cluster are mixed with those for an archive."""
+    if log is not None and (archive or cluster) is not None:
+        raise ConfigError(
+            "log= cannot be combined with archive= or cluster=, because log= already selects a running "
+            "cluster"
+        )
+    if at is not None and archive is None:
+        raise ConfigError(f"{at=} needs archive=, because only the archive has restore points")
+    if archive is not None and group is not None:
+        raise ConfigError(
+            f"{group=} cannot be combined with archive=, because a group's offsets are available only "
+            "from a running cluster"
+        )
+
+
+def _prepare_spans(
+    log: Log, spans: list[Span], group: str | None, end: Where, isolation: Isolation
+) -> list[Span]:
+    """Add archived volumes and size estimates to a running cluster's spans, and guard against compaction."""
+    runtime = client_of(log)
+    if group is not None:
+        offsets = offsets_of_spans(spans)
+        GroupTombstoneCheck(log, group, offsets).before_read(offsets)
+    spans = runtime.io.call(attach_archived_volumes(runtime.cluster, spans))
+    sized_spans = runtime.io.call(estimate_sizes(runtime.cluster, spans, isolation))
+
+    if group is None and end == "latest":
+        # A group needs no such check, because its next read gets the newer record, and an explicit end asks
+        # only for what compaction has left.
+        sized_spans = _requiring_every_key(sized_spans)
+    return sized_spans
 
 
 def _requiring_every_key(spans: Sequence[Span]) -> list[Span]:

@@ -242,7 +242,7 @@ async def resolve(
         for view, requested_end, end_offset, log_end in zip(
             views, requested_ends, ends, log_ends, strict=True
         )
-        if end_offset == log_end and (requested_end == "latest" or isinstance(requested_end, datetime))
+        if end_offset == log_end and _follows_log_end(requested_end)
     ]
     ends_after_wait = {} if read_ends is None else await read_ends.wait_for_committed(open_ended)
     new_log_ends = [ends_after_wait.get(view, last) for view, last in zip(views, log_ends, strict=True)]
@@ -260,6 +260,11 @@ async def resolve(
         allows_empty = name in committed or isinstance(start, datetime) or isinstance(end, datetime)
         spans.append(_span_of(view, start_offset, end_offset, allows_empty=allows_empty))
     return spans
+
+
+def _follows_log_end(end: Where) -> bool:
+    """Return whether this end of a read can move when an open transaction ends."""
+    return end == "latest" or isinstance(end, datetime)
 
 
 def _span_of(view: P, start: int, end: int, *, allows_empty: bool) -> Span:
@@ -310,10 +315,7 @@ async def _find_offsets(
     with the same timestamp are looked up together.
     """
     # ``firsts`` and ``lasts`` are the offsets at which the partitions begin and end.
-    offsets_by_time: dict[P, int] = {}
-    for when in dict.fromkeys(where for where in wheres if isinstance(where, datetime)):
-        timed = [view for view, where in zip(views, wheres, strict=True) if where == when]
-        offsets_by_time |= zip(timed, await finder.find_each_by_time(timed, to_ms(when)), strict=True)
+    offsets_by_time = await _find_offsets_of_times(finder, views, wheres)
 
     offsets = []
     for view, where, first, last in zip(views, wheres, firsts, lasts, strict=True):
@@ -330,6 +332,17 @@ async def _find_offsets(
                 "start and end must be 'earliest', 'latest', an offset, a datetime, or a dict of offsets "
                 f"by (topic, partition), got {where!r}"
             )
+    return offsets
+
+
+async def _find_offsets_of_times(
+    finder: Finder[P], views: Sequence[P], positions: Sequence[Where]
+) -> dict[P, int]:
+    """Look up the offsets of the partitions whose position is a time. Equal times share a lookup."""
+    offsets: dict[P, int] = {}
+    for when in dict.fromkeys(where for where in positions if isinstance(where, datetime)):
+        timed = [view for view, where in zip(views, positions, strict=True) if where == when]
+        offsets |= zip(timed, await finder.find_each_by_time(timed, to_ms(when)), strict=True)
     return offsets
 
 

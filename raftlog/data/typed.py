@@ -186,12 +186,15 @@ class TypedValues:
 
         keys = self.keys
         if "key" in self.seen and keys is not None and is_direct:
-            kinds = [table_types.get(column) for column, name in self.naming.record.items() if name == "key"]
-            types = {
-                field.name: field.type for kind in kinds if isinstance(kind, pa.StructType) for field in kind
-            }
-            keys = Keys(schema_for(self.seen["key"], types, rules, keys.schema.kind))
+            keys = Keys(
+                schema_for(self.seen["key"], self._key_field_types(table_types), rules, keys.schema.kind)
+            )
         return replace(self, schema=schema, keys=keys)
+
+    def _key_field_types(self, table_types: Mapping[str, pa.DataType]) -> dict[str, pa.DataType]:
+        """Return the types of the fields in the table's column for the record's key, if that is a struct."""
+        kinds = [table_types.get(column) for column, name in self.naming.record.items() if name == "key"]
+        return {field.name: field.type for kind in kinds if isinstance(kind, pa.StructType) for field in kind}
 
     def _table_types_by_column(self, stored: Mapping[str, pa.DataType]) -> dict[str, pa.DataType]:
         """Return a table's type for each output column that it stores, under its name or under an alias."""
@@ -379,9 +382,7 @@ def values_of(
         InvalidRecord: A row does not match the schema.
     """
     if schema is None:
-        left_out = {*others, ERROR, VALUE, RAW_KEY}
-        plain = {name: plain_column(table, name) for name in table.column_names if name not in left_out}
-        schema = JsonSchema.of_arrow(pa.schema({name: column.type for name, column in plain.items()}))
+        schema = _json_schema_of_columns(table, left_out={*others, ERROR, VALUE, RAW_KEY})
     columns, fields_from_table = _fields_of_rows(table, schema)
 
     is_tombstone = np.full(len(columns), bool(infers_tombstones and schema.required and fields_from_table))
@@ -398,6 +399,12 @@ def values_of(
 
     values = spread(schema.encode(take_rows(columns, np.flatnonzero(is_encoded))), is_encoded)
     return values if raw is None else pc.coalesce(values, raw)
+
+
+def _json_schema_of_columns(table: pa.Table, left_out: set[str | None]) -> ValueSchema:
+    """Return the schema of JSON objects that have all of the table's columns except ``left_out``."""
+    plain = {name: plain_column(table, name) for name in table.column_names if name not in left_out}
+    return JsonSchema.of_arrow(pa.schema({name: column.type for name, column in plain.items()}))
 
 
 def _fields_of_rows(table: pa.Table, schema: ValueSchema) -> tuple[pa.StructArray, list[pa.Array]]:

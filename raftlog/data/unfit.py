@@ -169,11 +169,8 @@ class DeadLetters(TypedValues):
     def convert(self, table: pa.Table) -> pa.Table:
         """Return the table's invalid records, with dead-letter headers added."""
         *_, reasons = self.decode(table)
-        # ``rejected`` has the records that match the schema, but that a table could not take.
         if self.rejected:
-            places = zip(*(table.column(name).to_pylist() for name in RecordPlace._fields), strict=True)
-            rejections = (self.rejected.get(RecordPlace(*place)) for place in places)
-            reasons |= {row: reason for row, reason in enumerate(rejections) if reason is not None}
+            reasons |= self._rejections_by_row(table)
 
         already_written: dict[int, str] = {}
         # ``done`` is an earlier decoder of the same records. Those that it rejects already have dead letters.
@@ -187,6 +184,14 @@ class DeadLetters(TypedValues):
         columns = {name: unfit.column(name) for name in _COLUMNS}
         columns["headers"] = pa.array(headers, SCHEMA.field("headers").type)
         return pa.table(columns, schema=self.arrow_schema)
+
+    def _rejections_by_row(self, table: pa.Table) -> dict[int, str]:
+        """Return the reason for each record that matches the schema, but that an output table could not
+        take.
+        """
+        places = zip(*(table.column(name).to_pylist() for name in RecordPlace._fields), strict=True)
+        rejections = (self.rejected.get(RecordPlace(*place)) for place in places)
+        return {row: reason for row, reason in enumerate(rejections) if reason is not None}
 
     def _headers(self, row: dict[str, Any]) -> list[dict[str, Any]]:
         before = tuple((header["key"], header["value"]) for header in row["headers"])

@@ -105,10 +105,7 @@ class SchemaResolver:
         key_schema: Any = None,
         is_stream: bool = False,
     ) -> None:
-        if on_error not in get_args(OnError):
-            raise ConfigError(
-                f"on_error must be one of {', '.join(map(repr, get_args(OnError)))}, got {on_error!r}"
-            )
+        _check_on_error(on_error)
         # ``columns`` and ``marked`` both list the record attributes to read. The former keep their plain
         # names, and the latter get a leading underscore.
         if key_schema is not None and "key" not in (*(columns or ()), *marked):
@@ -239,6 +236,13 @@ class SchemaResolver:
         is_first = what not in self._issued_warnings
         self._issued_warnings.add(what)
         return is_first
+
+
+def _check_on_error(on_error: OnError) -> None:
+    if on_error not in get_args(OnError):
+        raise ConfigError(
+            f"on_error must be one of {', '.join(map(repr, get_args(OnError)))}, got {on_error!r}"
+        )
 
 
 def _warn_of_new_siblings(before: pa.StructType, now: pa.StructType, seen: Objects) -> None:

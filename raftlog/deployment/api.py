@@ -289,12 +289,16 @@ def choose_job(status: DeploymentStatus, replica: int, *, previous: bool) -> Job
     job = candidates[0]
     # Ray records a job's node only once it starts the command.
     if job.node_id is None:
-        reason = _why_not_started(status, job)
-        raise RaftlogError(
-            f"version {job.version} of {subject} has no output, because its command has not been started"
-            + (f": {reason}" if reason else "")
-        )
+        raise _no_output_error(status, job, subject)
     return job
+
+
+def _no_output_error(status: DeploymentStatus, job: JobStatus, subject: str) -> RaftlogError:
+    reason = _why_not_started(status, job)
+    return RaftlogError(
+        f"version {job.version} of {subject} has no output, because its command has not been started"
+        + (f": {reason}" if reason else "")
+    )
 
 
 def _why_not_started(status: DeploymentStatus, job: JobStatus) -> str:

@@ -62,11 +62,15 @@ async def measure_progress(client: ClusterClient, loops: Collection[LoopId]) -> 
                 next((queue_lags.get((topic, loop.group)) for topic in loop.topics), None)
             )
         elif (group := groups.get(loop.group)) is not None:
-            # A group's lag is unknown if it has no offsets yet, or if it mirrors Kafka and cannot measure its
-            # lag.
-            has_known_lag = group.offsets and group.doubt != LAG_UNKNOWN
-            progress[loop] = Progress(group.lag if has_known_lag else None, group.processor)
+            progress[loop] = _progress_of_group(group)
     return progress
+
+
+def _progress_of_group(group: GroupDescription) -> Progress:
+    # A group's lag is unknown if it has no offsets yet, or if it mirrors Kafka and cannot measure its
+    # lag.
+    has_known_lag = group.offsets and group.doubt != LAG_UNKNOWN
+    return Progress(group.lag if has_known_lag else None, group.processor)
 
 
 def loops_of(declaration: Declaration) -> tuple[LoopId, ...]:
@@ -176,14 +180,18 @@ def _state_of_active(
     if len(shown.running) < replicas:
         return _state_of_starting(shown, context.now_ms)
 
-    waits = [
+    if waits := _waits_for_failures(loops):
+        return "waiting", "; ".join(waits)
+    return "running", ""
+
+
+def _waits_for_failures(loops: Sequence[LoopStatus]) -> list[str]:
+    """Return a sentence for each loop that is waiting out failures."""
+    return [
         f"group {loop.group} is waiting for failures to end: {loop.processor.error}"
         for loop in loops
         if loop.processor and loop.processor.state == WAITING
     ]
-    if waits:
-        return "waiting", "; ".join(waits)
-    return "running", ""
 
 
 def _state_of_starting(shown: _ShownVersion, now_ms: int) -> tuple[State, str]:

@@ -46,12 +46,14 @@ def outcome_of(
 
     if version.outcome == "failed":
         sentences = [version_note(version)]
-        # A failed version stays current if it may have changed state, and the user is then told how to go
-        # back. Otherwise the old version is current again. Say neither if a later deploy is in progress.
-        if status.version == number and status.new_version is None:
-            sentences += _way_back(status, point, stop_first, cluster)
-        elif status.version is not None and status.new_version is None:
-            sentences.append(_fate_of_old_version(status, stop_first or version.has_opened_gate))
+        # Say nothing about the current version if a later deploy is in progress.
+        if status.new_version is None:
+            # A failed version stays current if it may have changed state, and the user is then told how to go
+            # back. Otherwise the old version is current again.
+            if status.version == number:
+                sentences += _way_back(status, point, stop_first, cluster)
+            elif status.version is not None:
+                sentences.append(_fate_of_old_version(status, stop_first or version.has_opened_gate))
         return DeployOutcome(status, number, has_failed=True, sentences=sentences)
     return DeployOutcome(
         status, number, has_failed=False, sentences=_success_sentences(status, ticket, version, point)

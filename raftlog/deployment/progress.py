@@ -64,27 +64,29 @@ class Group(NamedTuple):
         """Return a message that says that the group has shown no progress for ``for_s`` seconds, and what its
         processing loops are doing.
         """
-        states = {loop.state for loop in self.loops}
-        if not states:
-            why = "the program has not created its loop"
-        elif states <= {"ended", "failed"}:
-            why = "its loop has ended or has stopped reporting"
-        elif "running" not in states:
-            why = "its loop has not started"
-        # Most loops are not moving state to more partitions, and report an empty string. ``max`` picks the
-        # description of one that is.
-        elif moving := max(loop.moving for loop in self.loops):
-            why = f"its workers are stuck while {storable(moving)}"
-        elif self.lacks_success and any(loop.late for loop in self.loops):
-            why = "its records were late"
-        else:
-            why = "no record succeeded in that time; if one may take longer, deploy with a larger --timeout"
-
+        why = self._describe_loops()
         # ``cause`` is the latest error with ": " in front, or "" if there is none.
         error = self.cause and f" (last error{self.cause})"
         return (
             f"group {self.id.group} has made no progress for {format_rounded_duration(for_s)}: {why}{error}"
         )
+
+    def _describe_loops(self) -> str:
+        """Return what the group's loops are doing, as the reason for a lack of progress."""
+        states = {loop.state for loop in self.loops}
+        if not states:
+            return "the program has not created its loop"
+        if states <= {"ended", "failed"}:
+            return "its loop has ended or has stopped reporting"
+        if "running" not in states:
+            return "its loop has not started"
+        # Most loops are not moving state to more partitions, and report an empty string. ``max`` picks the
+        # description of one that is.
+        if moving := max(loop.moving for loop in self.loops):
+            return f"its workers are stuck while {storable(moving)}"
+        if self.lacks_success and any(loop.late for loop in self.loops):
+            return "its records were late"
+        return "no record succeeded in that time; if one may take longer, deploy with a larger --timeout"
 
 
 class Watch(NamedTuple):
@@ -148,14 +150,11 @@ class Watcher:
             self.watch = Watch()
             return
 
-        # A new deploy, identified by the attempt number of its first job, has begun to process records.
-        # Discard earlier progress, which the same version may have made in a previous deploy.
-        if rollout is not None and is_confirming and rollout.first_attempt != self._first_attempt:
-            self._first_attempt = rollout.first_attempt
-            self.watch = Watch()
+        if rollout is not None and is_confirming:
+            self._discard_progress_of_earlier_deploy(rollout.first_attempt)
 
         live_jobs = [job for job_id in job_ids if (job := jobs.get(job_id)) is not None and job.is_live]
-        state_move = storable(max((loop.moving for job in live_jobs for loop in job.loops), default=""))
+        state_move = _state_move_in(live_jobs)
         if self._must_restart_timers(number, state_move, now):
             self._began_at = now
             self._counts = {}
@@ -174,6 +173,15 @@ class Watcher:
             reports, live_jobs, lags, watched_s=watched_s, new_group_at_s=0.0 if is_confirming else watched_s
         )
         self.watch = Watch(number, watched_s, groups, state_move)
+
+    def _discard_progress_of_earlier_deploy(self, first_attempt: int) -> None:
+        """Start afresh if a new deploy, identified by the attempt number of its first job, processes records.
+
+        The same version may have made progress in a previous deploy.
+        """
+        if first_attempt != self._first_attempt:
+            self._first_attempt = first_attempt
+            self.watch = Watch()
 
     def _must_restart_timers(self, number: int, state_move: str, now: float) -> bool:
         """Return whether the time since the groups' last progress must not be held against them.
@@ -220,6 +228,11 @@ class Watcher:
                 at_s = progress_at_s.get(group_id, new_group_at_s)
             groups.append(Group(group_id, loops, at_s))
         return tuple(groups)
+
+
+def _state_move_in(jobs: list[Job]) -> str:
+    """Describe a move of state to more partitions that one of these jobs reports, or return ""."""
+    return storable(max((loop.moving for job in jobs for loop in job.loops), default=""))
 
 
 def _reports_by_group(

@@ -30,10 +30,7 @@ async def point_before(log: aio.Log, declaration: Declaration, *, is_new: bool) 
     if declaration.current is None or not (is_new or declaration.rollout):
         return None
 
-    number = max(version.number for version in declaration.versions)
-    if is_new:
-        number += 1
-    name = f"deploy-{declaration.name}-v{number}-{declaration.uid[:6]}"
+    name = _point_name(declaration, is_new=is_new)
 
     try:
         async with asyncio.timeout(MARK_TIMEOUT_S):
@@ -52,6 +49,14 @@ async def point_before(log: aio.Log, declaration: Declaration, *, is_new: bool) 
 
     loops = declaration.version(declaration.current).loops
     return DeployPoint(name, tuple(sorted({loop.owner for loop in loops if loop.kind == "process"})))
+
+
+def _point_name(declaration: Declaration, *, is_new: bool) -> str:
+    """Return the name of the restore point before the next version, or before the newest existing one."""
+    number = max(version.number for version in declaration.versions)
+    if is_new:
+        number += 1
+    return f"deploy-{declaration.name}-v{number}-{declaration.uid[:6]}"
 
 
 async def _mark_new_point(log: aio.Log, name: str) -> bool:

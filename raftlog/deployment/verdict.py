@@ -53,6 +53,21 @@ def guard_of(version: Version, jobs: Iterable[Job]) -> GroupGuard:
     The guard blocks a new consumer group on any topic whose group from the previous version has not been
     started again.
     """
+    owners_and_topics_read = _owners_and_topics_read(version, jobs)
+
+    unread = (
+        replace(
+            old,
+            topics=tuple(topic for topic in old.topics if (old.owner, topic) not in owners_and_topics_read),
+        )
+        for old in version.inherited
+    )
+    missing = tuple(loop for loop in unread if loop.topics)
+    return GroupGuard(version.inherited, missing) if missing else GroupGuard()
+
+
+def _owners_and_topics_read(version: Version, jobs: Iterable[Job]) -> set[tuple[str, str]]:
+    """Return an (owner, topic) pair for each topic that a stored or reported loop of the version reads."""
     loops = (
         *version.loops,
         *(loop.id for job in jobs if job.version == version.number for loop in job.loops),
@@ -64,16 +79,7 @@ def guard_of(version: Version, jobs: Iterable[Job]) -> GroupGuard:
     owners_and_topics_read |= {
         (pipeline_of(topic) or "", topic) for old in version.inherited for topic in old.topics
     }
-
-    unread = (
-        replace(
-            old,
-            topics=tuple(topic for topic in old.topics if (old.owner, topic) not in owners_and_topics_read),
-        )
-        for old in version.inherited
-    )
-    missing = tuple(loop for loop in unread if loop.topics)
-    return GroupGuard(version.inherited, missing) if missing else GroupGuard()
+    return owners_and_topics_read
 
 
 def replacement(version: Version, jobs: Sequence[Job]) -> BlockedGroup | None:
@@ -114,7 +120,13 @@ def after_gate(version: Version, jobs: Sequence[Job], watch: Watch, timeout_s: f
         return pending_verdict
     if any(not job.loops for job in jobs) and watch.watched_s < CONFIRM_S + timeout_s:
         return Verdict(waits_for="has to report from every replica")
+    return _verdict_on_working_version(version, jobs, watch, timeout_s)
 
+
+def _verdict_on_working_version(
+    version: Version, jobs: Sequence[Job], watch: Watch, timeout_s: float
+) -> Verdict:
+    """Wait a while for the previous version's loops that are missing, and then succeed with any warnings."""
     warnings = list(dict.fromkeys(warning for job in jobs for loop in job.loops for warning in loop.warnings))
     if missing_loops := ", ".join(map(_reader, guard_of(version, jobs).missing)):
         if watch.watched_s < (limit_s := min(MISSING_S, timeout_s)):

@@ -96,8 +96,7 @@ class EmptyRewind(Rewind):
         # With "current", the offsets stay, so an internal topic must be kept if it still has unprocessed
         # records.
         kept_topics = await self._topics_to_keep(positions) if to == "current" else []
-        new_offsets = {group: await self._new_offsets(position, to) for group, position in positions.items()}
-        new_offsets = {group: offsets for group, offsets in new_offsets.items() if offsets}
+        new_offsets = await self._new_offsets_by_group(positions, to)
 
         # The steps cannot be one transaction, so check all permissions before changing anything. The first
         # group needs no check, because its commit is the first change.
@@ -114,6 +113,13 @@ class EmptyRewind(Rewind):
 
         self._warn_of_deleted_topics()
         return {place: offset for offsets in new_offsets.values() for place, offset in offsets.items()}
+
+    async def _new_offsets_by_group(
+        self, positions: dict[str, Offsets], to: ResetTo | Literal["current"]
+    ) -> dict[str, Offsets]:
+        """Return the offsets to commit, for each group that gets any."""
+        new_offsets = {group: await self._new_offsets(position, to) for group, position in positions.items()}
+        return {group: offsets for group, offsets in new_offsets.items() if offsets}
 
     async def _new_offsets(self, position: Offsets, to: ResetTo | Literal["current"]) -> Offsets:
         """Return the offsets at which a stage continues in its sources, other than internal topics."""

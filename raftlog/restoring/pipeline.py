@@ -60,16 +60,20 @@ class PipelineRewind(Rewind):
         names = (group, *sorted({*layout_then.stages, *layout_now.stages}))
         self._stages = [StageRewind(target, archived, self._copies, name) for name in names]
 
-        # An interrupted rewind has left its topics incomplete, with the name of the point that undoes it.
-        # This rewind resumes it only if all the topics are being restored from this same point.
-        unfinished = [target.unfinished(name) for name in (*self._copies, *self._deleted)]
-        self._undo = next((restore.undo for restore in unfinished if restore and restore.undo), None)
-        self._is_resumed = bool(self._undo) and all(
-            restore and restore.cut == point.cut for restore in unfinished
-        )
+        self._undo, self._is_resumed = self._find_interrupted_rewind()
         self._undo_prefix = f"before-rewind-{re.sub('[^A-Za-z0-9._-]', '_', group)[:_GROUP_CHARS_MAX]}-"
         self._outputs: dict[TopicPartition, tuple[int, int]] = {}
         self._warnings: list[str] = []
+
+    def _find_interrupted_rewind(self) -> tuple[str | None, bool]:
+        """Return the name of the point that undoes an interrupted rewind, and whether this rewind resumes it.
+
+        An interrupted rewind has left its topics incomplete, with that name. It is resumed only if all the
+        topics are being restored from this same point.
+        """
+        unfinished = [self._target.unfinished(name) for name in (*self._copies, *self._deleted)]
+        undo = next((restore.undo for restore in unfinished if restore and restore.undo), None)
+        return undo, bool(undo) and all(restore and restore.cut == self._point.cut for restore in unfinished)
 
     @classmethod
     async def plan(cls, cluster: ClusterClient, group: str, at: PointName) -> PipelineRewind:

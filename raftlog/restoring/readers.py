@@ -188,9 +188,7 @@ class Readers:
         keys = [(topic.topic_id, index) for index in range(len(topic.partitions))]
         reader = _reader_at_point(group, keys)
         offsets_then = dict(reader.offsets)
-        has_state = (
-            state_topic_of(name) in self._archived.topics or state_topic_of(name) in self._target.topics
-        )
+        has_state = self._has_state(name)
         has_tables = _writes_tables(offsets_then.values())
 
         # A plain consumer group goes back to its offsets at the restore point. A group that is newer, or that
@@ -215,11 +213,19 @@ class Readers:
         self._readers[name] = reader
         skips_records = reader.is_processor and not has_tables and not self._has_all_records
         if skips_records and _has_moved(offsets_then, reader.offsets):
-            rewind = self._rewind_command(name, group)
-            self.warnings.append(
-                f"group {name!r} has committed since this point, and continues after the records that it has "
-                f"processed; to take it back to the point, run {rewind}; {REPLAY_EFFECTS}"
-            )
+            self._warn_of_later_commits(name, group)
+
+    def _has_state(self, name: str) -> bool:
+        """Return whether a group has a state topic, at the restore point or now."""
+        state_topic = state_topic_of(name)
+        return state_topic in self._archived.topics or state_topic in self._target.topics
+
+    def _warn_of_later_commits(self, name: str, group: ArchivedGroup | None) -> None:
+        rewind = self._rewind_command(name, group)
+        self.warnings.append(
+            f"group {name!r} has committed since this point, and continues after the records that it has "
+            f"processed; to take it back to the point, run {rewind}; {REPLAY_EFFECTS}"
+        )
 
     def _require_rewind(self, name: str, group: ArchivedGroup | None) -> None:
         """Note that the pipeline of a group cannot continue until it is rewound, and warn of that once."""

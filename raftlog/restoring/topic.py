@@ -208,10 +208,7 @@ class TopicRestore:
         await self._check_stands_alone()
 
         problem = f"topic {name!r} already exists, but has lost records that point {self._point.cut} has"
-        obstacles = [f"group {group!r} would run its finished tasks again" for group in copy.queues]
-        if self._point.is_abandoned:
-            obstacles.append("a restore of the cluster has abandoned the point")
-        obstacles += copy.defects
+        obstacles = self._obstacles_to_replacing()
         if obstacles:
             raise TopicExists(
                 f"{problem}. It cannot be replaced safely, because {obstacles[0]}",
@@ -227,6 +224,15 @@ class TopicRestore:
             f"Then run {', '.join(steps)}, and start them again. Readers that had read beyond the point get "
             f"those later records a second time. Or, {_COPY_HINT}",
         )
+
+    def _obstacles_to_replacing(self) -> list[str]:
+        """Return the reasons for which it is not safe to delete the present topic and restore it."""
+        copy = self._copy
+        obstacles = [f"group {group!r} would run its finished tasks again" for group in copy.queues]
+        if self._point.is_abandoned:
+            obstacles.append("a restore of the cluster has abandoned the point")
+        obstacles += copy.defects
+        return obstacles
 
     def _steps_to_replace_topic(
         self, then: Mapping[int, ArchivedPartition], now: Sequence[PartitionDescription]

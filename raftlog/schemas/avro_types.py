@@ -80,14 +80,19 @@ def column_of(schema: Avro, depth: int = 0) -> Column:
 
     # The schema is a JSON object, which defines a complex type or annotates a primitive one.
     kind = schema["type"]
-    logical = str(schema.get("logicalType", ""))
     if kind in ("record", "error"):
         return _record(schema, depth)
     if kind == "array":
         return _array(schema, depth)
     if kind == "map":
         return _map(schema, depth)
+    return _annotated_column(schema, depth)
 
+
+def _annotated_column(schema: Mapping[str, Any], depth: int) -> Column:
+    """Return the column for a JSON object that defines no record, array or map."""
+    kind = schema["type"]
+    logical = str(schema.get("logicalType", ""))
     # polars does not decode a large ``fixed``, because even a null occupies the full size there.
     has_fast_size = kind != "fixed" or 0 < schema["size"] <= _FIXED_FAST_MAX
     if logical == "decimal" and kind in ("bytes", "fixed"):
@@ -274,8 +279,11 @@ def named_types_match(written: Avro, wanted: Avro) -> bool:
         return False
     if written_kind == "array":
         return named_types_match(written["items"], wanted["items"])
+    return _definitions_match(written, wanted)
 
-    # Records, enums and fixed types share this check. A property that a kind lacks is empty on both sides.
+
+def _definitions_match(written: Avro, wanted: Avro) -> bool:
+    """Compare two records, enums or fixed types. A property that the kind lacks is empty on both sides."""
     written_types = {field["name"]: field["type"] for field in written.get("fields", ())}
     return (
         names_match(written, wanted)
@@ -321,7 +329,11 @@ def rewrite_for_polars(schema: Avro, count: list[int] | None = None) -> Avro:
         return schema
     if schema["type"] == "enum":
         return "int"
+    return _rewrite_definition(schema, count)
 
+
+def _rewrite_definition(schema: Mapping[str, Any], count: list[int]) -> Avro:
+    """Rewrite a JSON object that defines a type other than an enum. ``count`` numbers the named types."""
     rewritten = {
         name: value
         for name, value in schema.items()

@@ -76,18 +76,20 @@ def struct_of(children: Sequence[Field]) -> Field:
     """
     # A sibling shares its JSON key with another field, so only the other fields must have distinct keys.
     own = [child for child in children if not child.is_sibling]
-    column_names = [child.name for child in children]
-    json_keys = [child.key for child in own]
-    for names in (column_names, json_keys):
-        if len(set(names)) < len(names):
-            twice = next(name for name in names if names.count(name) > 1)
-            raise ConfigError(f"the schema has two fields named {twice!r}, but field names must be unique")
+    _check_unique([child.name for child in children])
+    _check_unique([child.key for child in own])
 
     parsed = None
     if own and all(child.parsed is not None for child in own):
         parsed = pa.struct([pa.field(child.key, child.parsed) for child in own])
     kind = pa.struct([pa.field(child.name, child.type) for child in children])
     return Field(type=kind, parsed=parsed, children=tuple(children))
+
+
+def _check_unique(names: list[str]) -> None:
+    if len(set(names)) < len(names):
+        twice = next(name for name in names if names.count(name) > 1)
+        raise ConfigError(f"the schema has two fields named {twice!r}, but field names must be unique")
 
 
 def list_of(item: Field, kind: pa.DataType | None = None) -> Field:

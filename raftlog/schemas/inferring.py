@@ -121,12 +121,7 @@ def disambiguating_type(shape: Shape, present: pa.DataType) -> pa.DataType | Non
     kinds = pa.types
     # Objects with so many keys that they count as maps do not go to a struct.
     if kinds.is_struct(present) and shape.kinds == {dict} and shape.any_name is None:
-        nested_types = {
-            field.name: disambiguating_type(shape.names.get(field.name, Shape()), field.type)
-            for field in present
-        }
-        resolved_types = {name: kind for name, kind in nested_types.items() if kind is not None}
-        return pa.struct(resolved_types) if resolved_types else None
+        return _disambiguating_struct(shape, present)
     if is_list(present) and shape.kinds == {list}:
         item = disambiguating_type(shape.items or Shape(), present.value_type)
         return None if item is None else pa.list_(item)
@@ -137,6 +132,15 @@ def disambiguating_type(shape: Shape, present: pa.DataType) -> pa.DataType | Non
     # If inference alone would give up and store the values as text, prefer a type that suits some of them.
     is_preferred = _suits_any_value(present, shape) and _narrowest_field(shape).takes_any
     return present if is_preferred else None
+
+
+def _disambiguating_struct(shape: Shape, struct: pa.StructType) -> pa.DataType | None:
+    """Return those fields of the table's struct that resolve an ambiguity, or None if there are none."""
+    nested_types = {
+        field.name: disambiguating_type(shape.names.get(field.name, Shape()), field.type) for field in struct
+    }
+    resolved_types = {name: kind for name, kind in nested_types.items() if kind is not None}
+    return pa.struct(resolved_types) if resolved_types else None
 
 
 def _suits_any_value(column_type: pa.DataType, shape: Shape) -> bool:
@@ -203,19 +207,25 @@ def _struct(shape: Shape, struct: pa.StructType, rules: TableRules, is_frozen: b
         else:
             children += _with_siblings(name, child_shape, field, shape.names, table_types, rules)
 
-    # Keep the table's fields that none of the values has.
-    covered_names = {child.name if child.name in table_types else alias_of(child.name) for child in children}
-    children += [
-        _named(_field(Shape(), kind, rules), name)
-        for name, kind in table_types.items()
-        if name not in covered_names
-    ]
+    children += _fields_without_values(children, table_types, rules)
     # An object without a valid value for a required field goes to the sibling of the whole struct.
     children = [replace(child, nullable=False) if child.name in required else child for child in children]
 
     # The table's fields keep their order, and the new ones follow them.
     order = {name: number for number, name in enumerate(table_types)}
     return _closed_struct(sorted(children, key=lambda child: order.get(child.name, len(order))))
+
+
+def _fields_without_values(
+    children: list[Field], table_types: Mapping[str, pa.DataType], rules: TableRules
+) -> list[Field]:
+    """Return the fields of the table's struct that none of the values has, and so ``children`` lacks."""
+    covered_names = {child.name if child.name in table_types else alias_of(child.name) for child in children}
+    return [
+        _named(_field(Shape(), kind, rules), name)
+        for name, kind in table_types.items()
+        if name not in covered_names
+    ]
 
 
 def _field(shape: Shape, present: pa.DataType | None, rules: TableRules, is_frozen: bool = False) -> Field:
@@ -238,16 +248,20 @@ def _field(shape: Shape, present: pa.DataType | None, rules: TableRules, is_froz
         return _list(_field(shape.items or Shape(), present.value_type, rules, is_frozen))
     if kinds.is_map(present) and _is_text(present.key_type):
         return _map(_field(shape.of_all_names(), present.item_type, rules, is_frozen=not rules.extends_maps))
+    return _field_for_scalar_column(shape, present, rules)
 
-    if _is_text(present):
+
+def _field_for_scalar_column(shape: Shape, table_type: pa.DataType, rules: TableRules) -> Field:
+    """Return the field for values that go to a column which is no struct, list or map with text keys."""
+    if _is_text(table_type):
         return _text_field(shape)
-    if kinds.is_integer(present) or kinds.is_floating(present):
-        return field_for_type(_number(shape, present, rules))
-    if present == pa.uuid():
+    if pa.types.is_integer(table_type) or pa.types.is_floating(table_type):
+        return field_for_type(_number(shape, table_type, rules))
+    if table_type == pa.uuid():
         return Field(type=pa.binary(16), parsed=pa.string(), is_uuid=True)
     # If JSON cannot represent the table's type, the table writer reports the mismatch later.
     with suppress(ConfigError):
-        return field_for_type(present)
+        return field_for_type(table_type)
     return _narrowest_field(shape)
 
 
@@ -378,14 +392,7 @@ def _narrowest_field(shape: Shape) -> Field:
         return Field(type=pa.null(), parsed=pa.string())
 
     if kinds == {dict}:
-        # Objects with very many keys are treated as maps, and all others as structs.
-        if shape.any_name is None:
-            return _closed_struct(
-                [_named(_narrowest_field(child), name) for name, child in shape.names.items()]
-            )
-        item = _narrowest_field(shape.any_name)
-        # If the items have mixed types, the whole map or list is stored as JSON text.
-        return _any_value_field() if item.takes_any else _map(item)
+        return _narrowest_field_for_objects(shape)
     if kinds == {list}:
         item = _narrowest_field(shape.items or Shape())
         return _any_value_field() if item.takes_any else _list(item)
@@ -397,6 +404,15 @@ def _narrowest_field(shape: Shape) -> Field:
     if kinds <= _NUMBERS and shape.largest <= EXACT_MAX:
         return field_for_type(pa.float64())
     return _text_field(shape)
+
+
+def _narrowest_field_for_objects(shape: Shape) -> Field:
+    # Objects with very many keys are treated as maps, and all others as structs.
+    if shape.any_name is None:
+        return _closed_struct([_named(_narrowest_field(child), name) for name, child in shape.names.items()])
+    item = _narrowest_field(shape.any_name)
+    # If the items have mixed types, the whole map or list is stored as JSON text.
+    return _any_value_field() if item.takes_any else _map(item)
 
 
 def _text_field(shape: Shape) -> Field:

@@ -195,7 +195,13 @@ def _not_null(field: Field) -> _Convert:
     if field.is_exact:
         exact = _exact_float if kinds.is_floating(kind) else _integer
         return lambda value, where: exact(_unless_code(value, where, field), where, kind)
+    return _converter_for_type(field)
 
+
+def _converter_for_type(field: Field) -> _Convert:
+    """Return the converter of values other than null, for a field that only its Arrow type describes."""
+    kind = field.type
+    kinds = pa.types
     if kinds.is_null(kind):
         return _nothing
     if kinds.is_struct(kind):

@@ -65,8 +65,12 @@ def schema_of(given: Any, topic: str, of_keys: bool = False) -> ValueSchema | No
         return ProtobufSchema(given.DESCRIPTOR)
     if isinstance(given, str) and given == "json":
         return None
+    raise _invalid_schema_error(given, of_keys)
+
+
+def _invalid_schema_error(given: Any, of_keys: bool) -> ConfigError:
     shown = redact_address(given) if isinstance(given, str) else given
-    raise ConfigError(
+    return ConfigError(
         f"{'key_' if of_keys else ''}schema={shown!r} must be a pydantic model, a class of Protobuf "
         f"messages, a pyarrow.Schema, {'a type such as pyarrow.string(), ' if of_keys else ''}"
         "a raftlog.schemas.Registry, or 'json'"

@@ -223,13 +223,7 @@ def _covering_type(shape: Shape) -> Any:
     """Return a msgspec type that accepts only JSON values that would add no new field or type to the summary
     ``shape``.
     """
-    accepted: list[Any] = [kind for kind in (bool, float, str) if kind in shape.kinds]
-    if NonFinite in shape.kinds and str not in shape.kinds:
-        accepted.append(Literal[NON_FINITE_TEXTS])
-    # Bound the integers explicitly, because float alone would accept integers of any size.
-    if shape.kinds & {int, float}:
-        largest = min(shape.largest, INT64_MAX)  # msgspec does not support larger bounds.
-        accepted.append(Annotated[int, msgspec.Meta(ge=-largest, le=largest)])
+    accepted = _covering_scalar_types(shape)
 
     if list in shape.kinds and shape.items is not None:
         accepted.append(list[_covering_type(shape.items)])  # type: ignore[misc]
@@ -243,6 +237,17 @@ def _covering_type(shape: Shape) -> Any:
     elif dict in shape.empties:
         accepted.append(_struct({}))
     return reduce(or_, accepted, type(None))
+
+
+def _covering_scalar_types(shape: Shape) -> list[Any]:
+    accepted: list[Any] = [kind for kind in (bool, float, str) if kind in shape.kinds]
+    if NonFinite in shape.kinds and str not in shape.kinds:
+        accepted.append(Literal[NON_FINITE_TEXTS])
+    # Bound the integers explicitly, because float alone would accept integers of any size.
+    if shape.kinds & {int, float}:
+        largest = min(shape.largest, INT64_MAX)  # msgspec does not support larger bounds.
+        accepted.append(Annotated[int, msgspec.Meta(ge=-largest, le=largest)])
+    return accepted
 
 
 def _struct(fields: dict[str, Shape]) -> Any:

@@ -102,11 +102,10 @@ class LiveInference:
             fitting = [value for place, value in window.items() if place not in misfits]
             overall_summary = _extended(self._seen, fitting)
             window_summary = _extended(Objects(), fitting)
+            mixed = _mixed_paths(overall_summary) | _mixed_paths(window_summary)
             unjudged = [
                 (path, integer_max)
-                for path, integer_max in (
-                    _mixed_paths(overall_summary) | _mixed_paths(window_summary)
-                ).items()
+                for path, integer_max in mixed.items()
                 if (path, integer_max) not in judged and path not in settled
             ]
             if not unjudged:

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import json
 import logging
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
@@ -83,24 +83,28 @@ def warn_of_extra_columns(name: str, added: pa.Schema, table: pa.Schema, read: C
     known = {path[start:] for path in field_paths(pa.struct(read.schema)) for start in range(len(path))}
     known.update(field_paths(pa.struct(table)))
     for path in paths:
-        if path in known:
-            continue
-        # Only a sibling has a base column, so this is an alias.
-        if (base := base_of(path[-1])) is None:
-            logger.warning(
-                "%s cannot have the name of a new field, which is empty or too similar to the name of "
-                "another column, so the field is stored in column %r",
-                name,
-                ".".join(path),
-            )
-        else:
-            logger.warning(
-                "some values do not fit column %r of %s, so they are stored in the new column %r. To choose "
-                "a column's type, pass a schema as create= when the table is created",
-                ".".join((*path[:-1], base)),
-                name,
-                ".".join(path),
-            )
+        if path not in known:
+            _warn_of_extra_column(name, path)
+
+
+def _warn_of_extra_column(name: str, path: tuple[str, ...]) -> None:
+    """Warn that the table ``name`` gets a sibling or an alias at ``path``."""
+    # Only a sibling has a base column, so this is an alias.
+    if (base := base_of(path[-1])) is None:
+        logger.warning(
+            "%s cannot have the name of a new field, which is empty or too similar to the name of "
+            "another column, so the field is stored in column %r",
+            name,
+            ".".join(path),
+        )
+    else:
+        logger.warning(
+            "some values do not fit column %r of %s, so they are stored in the new column %r. To choose "
+            "a column's type, pass a schema as create= when the table is created",
+            ".".join((*path[:-1], base)),
+            name,
+            ".".join(path),
+        )
 
 
 # -- names ---------------------------------------------------------------------------------------------------
@@ -130,11 +134,7 @@ def _arranged_fields(
     name that the table cannot have. ``present`` has the table's types at this level, and the fields in
     ``kept`` are never renamed.
     """
-    used = {
-        name: column
-        for name, column in fields.items()
-        if name in present or column.null_count < len(column) or base_of(name) not in fields
-    }
+    used = _without_empty_siblings(fields, present)
 
     aliases = _aliases({name: column.type for name, column in used.items()}, present, rules, kept)
     if rules.taken_names:  # Those names are taken only at the top level.
@@ -152,6 +152,17 @@ def _arranged_fields(
     return arranged if has_changed else None
 
 
+def _without_empty_siblings(
+    fields: Mapping[str, Any], table_types: Mapping[str, pa.DataType]
+) -> dict[str, Any]:
+    """Drop the sibling columns that have no values, unless the table already has them."""
+    return {
+        name: column
+        for name, column in fields.items()
+        if name in table_types or column.null_count < len(column) or base_of(name) not in fields
+    }
+
+
 def _arranged(array: Any, present: pa.DataType, rules: TableRules) -> pa.Array | None:
     """Drop the empty extra columns of the structs in an array, and rename the fields whose names the table
     cannot have (see :func:`_arranged_fields`). Return None if nothing changes.
@@ -163,11 +174,7 @@ def _arranged(array: Any, present: pa.DataType, rules: TableRules) -> pa.Array |
         array = array.chunk(0)
     kind = array.type
     if kinds.is_struct(kind):
-        parts = {field.name: field.type for field in present} if kinds.is_struct(present) else {}
-        fields = _arranged_fields(dict(zip(kind.names, array.flatten(), strict=True)), parts, rules)
-        if fields is None:
-            return None
-        return pa.StructArray.from_arrays([*fields.values()], [*fields], mask=array.is_null())
+        return _arranged_struct(array, present, rules)
 
     if kinds.is_map(kind):
         stored_item = present.item_type if kinds.is_map(present) else pa.null()
@@ -197,6 +204,14 @@ def _arranged(array: Any, present: pa.DataType, rules: TableRules) -> pa.Array |
     )
 
 
+def _arranged_struct(array: Any, table_type: pa.DataType, rules: TableRules) -> pa.Array | None:
+    parts = {field.name: field.type for field in table_type} if kinds.is_struct(table_type) else {}
+    fields = _arranged_fields(dict(zip(array.type.names, array.flatten(), strict=True)), parts, rules)
+    if fields is None:
+        return None
+    return pa.StructArray.from_arrays([*fields.values()], [*fields], mask=array.is_null())
+
+
 def _aliases(
     fields: Mapping[str, pa.DataType],
     present: Mapping[str, pa.DataType],
@@ -211,39 +226,51 @@ def _aliases(
     # name is allowed.
     if not new or rules.stored_name is None:
         return {}
-    stored_name = rules.stored_name
-    taken = {stored_name(name) for name in rules.taken_names}
-    parents: set[str] = set()
-    """The nested columns, whose fields have dotted paths."""
-    prefixes: set[str] = set()
-    """The names that would be the parent of a column that has a dot in its name."""
-
-    def take(name: str, kind: pa.DataType) -> None:
-        taken.add(stored_name(name))
-        if rules.has_dotted_paths:
-            prefixes.update(map(stored_name, _prefixes(name)))
-            if kind.num_fields:
-                parents.add(stored_name(name))
-
+    names = _ColumnNames(rules.stored_name, rules)
     for name, kind in present.items():
-        take(name, kind)
+        names.add(name, kind)
 
     aliases = {}
     kept_first = sorted(new, key=lambda name: name not in kept)
     for name in kept_first:
-        # If the table addresses nested fields by dotted paths, a column "a.b" cannot be next to a nested
-        # column "a".
-        looks_nested = not parents.isdisjoint(map(stored_name, _prefixes(name)))
-        looks_like_parent = fields[name].num_fields and stored_name(name) in prefixes
-        is_unavailable = not name or stored_name(name) in taken or looks_nested or looks_like_parent
+        is_unavailable = names.is_unavailable(name, fields[name])
         # A field that the table already stores under its alias must keep going there.
         has_alias = alias_of(name) in present
         if name not in kept and (is_unavailable or has_alias):
             aliases[name] = alias_of(name)
             while aliases[name] in fields:  # The records also have a field that is named like the alias.
                 aliases[name] += "_"
-        take(aliases.get(name, name), fields[name])
+        names.add(aliases.get(name, name), fields[name])
     return aliases
+
+
+class _ColumnNames:
+    """The names that are in use at one level of a table, in the form that ``stored_name`` gives them."""
+
+    def __init__(self, stored_name: Callable[[str], str], rules: TableRules) -> None:
+        self._stored_name = stored_name
+        self._has_dotted_paths = rules.has_dotted_paths
+        self._taken = {stored_name(name) for name in rules.taken_names}
+        self._parents: set[str] = set()
+        """The nested columns, whose fields have dotted paths."""
+        self._dotted_prefixes: set[str] = set()
+        """The names that would be the parent of a column that has a dot in its name."""
+
+    def add(self, name: str, kind: pa.DataType) -> None:
+        self._taken.add(self._stored_name(name))
+        if self._has_dotted_paths:
+            self._dotted_prefixes.update(map(self._stored_name, _prefixes(name)))
+            if kind.num_fields:
+                self._parents.add(self._stored_name(name))
+
+    def is_unavailable(self, name: str, kind: pa.DataType) -> bool:
+        """Return whether a column of this name and type cannot be added."""
+        stored_name = self._stored_name
+        # If the table addresses nested fields by dotted paths, a column "a.b" cannot be next to a nested
+        # column "a".
+        looks_nested = not self._parents.isdisjoint(map(stored_name, _prefixes(name)))
+        looks_like_parent = kind.num_fields > 0 and stored_name(name) in self._dotted_prefixes
+        return not name or stored_name(name) in self._taken or looks_nested or looks_like_parent
 
 
 def _prefixes(name: str) -> list[str]:
@@ -268,13 +295,8 @@ def _with_fitting_column(
     # The table's own column may be able to hold the values that the stream has put into a sibling.
     has_new_sibling = column.type != pa.string() and _has_sibling_missing_in_table(rows, family, present)
 
-    # A cast to integers turns NaN into null. That is right only if NumPy may have turned null into NaN.
-    # Normally ``Origin.restore`` has undone that already, so any NaN is real. It cannot do so for a
-    # materialized Dataset, whose transformations are unknown.
-    has_nan = (
-        kinds.is_floating(column.type) and not origin.is_materialized and pc.any(pc.is_nan(column)).as_py()
-    )
-    keeps_nan = has_nan and kinds.is_integer(present[name])
+    # A cast to integers would turn NaN into null.
+    keeps_nan = _has_real_nan(column, origin) and kinds.is_integer(present[name])
 
     # Try a plain cast first, unless it would succeed with a wrong result, or the values of a new sibling have
     # to be placed too. The fallback turns the column and its siblings back into JSON, and decodes that with
@@ -289,6 +311,17 @@ def _with_fitting_column(
             if _may_be_rounded_integers(column, present[name]):
                 raise
     return _decoded_again(rows, name, family, present, rules)
+
+
+def _has_real_nan(column: pa.ChunkedArray, origin: Origin) -> bool:
+    """Return whether a column has a NaN that is certainly not a null which NumPy has converted.
+
+    Normally ``Origin.restore`` has undone that conversion already, so any NaN is real. It cannot do so for a
+    materialized Dataset, whose transformations are unknown.
+    """
+    if not kinds.is_floating(column.type) or origin.is_materialized:
+        return False
+    return bool(pc.any(pc.is_nan(column)).as_py())
 
 
 def _has_sibling_missing_in_table(

@@ -282,12 +282,7 @@ class Keyed:
                     continue
                 rows = rows.append_column(name, pa.nulls(len(rows)))
 
-            column = rows.column(name)
-            kind = target.field(name).type if name in target.names else column.type
-            # Give the column the table's type before filling it, if it has no type yet, or if it has integers
-            # where the table stores strings.
-            if kinds.is_null(column.type) or (kinds.is_integer(column.type) and kind in _TEXTS):
-                column = column.cast(kind)
+            column = _with_type_for_filling(rows.column(name), name, target)
             if column.null_count:
                 # A plain record key fills in only deletes, whereas the field of a struct key fills in any
                 # row.
@@ -307,6 +302,14 @@ class Keyed:
         if len(self.key) == 1 and deletes.any():
             return {self.key[0]: keys}
         return None
+
+
+def _with_type_for_filling(column: pa.ChunkedArray, name: str, target: pa.Schema) -> pa.ChunkedArray:
+    """Give a key column the table's type if it has none yet, or has integers where the table has strings."""
+    kind = target.field(name).type if name in target.names else column.type
+    if kinds.is_null(column.type) or (kinds.is_integer(column.type) and kind in _TEXTS):
+        return column.cast(kind)
+    return column
 
 
 def parse_key_options(key: str | Sequence[str] | None, delete: str | None, changes: str) -> Keyed | None:

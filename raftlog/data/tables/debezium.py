@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import replace
 from typing import Final, TypeAlias
 
@@ -42,14 +42,8 @@ def changed_rows(events: Block, key: Sequence[str], has_table: bool) -> Block:
     # A stray is a record that is not an event.
     # ``places`` identifies the record of each row. Only with it can a record become a dead letter.
     may_reject_strays = has_table and events.places is not None
-    # Rows that have only the record's own columns, such as a block of tombstones, lack "op" even if the topic
-    # is the right one.
-    has_fields = any(not name.startswith("_") and name not in RECORD.names for name in columns)
-    if "op" not in columns and has_fields and not may_reject_strays:
-        raise ConfigError(
-            "Debezium events must have a column 'op', but these events have only the columns "
-            f"{', '.join(columns)}"
-        )
+    if not may_reject_strays:
+        _check_has_operations(columns)
 
     operations = columns.get("op", pa.chunked_array([pa.nulls(len(events.rows))])).cast(pa.string())
     if _is_one_of(operations, "t").any():
@@ -82,6 +76,18 @@ def changed_rows(events: Block, key: Sequence[str], has_table: bool) -> Block:
     error = InvalidRecord("the record is not a Debezium event: its 'op' must be 'c', 'r', 'u', 'd' or 'm'")
     # ``reject`` removes the unknown rows, so the mask for ``filter`` must lose them too.
     return block.reject(is_unknown, error).filter(is_change[~is_unknown])
+
+
+def _check_has_operations(columns: Collection[str]) -> None:
+    """Raise ConfigError if the rows have fields, but not the column "op" that Debezium's events have."""
+    # Rows that have only the record's own columns, such as a block of tombstones, lack "op" even if the topic
+    # is the right one.
+    has_fields = any(not name.startswith("_") and name not in RECORD.names for name in columns)
+    if "op" not in columns and has_fields:
+        raise ConfigError(
+            "Debezium events must have a column 'op', but these events have only the columns "
+            f"{', '.join(columns)}"
+        )
 
 
 def _fill_in_deleted_keys(

@@ -355,11 +355,7 @@ class DeltaLog:
             if tried_versions and _has_write_id(table, tried_versions[0], write_id):
                 return
 
-            if str(table.metadata().id) != written.table_id:
-                raise TransactionAborted(
-                    f"{self} was recreated while its rows were being written: nothing was committed",
-                    hint="run the pipeline again",
-                )
+            self._check_not_recreated(table, written.table_id)
 
             number = table.version() + 1
             transactions = (
@@ -384,11 +380,7 @@ class DeltaLog:
                     raise ConfigError(f"{self} rejected the commit: {redact_error(error)}") from error
                 raise  # Another writer committed first, so retry.
             except Exception as error:
-                # deltalake raises the same classes for a failed request and for a merge that can never work.
-                if _PLANNING_ERROR in str(error):
-                    raise ConfigError(
-                        f"deltalake cannot merge the rows into {self}: {redact_error(error)}"
-                    ) from None
+                self._raise_if_merge_is_impossible(error)
                 in_doubt = in_doubt or not isinstance(error, _PERMANENT_ERRORS)
                 raise
 
@@ -399,6 +391,18 @@ class DeltaLog:
 
         if is_upkeep_due and self._keep_history_s is not None:
             self._maintain(self._keep_history_s)
+
+    def _check_not_recreated(self, table: DeltaTable, table_id: str) -> None:
+        if str(table.metadata().id) != table_id:
+            raise TransactionAborted(
+                f"{self} was recreated while its rows were being written: nothing was committed",
+                hint="run the pipeline again",
+            )
+
+    def _raise_if_merge_is_impossible(self, error: Exception) -> None:
+        # deltalake raises the same classes for a failed request and for a merge that can never work.
+        if _PLANNING_ERROR in str(error):
+            raise ConfigError(f"deltalake cannot merge the rows into {self}: {redact_error(error)}") from None
 
     def _is_upkeep_due(self, table: DeltaTable) -> bool:
         if self._keep_history_s is None:

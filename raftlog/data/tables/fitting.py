@@ -168,14 +168,18 @@ def _check_rounding_of_values(given: pa.ChunkedArray, converted: pa.ChunkedArray
     elif kinds.is_floating(given.type) and (
         kinds.is_decimal(converted.type) or kinds.is_floating(converted.type)
     ):
-        back = (converted.cast(pa.string()) if kinds.is_decimal(converted.type) else converted).cast(
-            given.type
+        _check_floats_keep_digits(given, converted)
+
+
+def _check_floats_keep_digits(given: pa.ChunkedArray, converted: pa.ChunkedArray) -> None:
+    """Raise ArrowInvalid if floats were rounded by their conversion to decimals or to other floats."""
+    exact = converted.cast(pa.string()) if kinds.is_decimal(converted.type) else converted
+    back = exact.cast(given.type)
+    rounded = given.filter(pc.and_not(pc.not_equal(back, given), pc.is_nan(given)))
+    if len(rounded):
+        raise pa.ArrowInvalid(
+            f"{rounded[0]} would lose digits in the table's type; round the column yourself"
         )
-        rounded = given.filter(pc.and_not(pc.not_equal(back, given), pc.is_nan(given)))
-        if len(rounded):
-            raise pa.ArrowInvalid(
-                f"{rounded[0]} would lose digits in the table's type; round the column yourself"
-            )
 
 
 def _as_pairs(maps: pa.ChunkedArray) -> pa.ChunkedArray:
@@ -289,11 +293,7 @@ def _extended_type(present: Kind, kind: Kind) -> Kind:
     if kinds.is_null(present):
         return present if _storable_type(kind) is None else _drop_null_parts(kind)
     if kinds.is_struct(present) and kinds.is_struct(kind):
-        parts = {part.name: part.type for part in present}
-        new = [part for part in kind if part.name in parts or _storable_type(part.type) is not None]
-        return pa.struct(
-            parts | {part.name: _extended_type(parts.get(part.name, pa.null()), part.type) for part in new}
-        )
+        return _extended_struct(present, kind)
     if _is_list(present) and _is_list(kind):
         element = _extended_type(present.value_type, kind.value_type)
         return present if element == present.value_type else pa.list_(element)
@@ -301,6 +301,14 @@ def _extended_type(present: Kind, kind: Kind) -> Kind:
         item = _extended_type(present.item_type, kind.item_type)
         return present if item == present.item_type else pa.map_(present.key_type, item)
     return present
+
+
+def _extended_struct(table_type: Kind, kind: Kind) -> Kind:
+    parts = {part.name: part.type for part in table_type}
+    new = [part for part in kind if part.name in parts or _storable_type(part.type) is not None]
+    return pa.struct(
+        parts | {part.name: _extended_type(parts.get(part.name, pa.null()), part.type) for part in new}
+    )
 
 
 def _drop_null_parts(kind: Kind) -> Kind:
@@ -323,14 +331,6 @@ def _storable_type(kind: Kind) -> Kind | None:
         return None
     if kinds.is_dictionary(kind):
         return _storable_type(kind.value_type)
-    if kinds.is_timestamp(kind):
-        return pa.timestamp("us", kind.tz and "UTC")
-    if kinds.is_time(kind):
-        return pa.time64("us")
-    if kinds.is_date(kind):
-        return pa.date32()
-    if kinds.is_unsigned_integer(kind):
-        return pa.int32() if kind.bit_width < 32 else pa.int64()
     if kinds.is_map(kind):
         key = _storable_type(kind.key_type)
         item = _storable_type(kind.item_type)
@@ -342,6 +342,18 @@ def _storable_type(kind: Kind) -> Kind | None:
     if _is_list(kind):
         element = _storable_type(kind.value_type)
         return None if element is None else pa.list_(element)
+    return _storable_scalar_type(kind)
+
+
+def _storable_scalar_type(kind: Kind) -> Kind:
+    if kinds.is_timestamp(kind):
+        return pa.timestamp("us", kind.tz and "UTC")
+    if kinds.is_time(kind):
+        return pa.time64("us")
+    if kinds.is_date(kind):
+        return pa.date32()
+    if kinds.is_unsigned_integer(kind):
+        return pa.int32() if kind.bit_width < 32 else pa.int64()
     return kind
 
 

@@ -49,7 +49,7 @@ except ImportError as error:
 
 if TYPE_CHECKING:
     from pyiceberg.manifest import DataFile
-    from pyiceberg.table import Table
+    from pyiceberg.table import Table, Transaction
     from pyiceberg.table.metadata import TableMetadata
     from pyiceberg.table.snapshots import Snapshot
 
@@ -360,11 +360,7 @@ class IcebergTable:
         if positions is not None:
             store, offsets = positions
             summary = store.summary(offsets)
-        missing_defaults = {
-            name: value for name, value in METADATA_CLEANUP_PROPERTIES.items() if name not in table.properties
-        }
-        if missing_defaults:
-            txn.set_properties(missing_defaults)
+        _set_missing_cleanup_properties(txn, table)
 
         update = txn.update_snapshot(snapshot_properties=summary, branch=self.branch)
         with _merging_overwrite(update) if removed else update.merge_append() as snapshot:
@@ -441,6 +437,15 @@ class IcebergTable:
                         ) from error
 
         self._with_retries(attempt, f"add columns to {self}", COMMIT_TIMEOUT_S)
+
+
+def _set_missing_cleanup_properties(txn: Transaction, table: Table) -> None:
+    """Add the properties that limit the table's metadata files, unless the table has its own values."""
+    missing_defaults = {
+        name: value for name, value in METADATA_CLEANUP_PROPERTIES.items() if name not in table.properties
+    }
+    if missing_defaults:
+        txn.set_properties(missing_defaults)
 
 
 def _merging_overwrite(update: UpdateSnapshot) -> Any:

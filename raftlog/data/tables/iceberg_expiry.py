@@ -68,16 +68,26 @@ def expire_snapshots(table: Table, branch: str, before_ms: int) -> None:
 
     # Delete no files if the table sets gc.enabled=false, which means that other tables may share them.
     if table.properties.get("gc.enabled", "true").lower() == "true":
-        # Delete the files that no remaining snapshot uses. To save reads, skip the snapshots between
-        # ``oldest_kept`` and ``history[0]``: if one of them shares a file with an expired ancestor,
-        # ``oldest_kept`` has that file too. ``others`` holds the rest of the table's snapshots, including any
-        # that were committed just now.
-        others = [
-            snapshot for snapshot in table.metadata.snapshots if snapshot.snapshot_id not in kept_in_branch
-        ]
-        _delete_files(
-            table, _unused_files(table.io, list(expired.values()), [oldest_kept, history[0], *others])
+        _delete_expired_files(
+            table, list(expired.values()), kept_in_branch, ends_of_kept=(oldest_kept, history[0])
         )
+
+
+def _delete_expired_files(
+    table: Table,
+    expired: list[Snapshot],
+    kept_in_branch: set[int],
+    *,
+    ends_of_kept: tuple[Snapshot, Snapshot],
+) -> None:
+    """Delete the files of the expired snapshots that no remaining snapshot uses.
+
+    ``ends_of_kept`` has the oldest and the newest snapshot that the branch keeps. To save reads, those
+    between them are skipped: if one of them shares a file with an expired ancestor, so does the oldest.
+    """
+    # These are the rest of the table's snapshots, including any that were committed just now.
+    others = [snapshot for snapshot in table.metadata.snapshots if snapshot.snapshot_id not in kept_in_branch]
+    _delete_files(table, _unused_files(table.io, expired, [*ends_of_kept, *others]))
 
 
 def _delete_files(table: Table, paths: Iterable[str]) -> None:
@@ -129,18 +139,7 @@ def _unused_files(io: FileIO, expired: Sequence[Snapshot], remaining: Sequence[S
     """Return the data files, manifests and manifest lists that only the expired snapshots use."""
     expired_manifests = _manifests_of(io, expired)
     remaining_manifests = _manifests_of(io, remaining)
-    expired_ids = {snapshot.snapshot_id for snapshot in expired}
-
-    # Find the data files that the expired snapshots removed from the table. Only those are candidates for
-    # deletion, because any other data file is still in use. Manifests without removals are not read, which
-    # makes this cheap for an append-only table.
-    data_files = {
-        entry.data_file.file_path
-        for manifest in expired_manifests.values()
-        if manifest.added_snapshot_id in expired_ids and manifest.deleted_files_count != 0
-        for entry in manifest.fetch_manifest_entry(io, discard_deleted=False)
-        if entry.status == ManifestEntryStatus.DELETED
-    }
+    data_files = _removed_data_files(io, expired_manifests.values(), expired)
     if data_files:
         for manifest in remaining_manifests.values():
             data_files.difference_update(
@@ -150,6 +149,23 @@ def _unused_files(io: FileIO, expired: Sequence[Snapshot], remaining: Sequence[S
     lists = {snapshot.manifest_list for snapshot in expired}
     lists -= {snapshot.manifest_list for snapshot in remaining}
     return [*data_files, *(expired_manifests.keys() - remaining_manifests.keys()), *lists]
+
+
+def _removed_data_files(
+    io: FileIO, manifests: Iterable[ManifestFile], expired: Sequence[Snapshot]
+) -> set[str]:
+    """Return the data files that the expired snapshots removed from the table. Any other is still in use.
+
+    Manifests without removals are not read, which makes this cheap for an append-only table.
+    """
+    expired_ids = {snapshot.snapshot_id for snapshot in expired}
+    return {
+        entry.data_file.file_path
+        for manifest in manifests
+        if manifest.added_snapshot_id in expired_ids and manifest.deleted_files_count != 0
+        for entry in manifest.fetch_manifest_entry(io, discard_deleted=False)
+        if entry.status == ManifestEntryStatus.DELETED
+    }
 
 
 def _manifests_of(io: FileIO, snapshots: Iterable[Snapshot]) -> dict[str, ManifestFile]:

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import logging
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from functools import lru_cache
 from typing import Any, Final
 
@@ -65,15 +65,20 @@ def count_possibly_erased(events: pa.Table, table: pa.Schema) -> Counter[str]:
     arrays_with_placeholder = _arrays_with_placeholder(events, pc.index(is_partial, True).as_py())
     counts = Counter[str]()
     for name in suspects:
-        if name in arrays_with_placeholder:
-            continue
-        # A value of an unexpected type is in a sibling column such as ``tags__text``, so check those too.
-        is_null = is_partial
-        for column, values in after.items():
-            if name in (column, base_of(column)):
-                is_null = pc.and_(is_null, values.is_null())
-        counts[name] = pc.sum(is_null).as_py()
+        if name not in arrays_with_placeholder:
+            counts[name] = _count_nulls(name, after, where=is_partial)
     return +counts  # The plus sign drops the columns whose count is 0.
+
+
+def _count_nulls(name: str, columns: Mapping[str, pa.ChunkedArray], where: pa.ChunkedArray) -> int:
+    """Count the rows among ``where`` in which a field is null."""
+    # A value of an unexpected type is in a sibling column such as ``tags__text``, so check those too.
+    is_null = where
+    for column, values in columns.items():
+        if name in (column, base_of(column)):
+            is_null = pc.and_(is_null, values.is_null())
+    count: int = pc.sum(is_null).as_py()
+    return count
 
 
 def _may_lack_placeholder(kind: pa.DataType) -> bool:

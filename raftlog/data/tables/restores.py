@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import logging
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from raftlog.api.extension import LOOKUP_TIMEOUT_S, client_of, deleted_topics_of, translate_offsets
@@ -96,18 +96,7 @@ class RestoreCheck:
 
         Return the earliest available offset of each such partition.
         """
-        # Offsets are divided into blocks of GAP_OFFSETS, and each restore of the cluster makes a partition
-        # jump to a new block. Collect the partitions whose offset in the table may lie in a block that no
-        # longer exists. Two blocks are known to be valid: block 0, and the block of the position recorded in
-        # the consumer group, because the group is restored together with the records.
-        blocks = {
-            name: offset // GAP_OFFSETS
-            for name, offset in stored.items()
-            if offset >= GAP_OFFSETS
-            and (
-                name not in self._known or self._known[name].position // GAP_OFFSETS != offset // GAP_OFFSETS
-            )
-        }
+        blocks = self._doubtful_blocks(stored)
         if not blocks:
             return {}
 
@@ -124,6 +113,22 @@ class RestoreCheck:
             elif span.start // GAP_OFFSETS == blocks.get(span.name):
                 in_use.add(span.name)
         return {name: first for name, first in firsts.items() if name not in in_use}
+
+    def _doubtful_blocks(self, stored: Mapping[TopicPartition, int]) -> dict[TopicPartition, int]:
+        """Return the block of the table's offset, in each partition where that block may no longer exist.
+
+        Offsets are divided into *blocks* of GAP_OFFSETS, and each restore of the cluster makes a partition
+        jump to a new block. Two blocks are known to be valid: block 0, and the block of the position recorded
+        in the consumer group, because the group is restored together with the records.
+        """
+        return {
+            name: offset // GAP_OFFSETS
+            for name, offset in stored.items()
+            if offset >= GAP_OFFSETS
+            and (
+                name not in self._known or self._known[name].position // GAP_OFFSETS != offset // GAP_OFFSETS
+            )
+        }
 
     def translate_former(
         self, names: Collection[TopicPartition], read: Callable[[Step], Positions]
@@ -191,9 +196,7 @@ class RestoreCheck:
         former_topics = {topic_id: name.topic for name, ids in former_ids.items() for topic_id in ids}
         if not former_topics:
             return {}
-        # This step is never committed. It only names the partitions to look up, so its offsets are 0.
-        places = {Place(topic_id, name.partition): 0 for name, ids in former_ids.items() for topic_id in ids}
-        positions = read(Step(self._group, topics=former_topics, starts={}, ends=places))
+        positions = read(self._lookup_step(former_ids, former_topics))
 
         # The table may have offsets for a topic of the same name whose id is none of the former ones.
         unrelated_id_of = {
@@ -214,9 +217,11 @@ class RestoreCheck:
             candidates = (*ids, unrelated_id_of.get(name.topic, "")) if ids else ()
             # Take the (topic id, offset) that the table stores under the first of these ids that it knows.
             stored_offset = _first_stored_offset(positions, candidates, name.partition)
-            if stored_offset is not None and stored_offset == table_range.before_restore:
+            if stored_offset is None:
+                continue
+            if stored_offset == table_range.before_restore:
                 translated[name] = table_range.position
-            elif stored_offset is not None:
+            else:
                 # Restoring the topic renumbered its records. The consumer group has the new number for only
                 # one old offset, ``before_restore``. The table is not at that offset, perhaps because it was
                 # rolled back, so look up the new number in the archive.
@@ -225,6 +230,13 @@ class RestoreCheck:
         if untranslated:
             translated |= self._translate_in_archive(untranslated)
         return translated
+
+    def _lookup_step(
+        self, former_ids: Mapping[TopicPartition, Sequence[str]], topics: dict[str, str]
+    ) -> Step:
+        """Return a step that only names the partitions to look up. It is never committed."""
+        places = {Place(topic_id, name.partition): 0 for name, ids in former_ids.items() for topic_id in ids}
+        return Step(self._group, topics=topics, starts={}, ends=places)
 
     def _translate_in_archive(
         self, former: Mapping[TopicPartition, tuple[str, int]]

@@ -202,13 +202,8 @@ class _Sink(Datasink[_Result]):
             result.rejected |= block.rejected
             rows = block.rows
             upserts = block.upserts
-            # ``deletes`` has one item per row, so this skips a block that has no rows left.
-            if not len(block.deletes):
+            if self._changes_nothing(block):
                 continue
-            if self._keyed is not None and not len(upserts):
-                table_has_key = set(self._keyed.key) <= set(columns.names)
-                if not table_has_key:
-                    continue  # The block has only deletes, which cannot match a row of the table.
 
             result.has_rows = True
             missing = lacking(upserts, columns, bool(self._rules.widenings)) if len(upserts) else []
@@ -228,6 +223,15 @@ class _Sink(Datasink[_Result]):
                 needed = _required_file_columns(rows, columns, files.partition_columns)
                 result.files += files.write_rows(fit(with_columns(rows, columns, needed), columns), ctx)
         return result
+
+    def _changes_nothing(self, block: Block) -> bool:
+        """Return whether a block has no rows left, or only deletes that cannot match a row of the table."""
+        if not len(block.deletes):  # ``deletes`` has one item per row.
+            return True
+        if self._keyed is None or len(block.upserts):
+            return False
+        table_has_key = set(self._keyed.key) <= set(self._columns.names)
+        return not table_has_key
 
     def on_write_complete(self, write_result: Any) -> None:
         """Combine the results of all tasks. Ray passes exactly one result per task, even if the task was

@@ -11,7 +11,7 @@ from __future__ import annotations
 import hashlib
 from base64 import b64decode, b64encode
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from decimal import Decimal
 from typing import Any, Final, TypeAlias
@@ -68,9 +68,7 @@ def with_unchanged_values(block: Block, key: Sequence[str], table: pa.Schema, re
         name: _placeholders(block.rows.column(name)) for name in block.rows.column_names if name not in key
     }
 
-    # A field's value may be in one of its sibling columns, so all of those are carried over together.
-    fields = {_field_of(name, table) for name, mask in placeholders.items() if mask.any()}
-    groups = {field: [name for name in table.names if _field_of(name, table) == field] for field in fields}
+    groups = _columns_by_field(placeholders, table)
     if not groups:
         return block
 
@@ -93,6 +91,15 @@ def with_unchanged_values(block: Block, key: Sequence[str], table: pa.Schema, re
             column = history.column(name).take(np.where(has_value, own, sources[field][len(stored) :]))
             rows = rows.set_column(rows.column_names.index(name), name, column)
     return _reject_unknown(replace(block, rows=rows), key, unknown)
+
+
+def _columns_by_field(placeholders: dict[str, np.ndarray], table: pa.Schema) -> dict[str, list[str]]:
+    """Return the table's columns for each field that has a placeholder.
+
+    A field's value may be in one of its sibling columns, so all of those are carried over together.
+    """
+    fields = {_field_of(name, table) for name, mask in placeholders.items() if mask.any()}
+    return {field: [name for name in table.names if _field_of(name, table) == field] for field in fields}
 
 
 def _reject_unknown(block: Block, key: Sequence[str], unknown: dict[str, np.ndarray]) -> Block:
@@ -169,11 +176,18 @@ def _find_sources(
         else:
             incomplete.pop(identity, None)
 
-    unknown = {field: np.zeros(len(block.rows), bool) for field in groups}
-    for events in incomplete.values():
+    return sources, _masks_by_field(incomplete.values(), groups, len(block.rows))
+
+
+def _masks_by_field(
+    events_by_key: Iterable[list[tuple[int, str]]], fields: Iterable[str], row_count: int
+) -> dict[str, np.ndarray]:
+    """Convert (row, field) pairs to a mask of rows for each field."""
+    masks = {field: np.zeros(row_count, bool) for field in fields}
+    for events in events_by_key:
         for event, field in events:
-            unknown[field][event] = True
-    return sources, unknown
+            masks[field][event] = True
+    return masks
 
 
 def _placeholder_and_value_masks(

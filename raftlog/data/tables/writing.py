@@ -210,9 +210,7 @@ class _Write:
             for source in sources
             if source.group == group and source.offsets.items() <= offsets.items()
         ]
-        for name in offsets:
-            if name.topic not in offsets.topic_ids:
-                offsets.topic_ids[name.topic] = _topic_id(log, name.topic)
+        _add_missing_topic_ids(log, offsets)
 
         # If the Dataset is a stream's current micro-batch, the stream must learn how far this table has got.
         self._batches = open_batches(group, offsets)
@@ -232,9 +230,7 @@ class _Write:
         self._find_required_starts()
 
         self._tombstones = TombstoneCheck(log)
-        for name, progress in self._group_progress.items():
-            if (known := progress.tables.get(self._table)) is not None and known.needs_tombstones_from:
-                self._tombstones.watch.set_needed_from(*self._key(name), known.needs_tombstones_from)
+        self._watch_needed_tombstones()
 
         self._findings: dict[str, bool] = {}
         self.skipped: dict[TopicPartition, range] = {}
@@ -244,6 +240,14 @@ class _Write:
             for name, position in self._table_offsets.items()
             if offsets.starts.get(name, position) < position
         }
+
+    def _watch_needed_tombstones(self) -> None:
+        """Tell the tombstone check from which offsets the group's progress says that this table needs
+        them.
+        """
+        for name, progress in self._group_progress.items():
+            if (known := progress.tables.get(self._table)) is not None and known.needs_tombstones_from:
+                self._tombstones.watch.set_needed_from(*self._key(name), known.needs_tombstones_from)
 
     def _find_required_starts(self) -> None:
         """Read the table's offsets, correct them for restores, and decide where this write must begin."""
@@ -656,6 +660,12 @@ class _Write:
 
     def _place(self, name: TopicPartition) -> Place:
         return Place(self._dataset_offsets.topic_ids[name.topic].hex(), name.partition)
+
+
+def _add_missing_topic_ids(log: Log, offsets: Offsets) -> None:
+    for name in offsets:
+        if name.topic not in offsets.topic_ids:
+            offsets.topic_ids[name.topic] = _topic_id(log, name.topic)
 
 
 def _topic_id(log: Log, topic: str) -> bytes:
