@@ -160,8 +160,8 @@ COORDINATION: Final = (
     _planted(
         "a bounded read ends at its idle timeout without a warning",
         "raftlog.client.consumer.iteration",
-        "if read is not None and not is_at_end:",
-        "if False:",
+        "bounded_read.give_up(self._idle_timeout)",
+        "pass",
         _SHARED_READS,
     ),
     _planted(

@@ -34,10 +34,10 @@ HALF_WORKING_BUGS: Final = (
     Mutation(
         "an append overwrites an unreadable page with filler",
         "raftlog.storage.flusher",
-        "            kept_bytes = 0 if is_empty else round_up_to_page(segment.end_position)\n",
-        "            kept_bytes = 0 if is_empty else round_up_to_page(segment.end_position)\n"
-        "            filler = Write(segment.file, max(kept_bytes - 4096, 0), [b'unreadable page ' * 256])\n"
-        "            await self._disk.write([filler])\n",
+        "        kept_bytes = 0 if is_empty else round_up_to_page(segment.end_position)\n",
+        "        kept_bytes = 0 if is_empty else round_up_to_page(segment.end_position)\n"
+        "        filler = Write(segment.file, max(kept_bytes - 4096, 0), [b'unreadable page ' * 256])\n"
+        "        await self._disk.write([filler])\n",
         ("passing read errors",),
         _WITHOUT_NEMESIS,
     ),

@@ -23,8 +23,8 @@ LOSSES: Final = (
     Mutation(
         "a journal within the same boot is taken for whole",
         "raftlog.storage.recovery.replicas",
-        "is_whole = confirmed is not None and confirmed.written <= scan.end",
-        "is_whole = True",
+        "return confirmed is not None and confirmed.written <= scan.end",
+        "return True",
         ("lost file system", "depose leader", "isolate"),
         _INTERVAL,
     ),

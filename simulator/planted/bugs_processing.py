@@ -217,10 +217,7 @@ PROCESSING: Final = (
     _in_growth(
         "a move leaves its entries in the old partition too",
         "growth.mover",
-        "await self._send_rows(\n"
-        "                        name, parent, "
-        "[(None, address, now_ms, headers) for address in child_addresses]\n"
-        "                    )",
+        "await self._send_rows(topic, parent, [(None, address, now_ms, headers) for address in addresses])",
         "pass",
     ),
     _in_growth(

@@ -62,8 +62,8 @@ YEAR: Final = (
         "year: auto_commit does not commit while the consumer waits",
         "raftlog.client.consumer.iteration",
         "    yield from core.commit_processed()\n"
-        "            yield Wait(partial(core.when_arrived, seen), core.wait_s(deadline))",
-        "    pass\n            yield Wait(partial(core.when_arrived, seen), deadline.left())",
+        "            yield Wait(partial(core.when_arrived, arrivals_before), core.wait_s(deadline))",
+        "    pass\n            yield Wait(partial(core.when_arrived, arrivals_before), deadline.left())",
         profile=_year("consumers"),
     ),
     Mutation(
