@@ -210,7 +210,7 @@ class Log(
         self._client = client
         self._closed = False
         self._pid = os.getpid()
-        self._clients: dict[asyncio.AbstractEventLoop, _LoopState] = {}
+        self._state_by_loop: dict[asyncio.AbstractEventLoop, _LoopState] = {}
 
     @property
     def name(self) -> str:
@@ -392,7 +392,7 @@ class Log(
         after: str | None = None,
     ) -> list[TaskDetails]:
         """List a queue's unfinished tasks. See :meth:`raftlog.Log.tasks`."""
-        return await TaskAdmin(self._cluster, topic, group).some(state, limit, after)
+        return await TaskAdmin(self._cluster, topic, group).list_tasks(state, limit, after)
 
     async def describe_task(
         self, topic: str, task_id: str, group: str = WORKERS, *, source: str | None = None
@@ -426,11 +426,11 @@ class Log(
         group: str | None = None,
     ) -> list[DeadLetter]:
         """List dead letters. See :meth:`raftlog.Log.dead_letters`."""
-        return await DeadLetterAdmin(self._cluster, topic, source, group).some(limit, after)
+        return await DeadLetterAdmin(self._cluster, topic, source, group).list_dead_letters(limit, after)
 
     async def describe_dead_letter(self, topic: str, letter: str, *, source: str | None = None) -> DeadLetter:
         """Describe one dead letter. See :meth:`raftlog.Log.describe_dead_letter`."""
-        return await DeadLetterAdmin(self._cluster, topic, source).one(letter)
+        return await DeadLetterAdmin(self._cluster, topic, source).describe(letter)
 
     async def retry_dead_letters(
         self, topic: str, letters: Letters, *, source: str | None = None, group: str | None = None
@@ -447,7 +447,7 @@ class Log(
     def _note_closer(self, caller: FrameType | None) -> None:
         """Tell the consumers who closes them, which decides what ``auto_commit`` commits."""
         running_loop = asyncio._get_running_loop()  # There is none in ``run_until_complete(log.close())``.
-        for loop, state in list(self._clients.items()):
+        for loop, state in list(self._state_by_loop.items()):
             for handle in state.handles:
                 if isinstance(handle, Consumer) and running_loop in (loop, None):
                     handle._note_closer(caller)
@@ -460,7 +460,7 @@ class Log(
         Connections on other event loops are closed when those loops end.
         """
         self._closed = True
-        state = self._clients.pop(asyncio.get_running_loop(), None)
+        state = self._state_by_loop.pop(asyncio.get_running_loop(), None)
         if state is None:
             return
 
@@ -509,7 +509,7 @@ class Log(
         # After a fork, the connections belong to the parent process.
         if self._pid != os.getpid():
             self._pid = os.getpid()
-            self._clients = {}
+            self._state_by_loop = {}
 
         try:
             loop = asyncio.get_running_loop()
@@ -519,15 +519,15 @@ class Log(
                 "or use the blocking API of raftlog.connect()"
             ) from None
 
-        state = self._clients.get(loop)
+        state = self._state_by_loop.get(loop)
         if state is None:
             # Forget closed event loops. Their connections were closed when they ended.
-            self._clients = {
+            self._state_by_loop = {
                 other_loop: other_state
-                for other_loop, other_state in self._clients.items()
+                for other_loop, other_state in self._state_by_loop.items()
                 if not other_loop.is_closed()
             }
-            state = self._clients[loop] = _LoopState(self._client(self._bootstrap))
+            state = self._state_by_loop[loop] = _LoopState(self._client(self._bootstrap))
         state.handles = [handle for handle in state.handles if not handle.closed]
         return state
 
@@ -545,7 +545,7 @@ class _LoopState:
         """The queues that the user still references. A queue that is garbage-collected closes itself."""
         self.handles: list[Consumer | Processing | Run | Table] = []
         if sys.get_asyncgen_hooks().finalizer is not None:
-            cluster.ending = _close_on_loop_shutdown(cluster)
+            cluster.loop_shutdown_hook = _close_on_loop_shutdown(cluster)
 
 
 def _check_single_worker(workers: object) -> None:

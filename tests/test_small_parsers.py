@@ -60,9 +60,11 @@ def test_tasks(value, place, is_dead) -> None:
 @given(head=damages, key=st.binary(max_size=4))
 def test_records_of_runs(head, key) -> None:
     found = RunContents()
-    found.note(Record("t", 0, 0, 0, None, damaged(msgspec.json.encode(HeadRecord("run", "a", 1)), head)))
-    found.note(Record("t", 0, 1, 0, key, b"1"))
-    assert found.head is not None or not found.kept
+    found.apply_record(
+        Record("t", 0, 0, 0, None, damaged(msgspec.json.encode(HeadRecord("run", "a", 1)), head))
+    )
+    found.apply_record(Record("t", 0, 1, 0, key, b"1"))
+    assert found.head is not None or not found.stored_results
 
 
 @few

@@ -222,17 +222,17 @@ class RayBrokerProcesses:
         """The cluster's id, secret and initial brokers, or None until the start has determined them."""
         self.running: dict[int, tuple[Actor, BrokerInfo]] = {}
         self.start_errors: dict[int, StartError] = {}
-        self._wake = wake
+        self._wake_controller = wake
         # The inventory gets functions rather than values, because both values change during the start.
         self.nodes: Final = NodeInventory(
             lambda: self._spec, lambda: None if self.plan is None else self.plan.cluster_id
         )
 
-        # The first two lists describe leftover data for the health check. ``gone`` has the brokers that have
-        # lost their data.
+        # The first two lists describe leftover data for the health check. ``brokers_with_lost_data`` has the
+        # brokers that have lost their data.
         self.former_data: list[FormerDataRow] = []
         self.removed_folders: list[RemovedFolderRow] = []
-        self.gone: set[int] = set()
+        self.brokers_with_lost_data: set[int] = set()
         self._brokers_that_failed_to_start: set[int] = set()
         """The ids of the brokers whose last start failed."""
         self._activities: set[_Activity] = set()
@@ -249,7 +249,7 @@ class RayBrokerProcesses:
     def drop_one_time_options(self) -> None:
         """Drop the options that apply only to the attempt that a user has requested."""
         self._spec = self._spec.without_one_time_options()
-        self.nodes.predecessor = ""
+        self.nodes.replaced_cluster_id = ""
 
     def use_data_dir(self, data_dir: str) -> None:
         """Use the directory in which the cluster last ran, instead of the default one."""
@@ -286,7 +286,7 @@ class RayBrokerProcesses:
         return ObservedProcesses(
             nodes=nodes.usable,
             processes=frozenset(self.running.keys() | starting),
-            gone=frozenset(self.gone),
+            gone=frozenset(self.brokers_with_lost_data),
             is_joining=is_joining,
             # The controller does not replace a broker that is starting. Leave out those whose last start
             # failed, or a broker that keeps failing would never be replaced.
@@ -307,7 +307,7 @@ class RayBrokerProcesses:
         """
         failures = {}
         for broker_id, error in self.start_errors.items():
-            if not error.is_repeated or broker_id in self.gone:
+            if not error.is_repeated or broker_id in self.brokers_with_lost_data:
                 continue
             # Ray's error text is a whole traceback. Show only its last line, which is the broker's own
             # message.
@@ -386,7 +386,7 @@ class RayBrokerProcesses:
                 logger.error(
                     "background task %s of cluster %s failed", key, self.spec.name, exc_info=task.exception()
                 )
-            self._wake()
+            self._wake_controller()
 
         task.add_done_callback(done)
 
@@ -484,7 +484,7 @@ class RayBrokerProcesses:
 
     async def _call_initial_brokers(
         self,
-        where: Mapping[int, RayNode],
+        node_of_broker: Mapping[int, RayNode],
         method: str,
         *arguments: object,
         timeout: float = FIRST_CALL_TIMEOUT_S,
@@ -492,14 +492,14 @@ class RayBrokerProcesses:
         """Call a method on the actor of each of these brokers. If any call fails, kill all of the actors."""
         actors = {
             broker_id: await self.find_alive(broker_id) or self.create_actor(broker_id, node)
-            for broker_id, node in where.items()
+            for broker_id, node in node_of_broker.items()
         }
 
         async def call_one(broker_id: int, actor: Actor) -> None:
             try:
                 await asyncio.wait_for(getattr(actor, method).remote(*arguments), timeout)
             except TimeoutError:
-                reason = _timeout_message(where[broker_id].node_id, timeout)
+                reason = _timeout_message(node_of_broker[broker_id].node_id, timeout)
                 raise RequestTimeout(f"cannot set up broker {broker_id}: {reason}") from None
 
         try:
@@ -566,7 +566,7 @@ class RayBrokerProcesses:
             if not await self._check_has_data(actor, node_id):
                 self._log("broker_data_lost", broker_id, "has lost its data", node=node_id)
                 self.nodes.forget_broker_data(broker_id, node_id)
-                self.gone.add(broker_id)
+                self.brokers_with_lost_data.add(broker_id)
                 ray.kill(actor)
                 return
             info = await self._start_and_wait(broker_id, actor)
@@ -635,7 +635,7 @@ class RayBrokerProcesses:
         """Record that a broker is running, and start watching it for failure."""
         self.start_errors.pop(broker_id, None)
         self._brokers_that_failed_to_start.discard(broker_id)
-        self.gone.discard(broker_id)
+        self.brokers_with_lost_data.discard(broker_id)
         self.running[broker_id] = (actor, info)
         self._run_once(_Activity("watch", broker_id), self._watch(broker_id, actor))
 

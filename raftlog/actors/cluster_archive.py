@@ -46,9 +46,9 @@ class ClusterArchive:
 
     def __init__(self, processes: RayBrokerProcesses) -> None:
         self.is_restored = False
-        self.predecessor = ""
+        self.replaced_cluster_id = ""
         self.warnings: list[str] = []
-        self.waits_for = ""
+        self.wait_description = ""
         self._processes = processes
         self._takeover_requested = asyncio.Event()
         self._claim = Claim()
@@ -61,19 +61,21 @@ class ClusterArchive:
         return open_bucket(f"{url}/{self._processes.spec.name}")
 
     @property
-    def named(self) -> Bucket | None:
+    def configured_bucket(self) -> Bucket | None:
         """The cluster's folder in the archive that the start arguments name, or None if they name no
         archive.
         """
         return self._open_folder(self._url) if self._url else None
 
-    async def found(self, cluster_id: str, where: Mapping[int, RayNode], site: RestoreSite) -> None:
+    async def bootstrap_or_restore(
+        self, cluster_id: str, node_of_broker: Mapping[int, RayNode], site: RestoreSite
+    ) -> None:
         """Bootstrap the cluster, and restore it from the archive if the archive contains a cut (cluster
         snapshot).
 
         Args:
             cluster_id: The id of the new cluster.
-            where: The node of each broker, by broker id.
+            node_of_broker: The node of each broker, by broker id.
             site: Prepares the disks for a restore.
 
         Raises:
@@ -81,7 +83,7 @@ class ClusterArchive:
         """
         processes = self._processes
         spec = self._processes.spec
-        bucket = self.named
+        bucket = self.configured_bucket
         newest_cut = None
         if bucket is not None:
             # ``new_id`` is set if the user has asked for a new, empty cluster instead of a restore.
@@ -93,7 +95,7 @@ class ClusterArchive:
         # A second start call may have asked for that while this one was looking for the cut.
         take_over = spec.take_over or self._takeover_requested.is_set()
         if bucket is None or newest_cut is None:
-            await self._found_empty(cluster_id, where, bucket, take_over=take_over)
+            await self._bootstrap_empty(cluster_id, node_of_broker, bucket, take_over=take_over)
             return
 
         takeover = Takeover(bucket, cluster_id, newest_cut, spec.cut)
@@ -102,22 +104,22 @@ class ClusterArchive:
         # there, an earlier attempt at this restore was interrupted. Resume it without preparing the disks
         # again.
         if newest_cut.cluster_id == cluster_id:
-            await processes.found(where, is_restored=True)
+            await processes.found(node_of_broker, is_restored=True)
         else:
-            await site.prepare(cluster_id, where)
+            await site.prepare(cluster_id, node_of_broker)
 
         cut = await takeover.take(now_ms(), take_over=take_over)
         # If this restore goes back in time, name the newest cut, so that the user can undo the restore.
         if spec.replaces_disks or cut.has_abandoned(cut.number - 1):
             await mark_before_restore(bucket, now_ms())
 
-        await processes.restore(where, self._url, cut)
+        await processes.restore(node_of_broker, self._url, cut)
         self.is_restored = True
-        self.predecessor = newest_cut.cluster_id
+        self.replaced_cluster_id = newest_cut.cluster_id
         # ``cut.missing`` describes the data that the restored snapshot lacks.
         self.warnings += cut.missing
 
-    async def _found_empty(
+    async def _bootstrap_empty(
         self, cluster_id: str, where: Mapping[int, RayNode], bucket: Bucket | None, *, take_over: bool
     ) -> None:
         """Bootstrap an empty cluster, because there is no cut to restore, and claim its archive."""
@@ -143,7 +145,7 @@ class ClusterArchive:
             ForeignDataDir: The archive belongs to another cluster.
         """
         used_ids = {identity.cluster_id for identity in identities if identity.incarnation}
-        bucket = self.named
+        bucket = self.configured_bucket
         if not used_ids or bucket is None:
             return
 
@@ -166,14 +168,14 @@ class ClusterArchive:
             return await find_cut(bucket, cluster_id, has_data=False, take_over=True)
 
         def report_wait() -> None:
-            self.waits_for = (
+            self.wait_description = (
                 f"{WATCHING_ARCHIVE} {bucket.url}, for at most two minutes (if you are sure that it has "
                 "stopped, repeat the command with --take-over to skip the wait)"
             )
 
-        self.waits_for = f"the archive {bucket.url} to be read"
+        self.wait_description = f"the archive {bucket.url} to be read"
         finding = asyncio.create_task(
-            find_cut(bucket, cluster_id, has_data=False, take_over=False, waits=report_wait)
+            find_cut(bucket, cluster_id, has_data=False, take_over=False, on_wait=report_wait)
         )
         takeover_signal = asyncio.create_task(self._takeover_requested.wait())
         try:
@@ -181,7 +183,7 @@ class ClusterArchive:
             if finding.done():
                 return finding.result()
         finally:
-            self.waits_for = ""
+            self.wait_description = ""
             await cancel((finding, takeover_signal))
         # A second start call has asked to take over, so look again without waiting.
         return await find_cut(bucket, cluster_id, has_data=False, take_over=True)

@@ -136,10 +136,10 @@ class ClusterHost:
 
         self._controller: Controller | None = None
         self._deployments = DeploymentKeeper(spec.name, self._processes, self._bootstrap)
-        self._stopping = asyncio.Lock()
+        self._stop_lock = asyncio.Lock()
         self._is_stopped = False
         self._client: ClusterClient | None = None
-        self._retry: asyncio.TimerHandle | None = None
+        self._start_retry_timer: asyncio.TimerHandle | None = None
 
         self._was_restarted = _was_restarted()
         self._is_user_requested_start = not (self._was_restarted or spec.is_automatic)
@@ -150,20 +150,20 @@ class ClusterHost:
         self._former_data_task: asyncio.Task[None] | None = None
 
         self._last_start_error = ""
-        # The start runs as a background task, which is stored in ``_started``. It creates the controller and
-        # the other tasks once the brokers are running.
+        # The start runs as a background task, which is stored in ``_start_task``. It creates the controller
+        # and the other tasks once the brokers are running.
         self._try_to_start()
         self._controller_task: asyncio.Task[None] | None = None
         self._export_task: asyncio.Task[None] | None = None
         self._admission_task: asyncio.Task[None] | None = None
 
     def _try_to_start(self) -> None:
-        if self._retry is not None:
+        if self._start_retry_timer is not None:
             self._is_user_requested_start = False
         if not self._is_user_requested_start:
             self._processes.drop_one_time_options()
-        self._started: asyncio.Task[None] = asyncio.get_running_loop().create_task(self._start())
-        self._started.add_done_callback(self._on_start_attempt_done)
+        self._start_task: asyncio.Task[None] = asyncio.get_running_loop().create_task(self._start())
+        self._start_task.add_done_callback(self._on_start_attempt_done)
 
     def _on_start_attempt_done(self, task: asyncio.Task[None]) -> None:
         """Schedule another attempt if starting the cluster has failed.
@@ -178,7 +178,7 @@ class ClusterHost:
             self._last_start_error = str(error)
             logger.warning("cluster %s is not running yet: %s", self._processes.spec.name, error)
         if not getattr(error, "is_shut_down", False):
-            self._retry = asyncio.get_running_loop().call_later(RETRY_S, self._try_to_start)
+            self._start_retry_timer = asyncio.get_running_loop().call_later(RETRY_S, self._try_to_start)
 
     def _wake_controller(self) -> None:
         if self._controller is not None:
@@ -201,7 +201,7 @@ class ClusterHost:
             self._archive.skip_takeover_wait(take_over)
         attempt = self._current_attempt()
         try:
-            await shield(self._started)
+            await shield(self._start_task)
         except RaftlogError as error:
             attempt.attach_to(error)
             raise
@@ -224,11 +224,11 @@ class ClusterHost:
 
     def status(self) -> StartStatus:
         """Return the cluster's start arguments, and what the start is currently waiting for."""
-        return StartStatus(self._processes.spec, self._archive.waits_for)
+        return StartStatus(self._processes.spec, self._archive.wait_description)
 
     async def origin(self) -> Origin:
         """Wait until the cluster is running, and return how it was started."""
-        await shield(self._started)
+        await shield(self._start_task)
         return self._origin
 
     async def pid(self) -> int:
@@ -255,7 +255,7 @@ class ClusterHost:
         Raises:
             RaftlogError: The metadata could not be read from any broker.
         """
-        await shield(self._started)
+        await shield(self._start_task)
         assert self._controller is not None, "the cluster must have started"
         moves = await self._controller.plan()
         if begin:
@@ -264,7 +264,7 @@ class ClusterHost:
 
     async def deployment_supervisor(self, creates: bool) -> Actor | None:
         """Return the deployment supervisor, or None if there are no deployments and ``creates`` is false."""
-        await shield(self._started)
+        await shield(self._start_task)
         return await self._deployments.supervisor(creates)
 
     async def stop(self, force: bool, ignore: tuple[str, ...] = ()) -> None:
@@ -277,27 +277,27 @@ class ClusterHost:
         Raises:
             ClusterInUse: Clients are producing or consuming. The error's ``clients`` detail lists them.
         """
-        async with self._stopping:
+        async with self._stop_lock:
             if not self._is_stopped:
                 async with self._deployments.programs_stopped(force, ignore):
                     await self._stop(force, ignore)
                 self._is_stopped = True
                 asyncio.get_running_loop().call_later(_SELF_KILL_DELAY_S, _kill_current_actor)
 
-    async def _stop(self, force: bool, ignore: tuple[str, ...]) -> None:
+    async def _stop(self, force: bool, ignored_client_ids: tuple[str, ...]) -> None:
         """Stop the background tasks and the brokers, and delete the data if the cluster is ephemeral.
 
         Unless ``force`` is set, first check that no clients are active, other than those whose ids are in
-        ``ignore``, and save the cluster to its archive.
+        ``ignored_client_ids``, and save the cluster to its archive.
         """
         if not force:
-            await self._processes.check_no_clients(ignore)
-            await self._save(ignore)
+            await self._processes.check_no_clients(ignored_client_ids)
+            await self._save_to_archive(ignored_client_ids)
 
         # Cancel the start and the controller first, or they would start the stopped brokers again.
-        if self._retry is not None:
-            self._retry.cancel()
-        tasks = (self._controller_task, self._export_task, self._admission_task, self._started)
+        if self._start_retry_timer is not None:
+            self._start_retry_timer.cancel()
+        tasks = (self._controller_task, self._export_task, self._admission_task, self._start_task)
         await cancel(task for task in tasks if task is not None)
         node_tasks = (self._former_data_task, self._nodes_task)
         await cancel(task for task in node_tasks if task is not None)
@@ -312,7 +312,7 @@ class ClusterHost:
             # running cluster can have that registration, because `raftlog autostart` always adds it.
             awaited_clusters.remove(spec.name)
 
-    async def _save(self, ignore: tuple[str, ...]) -> None:
+    async def _save_to_archive(self, ignored_client_ids: tuple[str, ...]) -> None:
         """Save the whole cluster to its archive, if it has one, because the disks may be gone at the next
         start.
 
@@ -331,7 +331,7 @@ class ClusterHost:
             # Lock out new clients, so that nothing is written after the save. The caller has checked for
             # clients already, but one may have connected before the lock took effect.
             await processes.keep_clients_out(True)
-            await processes.check_no_clients(ignore)
+            await processes.check_no_clients(ignored_client_ids)
             await self._save_groups(bucket, plan.cluster_id)
         except BaseException as error:
             await processes.keep_clients_out(False)
@@ -496,11 +496,12 @@ class ClusterHost:
         self._node_of_broker = plan.nodes
         self._is_bootstrapping = plan.needs_bootstrap
         if plan.needs_bootstrap:
-            # ``archive.found`` bootstraps the cluster, and restores it if the archive has a snapshot. The
-            # site prepares the disks for such a restore, by renaming the folders of the replaced clusters.
+            # ``archive.bootstrap_or_restore`` bootstraps the cluster, and restores it if the archive has a
+            # snapshot. The site prepares the disks for such a restore, by renaming the folders of the
+            # replaced clusters.
             site = RestoreSite(processes, probes, self._probe_before_takeover, replaced_cluster_ids)
-            await archive.found(plan.founding.cluster_id, plan.nodes, site)
-            processes.nodes.predecessor = archive.predecessor
+            await archive.bootstrap_or_restore(plan.founding.cluster_id, plan.nodes, site)
+            processes.nodes.replaced_cluster_id = archive.replaced_cluster_id
         else:
             await archive.claim(plan.founding.cluster_id, plan.logs)
 
@@ -769,7 +770,7 @@ class ClusterHost:
             processes.adopt_settings(launch, info.node_id)
         return running
 
-    async def _check_may_set_aside_minority(self, lost: MajorityLost, known: list[Known]) -> None:
+    async def _check_may_set_aside_minority(self, lost: MajorityLost, recorded_dirs: list[Known]) -> None:
         """Check that the cluster may be restored from the archive, although a minority of its disks still has
         data.
 
@@ -783,7 +784,7 @@ class ClusterHost:
             cut = await newest_readable_cut(bucket, lost.cluster_id)
 
         # The start names no archive, but the nodes remember one that this cluster has used. Suggest it.
-        if bucket is None and (url := last_archive_url(lost.cluster_id, known)):
+        if bucket is None and (url := last_archive_url(lost.cluster_id, recorded_dirs)):
             raise DataDirError(
                 f"{lost.message}; alternatively, {restore_command(spec.name, url)} restores the cluster from "
                 "its archive"
@@ -805,7 +806,7 @@ class ClusterHost:
         """Return the cluster's folder in the archive that the start arguments name, or None if they name no
         archive.
         """
-        return ClusterArchive(self._processes).named
+        return ClusterArchive(self._processes).configured_bucket
 
     async def _probe_data_dirs(self, nodes: dict[str, RayNode]) -> list[NodeProbe]:
         """Probe the nodes for data in the specified directory or, if none was specified, in the cluster's

@@ -231,7 +231,7 @@ def choose_data_dir(
     raise _data_not_found_error(cluster, candidates[0], other_clusters_data_dirs(last_cluster_id, known))
 
 
-def check_explicit_data_dir(cluster: str, known: Collection[Known], data_dir: str = "") -> None:
+def check_explicit_data_dir(cluster: str, recorded_dirs: Collection[Known], data_dir: str = "") -> None:
     """Check that the cluster's data has not moved away from the ``data_dir`` that the user passed.
 
     The directory can look empty because its disk is not mounted, or because the path now resolves elsewhere.
@@ -239,14 +239,14 @@ def check_explicit_data_dir(cluster: str, known: Collection[Known], data_dir: st
 
     Args:
         cluster: The name of the cluster.
-        known: The directories that all nodes have recorded for clusters with this name.
+        recorded_dirs: The directories that all nodes have recorded for clusters with this name.
         data_dir: The directory as it was given, or empty to check only for missing mounts.
 
     Raises:
         DataNotFound: The directory had data on a disk that is not mounted now, or the same ``data_dir`` used
             to mean another directory, which still has the data.
     """
-    for record in known:
+    for record in recorded_dirs:
         recorded_dir = record.place.data_dir
         # Release 1.0 recorded relative paths as given, whereas ``raftlog.start`` now makes them absolute.
         was_relative = not recorded_dir.startswith(("/", "~", "$")) and data_dir.endswith(
@@ -261,12 +261,12 @@ def check_explicit_data_dir(cluster: str, known: Collection[Known], data_dir: st
 
         if record.is_asked and record.state is State.UNMOUNTED:
             raise _data_not_found_error(
-                cluster, record, other_clusters_data_dirs(record.place.cluster_id, known)
+                cluster, record, other_clusters_data_dirs(record.place.cluster_id, recorded_dirs)
             )
         if has_data_under_same_name and not record.is_asked:
             astray = msgspec.structs.replace(record, state=State.ASTRAY)
             raise _data_not_found_error(
-                cluster, astray, other_clusters_data_dirs(record.place.cluster_id, known)
+                cluster, astray, other_clusters_data_dirs(record.place.cluster_id, recorded_dirs)
             )
 
 

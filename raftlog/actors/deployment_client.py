@@ -88,16 +88,16 @@ class SupervisorClient:
             to: The version's number. The default is the version that ran before the current one.
         """
         arguments = (name, to, timeout_s, stop_first, replace, uuid.uuid4().hex)
-        ticket: DeployTicket = self._call("rollback", *arguments, about=name)
+        ticket: DeployTicket = self._call("rollback", *arguments, required_deployment=name)
         return ticket
 
     def pause(self, name: str) -> None:
         """Pause a deployment, and wait until its programs have stopped. A deploy in progress fails."""
-        self._call("pause", name, about=name)
+        self._call("pause", name, required_deployment=name)
 
     def resume(self, name: str) -> None:
         """Start a deployment that is paused, held or failed. Do not wait until it is running."""
-        self._call("resume", name, about=name)
+        self._call("resume", name, required_deployment=name)
 
     def resume_held(self) -> list[str]:
         """Release all held deployments, and return their names. Those that were paused stay paused."""
@@ -106,11 +106,11 @@ class SupervisorClient:
 
     def delete(self, name: str) -> None:
         """Stop a deployment's programs and delete it, and wait until both have happened."""
-        self._call("delete", name, about=name)
+        self._call("delete", name, required_deployment=name)
 
     def status(self, name: str) -> DeploymentStatus:
         """Return the status of one deployment, or raise UnknownDeployment."""
-        status: DeploymentStatus = self._call("status", name, about=name)
+        status: DeploymentStatus = self._call("status", name, required_deployment=name)
         return status
 
     def statuses(self, timeout: float = _TIMEOUT_S) -> list[DeploymentStatus]:
@@ -123,7 +123,7 @@ class SupervisorClient:
         method: str,
         *arguments: object,
         creates: bool = False,
-        about: str | None = None,
+        required_deployment: str | None = None,
         timeout: float = _TIMEOUT_S,
     ) -> Any:
         """Call a method of the supervisor, and repeat the call if the supervisor dies meanwhile.
@@ -131,7 +131,7 @@ class SupervisorClient:
         Args:
             creates: Whether to create the supervisor if the cluster has no deployments. Otherwise the result
                 is None in that case.
-            about: The deployment that must exist.
+            required_deployment: The deployment that must exist.
         """
         ray_connection.attach_ray()
         deadline = time.monotonic() + timeout
@@ -142,8 +142,10 @@ class SupervisorClient:
                 self._actor = self._actor or self._find(creates, remaining_s)
                 if self._actor is not None:
                     return ray.get(getattr(self._actor, method).remote(*arguments), timeout=remaining_s)
-                if about is not None:
-                    raise for_cluster(UnknownDeployment(f"there is no deployment {about!r}"), self.cluster)
+                if required_deployment is not None:
+                    raise for_cluster(
+                        UnknownDeployment(f"there is no deployment {required_deployment!r}"), self.cluster
+                    )
                 return None
             except (RayTaskError, RayActorError, GetTimeoutError) as error:
                 cause = error.cause if isinstance(error, RayTaskError) else error

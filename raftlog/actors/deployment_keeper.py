@@ -51,7 +51,7 @@ class DeploymentKeeper:
         self._controller: Controller | None = None
         self._task: asyncio.Task[None] | None = None
         self._lock = asyncio.Lock()
-        self._checked: Actor | None = None
+        self._verified_supervisor: Actor | None = None
         """The supervisor that is known to serve this cluster, and not to be in the middle of a shutdown."""
         self._is_stopped = False
 
@@ -68,20 +68,23 @@ class DeploymentKeeper:
             RaftlogError: The metadata could not be read from any broker.
         """
         assert self._controller is not None, "the cluster must have started"
-        if self._checked is not None and await self._find() == self._checked:
-            return self._checked
+        if (
+            self._verified_supervisor is not None
+            and await self._find_supervisor() == self._verified_supervisor
+        ):
+            return self._verified_supervisor
         image = await self._controller.newest_metadata()
         if not creates and not image.deployments:
             return None
         if image.feature_level < SetDeployment.needs_level:
             raise needs_upgrade(image.feature_level, SetDeployment.needs_level)
-        return await self._ensure()
+        return await self._ensure_supervisor()
 
     async def problems(self) -> list[Problem]:
         """Return the problems of the deployments, for the periodic health check."""
         # Just after the cluster has started, the background task has not created the deployment supervisor
         # yet. A missing supervisor is therefore not reported as a problem.
-        actor = self._checked
+        actor = self._verified_supervisor
         if actor is None:
             return []
         try:
@@ -96,25 +99,25 @@ class DeploymentKeeper:
         return list(deployment_problems(statuses, self._cluster))
 
     @asynccontextmanager
-    async def programs_stopped(self, force: bool, ignore: tuple[str, ...]) -> AsyncIterator[None]:
+    async def programs_stopped(self, force: bool, ignored_client_ids: tuple[str, ...]) -> AsyncIterator[None]:
         """Stop the deployed programs, for a block that stops the cluster. Start them again if it raises.
 
         Args:
             force: Continue even if the programs cannot be stopped.
-            ignore: The ids of clients whose connections do not prevent the stop.
+            ignored_client_ids: The ids of clients whose connections do not prevent the stop.
         """
         async with self._lock:
-            actor = await self._find()
+            actor = await self._find_supervisor()
             try:
                 has_stopped_programs = actor is not None and await self._stop_programs(actor, force)
                 if has_stopped_programs and not force:
                     # The stopped programs' Ray actors are clients too, and need some time to disconnect.
-                    await self._processes.check_no_clients(ignore, wait_s=_DISCONNECT_S)
+                    await self._processes.check_no_clients(ignored_client_ids, wait_s=_DISCONNECT_S)
                 yield
             except BaseException:
                 # Forget that the supervisor was checked. If ``start_programs`` fails below, the periodic
-                # ``_ensure`` then calls it again.
-                self._checked = None
+                # ``_ensure_supervisor`` then calls it again.
+                self._verified_supervisor = None
                 if actor is not None:
                     with suppress(RayError, TimeoutError):
                         await asyncio.wait_for(actor.start_programs.remote(), _CALL_TIMEOUT_S)
@@ -122,7 +125,7 @@ class DeploymentKeeper:
 
             # The block has stopped the cluster. End the supervisor, and do not create another one.
             self._is_stopped = True
-            self._checked = None
+            self._verified_supervisor = None
             if self._task is not None:
                 self._task.cancel()
             if actor is not None:
@@ -156,20 +159,23 @@ class DeploymentKeeper:
             has_deployments = controller.view is not None and bool(controller.view.image.deployments)
             try:
                 if has_deployments:
-                    await self._ensure()
+                    await self._ensure_supervisor()
             except Exception as error:  # noqa: BLE001 - no failure of deployments may affect the controller
                 logger.warning("the deployment supervisor of %s is not running yet: %r", self._cluster, error)
             await asyncio.sleep(_CHECK_INTERVAL_S if controller.view is not None else _POLL_S)
 
-    async def _ensure(self) -> Actor:
+    async def _ensure_supervisor(self) -> Actor:
         """Return the supervisor, after creating it if there is none."""
         async with self._lock:
             if self._is_stopped:
                 raise NotRunning(f"cluster {self._cluster!r} has been shut down")
-            # ``_checked`` is the supervisor that an earlier call has verified. It needs no new check as long
-            # as Ray still has the same actor under the supervisor's name.
-            if self._checked is not None and await self._find() == self._checked:
-                return self._checked
+            # ``_verified_supervisor`` is the supervisor that an earlier call has verified. It needs no new
+            # check as long as Ray still has the same actor under the supervisor's name.
+            if (
+                self._verified_supervisor is not None
+                and await self._find_supervisor() == self._verified_supervisor
+            ):
+                return self._verified_supervisor
 
             bootstrap = self._bootstrap()
             while True:
@@ -183,10 +189,10 @@ class DeploymentKeeper:
 
             # An earlier metadata actor may have died during a shutdown, and left the programs stopped.
             await asyncio.wait_for(actor.start_programs.remote(), _CALL_TIMEOUT_S)
-            self._checked = actor
+            self._verified_supervisor = actor
             return actor
 
-    async def _find(self) -> Actor | None:
+    async def _find_supervisor(self) -> Actor | None:
         try:
             return await asyncio.to_thread(ray.get_actor, supervisor_name(self._cluster), NAMESPACE)
         except ValueError:

@@ -253,19 +253,19 @@ class FormerData:
         """The folders of removed brokers on each node, by node id."""
         self._folders: dict[str, list[FormerFolder]] = {}
         """The leftover folders of earlier clusters on each node, by node id."""
-        self._due: dict[str, float] = {}
+        self._next_scan_at: dict[str, float] = {}
         """The time of each node's next scan, by node id. A node without leftover folders is scanned only
         once, because a scan is a Ray task, and every task resets the autoscaler's idle timer for the node.
         """
-        self._restored: dict[str, dict[Group, int]] = {}
+        self._restored_end_offsets: dict[str, dict[Group, int]] = {}
         """Maps the id of an earlier cluster to the end offsets with which its partitions were restored from
         the archive.
         """
-        self._taken_back: set[str] = set()
+        self._rolled_back_cluster_ids: set[str] = set()
         """The ids of the earlier clusters that the user has rolled back to an older restore point. Their
         newer records were discarded on purpose, and are not reported.
         """
-        self._notes: dict[int, RecoveryNote] = {}
+        self._recovery_notes_by_lost_broker: dict[int, RecoveryNote] = {}
         """Maps the id of each broker that ``raftlog recover`` has removed to the description of that
         recovery.
         """
@@ -284,25 +284,26 @@ class FormerData:
         clock = asyncio.get_running_loop().time
         self._rescan_all_if_broker_removed()
 
-        due = [node_id for node_id in hosts if self._due.get(node_id, 0.0) <= clock()]
-        has_lost_nodes = bool(self._due.keys() - hosts.keys())
+        due = [node_id for node_id in hosts if self._next_scan_at.get(node_id, 0.0) <= clock()]
+        has_lost_nodes = bool(self._next_scan_at.keys() - hosts.keys())
         # The archive's URL is None until the controller has read the metadata.
         if url is None or not (due or has_lost_nodes):
             return
 
         self._track_only(hosts)
 
-        # ``_notes`` has an entry for each broker that ``raftlog recover`` declared lost, and scans add to it.
-        note_count = len(self._notes)
-        succeeded = await asyncio.gather(*map(self._check_node, due))
+        # ``_recovery_notes_by_lost_broker`` has an entry for each broker that ``raftlog recover`` declared
+        # lost, and scans add to it.
+        note_count = len(self._recovery_notes_by_lost_broker)
+        succeeded = await asyncio.gather(*map(self._scan_node, due))
         await self._report_former_data(url, hosts)
         failed = {node_id for node_id, has_succeeded in zip(due, succeeded, strict=True) if not has_succeeded}
         self._schedule_scans(scanned=due, failed=failed)
 
         # If the scan has discovered more brokers that ``raftlog recover`` declared lost, scan all nodes
         # again, because the disks of those brokers may be on any node.
-        if len(self._notes) > note_count:
-            self._due.clear()
+        if len(self._recovery_notes_by_lost_broker) > note_count:
+            self._next_scan_at.clear()
         else:
             self._report_removed_folders(hosts)
 
@@ -314,11 +315,11 @@ class FormerData:
         removed_count = len(self._removed_ids())
         if removed_count != self._removed_count:
             self._removed_count = removed_count
-            self._due = dict.fromkeys(self._due, 0.0)
+            self._next_scan_at = dict.fromkeys(self._next_scan_at, 0.0)
 
     def _track_only(self, node_ids: Collection[str]) -> None:
         """Forget the nodes that have gone, and add the new ones."""
-        self._due = {node_id: self._due.get(node_id, 0.0) for node_id in node_ids}
+        self._next_scan_at = {node_id: self._next_scan_at.get(node_id, 0.0) for node_id in node_ids}
         self._folders = {node_id: self._folders.get(node_id, []) for node_id in node_ids}
         self._removed_folders = {node_id: self._removed_folders.get(node_id, []) for node_id in node_ids}
 
@@ -335,8 +336,10 @@ class FormerData:
         for cluster_id, cluster_folders in by_cluster.items():
             restored, doubt = await self._restored_offsets(url, cluster_id)
             rows.append(compare(cluster_folders, restored, doubt))
-        rows.append(compare_with_recoveries(own, self._notes))
-        self._processes.former_data = [row for row in rows if row and row.cluster_id not in self._taken_back]
+        rows.append(compare_with_recoveries(own, self._recovery_notes_by_lost_broker))
+        self._processes.former_data = [
+            row for row in rows if row and row.cluster_id not in self._rolled_back_cluster_ids
+        ]
 
     def _schedule_scans(self, scanned: Collection[str], failed: Collection[str]) -> None:
         """Set the time of the next scan of each node. Only nodes with something to report are scanned
@@ -347,8 +350,8 @@ class FormerData:
         for node_id, folders in self._folders.items():
             has_reported_folders = any(folder.cluster_id in reported for folder in folders)
             is_watched = node_id in failed or has_reported_folders or bool(self._removed_folders[node_id])
-            if node_id in scanned or (is_watched and self._due[node_id] == math.inf):
-                self._due[node_id] = clock() + RECHECK_S if is_watched else math.inf
+            if node_id in scanned or (is_watched and self._next_scan_at[node_id] == math.inf):
+                self._next_scan_at[node_id] = clock() + RECHECK_S if is_watched else math.inf
 
     def _report_removed_folders(self, hosts: Mapping[str, str]) -> None:
         # The health check advises deleting the folders of removed brokers. Leave out any folder that holds
@@ -364,7 +367,7 @@ class FormerData:
         }
         self._processes.removed_folders = [rows[place] for place in sorted(rows)]
 
-    async def _check_node(self, node_id: str) -> bool:
+    async def _scan_node(self, node_id: str) -> bool:
         """Scan a node for leftover broker folders, store the result, and return whether the scan worked."""
         spec = self._processes.spec
         plan = self._processes.plan
@@ -379,7 +382,7 @@ class FormerData:
                     known=self._folders[node_id],
                     # These are the brokers that ``raftlog recover`` has declared lost, as far as scans have
                     # shown.
-                    given_up=set(self._notes),
+                    given_up=set(self._recovery_notes_by_lost_broker),
                     removed=set(self._removed_ids()),
                 )
         except (RayError, OSError) as error:  # OSError also covers TimeoutError, which is its subclass.
@@ -388,7 +391,9 @@ class FormerData:
 
         self._folders[node_id] = findings.folders
         self._removed_folders[node_id] = findings.removed
-        self._notes |= {broker_id: note for note in findings.notes for broker_id in note.lost}
+        self._recovery_notes_by_lost_broker |= {
+            broker_id: note for note in findings.notes for broker_id in note.lost
+        }
         return True
 
     async def _restored_offsets(self, url: str, cluster_id: str) -> tuple[dict[Group, int], str]:
@@ -397,15 +402,15 @@ class FormerData:
 
         The message is empty unless the offsets could not be determined.
         """
-        if url and cluster_id not in self._restored:
+        if url and cluster_id not in self._restored_end_offsets:
             try:
                 bucket = open_bucket(f"{url.rstrip('/')}/{self._processes.spec.name}")
                 if await was_taken_back(bucket, cluster_id):
-                    self._taken_back.add(cluster_id)
-                self._restored[cluster_id] = await read_successor_offsets(bucket, cluster_id)
+                    self._rolled_back_cluster_ids.add(cluster_id)
+                self._restored_end_offsets[cluster_id] = await read_successor_offsets(bucket, cluster_id)
             except RaftlogError as error:
                 return {}, error.message
-        return self._restored.get(cluster_id, {}), ""
+        return self._restored_end_offsets.get(cluster_id, {}), ""
 
 
 async def _find_on_node(

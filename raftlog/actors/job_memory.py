@@ -69,7 +69,7 @@ class MemoryGuard:
     """
 
     def __init__(self, running: Callable[[], Sequence[Job]], call: CallInJob) -> None:
-        self.reasons: dict[str, str] = {}
+        self.kill_reasons: dict[str, str] = {}
         self._running = running
         self._call = call
 
@@ -86,17 +86,19 @@ class MemoryGuard:
                 await asyncio.sleep(1.0)
 
     async def _watch(self, node: str) -> None:
-        while jobs := [job for job in self._running() if job.node_id == node and job.id not in self.reasons]:
+        while jobs := [
+            job for job in self._running() if job.node_id == node and job.id not in self.kill_reasons
+        ]:
             memory: NodeMemory | None = None
             # Any job's actor can measure the node. Use the first one that responds.
             for job in jobs:
                 memory = memory or await self._call(job, measure_node)
             if memory is not None and memory.headroom_bytes <= 0:
-                await self._relieve(jobs, memory)
+                await self._kill_largest_excess(jobs, memory)
             wait_s = _INTERVAL_S_MAX if memory is None else memory.headroom_bytes / _LEAK_BYTES_PER_S
             await asyncio.sleep(min(max(wait_s, _INTERVAL_S_MIN), _INTERVAL_S_MAX))
 
-    async def _relieve(self, jobs: Sequence[Job], memory: NodeMemory) -> None:
+    async def _kill_largest_excess(self, jobs: Sequence[Job], memory: NodeMemory) -> None:
         """Kill the program that exceeds its memory reservation most, on a node that is nearly out of memory.
 
         ``jobs`` are the jobs on that node. No program is killed if even the largest excess is less than
@@ -116,15 +118,15 @@ class MemoryGuard:
 
         # Record the reason before the kill, so that it is available as soon as the job is seen to end.
         reserved = format_size(job.reserved_bytes) if job.reserved_bytes else "no memory"
-        self.reasons[job.id] = (
+        self.kill_reasons[job.id] = (
             f"raftlog killed the program because its node was nearly out of memory "
             f"({memory.used_bytes / memory.total_bytes:.0%} used): it used {format_rounded_size(size)}, and "
             f"had reserved {reserved} with --memory"
         )
-        logger.warning("deployment %s: %s", job.deployment, self.reasons[job.id])
+        logger.warning("deployment %s: %s", job.deployment, self.kill_reasons[job.id])
 
         if not await self._call(job, kill_program):
-            self.reasons.pop(job.id, None)
+            self.kill_reasons.pop(job.id, None)
         # Give the killed program time to release its memory, or the next check might kill a second program.
         await asyncio.sleep(1.0)
 

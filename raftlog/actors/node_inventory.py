@@ -144,7 +144,7 @@ class NodeInventory:
         self._unusable_reasons: dict[str, str] = {}
         """Maps a node id to the reason why no broker may join on that node."""
         # This is the id of the old cluster that this one has replaced, or "" if there is none.
-        self.predecessor = ""
+        self.replaced_cluster_id = ""
         self._foreign_node_ids: set[str] = set()
         """The nodes that are unusable because they hold data of another cluster."""
 
@@ -351,15 +351,15 @@ class NodeInventory:
         if cluster_id in clusters:
             return
 
-        if self.predecessor in clusters:
+        if self.replaced_cluster_id in clusters:
             # The current cluster was restored from an archive, and this node still has broker folders from
             # before the restore. Rename them out of the way. Meanwhile, hide the node from the controller, so
             # that it starts no broker there.
             broker_ids = self._brokers_on_node.pop(probe.node_id)
-            await self.set_aside([probe.node_id], self.predecessor)
+            await self.set_aside([probe.node_id], self.replaced_cluster_id)
             self._brokers_on_node[probe.node_id] = broker_ids
 
-        if others := sorted(clusters - {self.predecessor}):
+        if others := sorted(clusters - {self.replaced_cluster_id}):
             raise ForeignDataDir(
                 f"cannot run a broker on this node: {self.spec.data_dir} holds data of another cluster "
                 f"({others[0]}); move that cluster's folders out of the directory"

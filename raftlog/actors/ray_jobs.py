@@ -88,12 +88,12 @@ class RayJobs:
         # Listing has its own thread, so that slow submissions cannot delay it.
         self._listing_thread = ThreadPoolExecutor(1, "raftlog-job-list")
 
-        self._load: Counter[str] = Counter()
+        self._job_counts_by_node: Counter[str] = Counter()
         """How many of the listed jobs each node runs or has been chosen for, by shortened node id."""
-        self._unlisted: dict[str, str] = {}
+        self._nodes_of_unlisted_jobs: dict[str, str] = {}
         """The node that was chosen for each job that Ray has not listed yet, by job id."""
-        self._placing = threading.Lock()
-        """Protects ``_load`` and ``_unlisted``, which several threads use."""
+        self._placement_lock = threading.Lock()
+        """Protects ``_job_counts_by_node`` and ``_nodes_of_unlisted_jobs``, which several threads use."""
 
         self._running: Sequence[Job] = ()
         """The jobs that were running when Ray's jobs were last listed."""
@@ -113,8 +113,8 @@ class RayJobs:
         try:
             await self._call("submit a job", partial(self._submit, job, program, package))
         except RaftlogError:
-            with self._placing:
-                self._unlisted.pop(job.id, None)
+            with self._placement_lock:
+                self._nodes_of_unlisted_jobs.pop(job.id, None)
             raise
 
     async def stop(self, job: Job) -> None:
@@ -212,7 +212,7 @@ class RayJobs:
             if parts is None or metadata.get(_CLUSTER_KEY) != self._cluster:
                 continue
 
-            job = self._corrected(_job_of(details, parts))
+            job = self._with_unrecorded_end(_job_of(details, parts))
             job = self._fail_if_head_restarted(job, metadata.get(_HEAD_KEY), alive_nodes)
             jobs.append(job)
 
@@ -242,18 +242,18 @@ class RayJobs:
         if job.state == "pending" and accepting_head_id and accepting_head_id not in alive_nodes():
             _kill_job_actor(job.id)
             self._unrecorded_ends[job.id] = _UnrecordedEnd(HEAD_RESTARTED, was_dropped=True)
-            return self._corrected(job)
+            return self._with_unrecorded_end(job)
         return job
 
     def _update_load(self, load: Counter[str], listed_jobs: Sequence[Job]) -> None:
         """Store the number of listed jobs on each node. These jobs no longer count as unlisted."""
-        with self._placing:
-            self._load = load
+        with self._placement_lock:
+            self._job_counts_by_node = load
             for job in listed_jobs:
-                self._unlisted.pop(job.id, None)
+                self._nodes_of_unlisted_jobs.pop(job.id, None)
 
     def _forget_deleted_jobs(self, listed: set[str]) -> None:
-        for remembered in (self._actors, self.memory_guard.reasons, self._unrecorded_ends):
+        for remembered in (self._actors, self.memory_guard.kill_reasons, self._unrecorded_ends):
             for job_id in set(remembered) - listed:
                 remembered.pop(job_id, None)
         self._failing_calls &= listed
@@ -274,14 +274,16 @@ class RayJobs:
             self._connected().stop_job(gone[0])
         self._unrecorded_ends.update(dict.fromkeys(gone, _UnrecordedEnd(_LOST)))
 
-    def _corrected(self, job: Job) -> Job:
+    def _with_unrecorded_end(self, job: Job) -> Job:
         """Return the job with a corrected state and error, if Ray has missed that the job ended, or why."""
         # Ray may list a job as live although the job's actor has died, because the actor itself is what
         # records the program's end. Report such a job as failed.
         if job.is_live and job.id in self._unrecorded_ends:
             end = self._unrecorded_ends[job.id]
             job = replace(job, state="failed", error=end.error, was_dropped=end.was_dropped)
-        return job if job.is_live else replace(job, error=self.memory_guard.reasons.get(job.id, job.error))
+        return (
+            job if job.is_live else replace(job, error=self.memory_guard.kill_reasons.get(job.id, job.error))
+        )
 
     def _submit(self, job: Job, program: Program, package: Package) -> None:
         """Submit a job to Ray, unless one with its id exists. Raise ConfigError if Ray rejects it as
@@ -302,7 +304,7 @@ class RayJobs:
 
         # The job's metadata records the allowed nodes and the current head node. ``_list`` uses them to
         # recognise a pending job that can never start.
-        selector, allowed_nodes = self._place(job, program)
+        selector, allowed_nodes = self._choose_nodes(job, program)
         head = next((node for node, resources in _alive_nodes().items() if _HEAD_RESOURCE in resources), "")
 
         # Ray puts a job that reserves nothing on the head, and its autoscaler considers the job's node idle.
@@ -343,7 +345,7 @@ class RayJobs:
                     raise ConfigError(f"Ray has rejected the job: {_last_line(str(error))}") from error
                 raise
 
-    def _place(self, job: Job, program: Program) -> tuple[dict[str, str] | None, Sequence[str]]:
+    def _choose_nodes(self, job: Job, program: Program) -> tuple[dict[str, str] | None, Sequence[str]]:
         """Return the label selector for a program's job, and the shortened ids of the nodes that match it.
 
         Ray places a program that reserves resources. Any other goes to the node with the fewest programs
@@ -355,11 +357,11 @@ class RayJobs:
         nodes = _alive_nodes()
         candidates = _nodes_for_programs(nodes)
 
-        with self._placing:
-            load = self._load + Counter(self._unlisted.values())
+        with self._placement_lock:
+            load = self._job_counts_by_node + Counter(self._nodes_of_unlisted_jobs.values())
             chosen = sorted(candidates, key=lambda node_id: load[node_id[:_NODE_ID_CHARS]])[:1]
             if chosen:
-                self._unlisted[job.id] = chosen[0][:_NODE_ID_CHARS]
+                self._nodes_of_unlisted_jobs[job.id] = chosen[0][:_NODE_ID_CHARS]
 
         # The selector names the nodes to avoid, so that a node that joins later can run the job too.
         avoided = [node_id for node_id in nodes if node_id not in chosen]

@@ -184,10 +184,12 @@ class RollingRestart:
         """
         for restarted_count, broker_id in enumerate(brokers):
             if error := self._restart_broker(broker_id):
-                self._undo(previous, broker_id, error, brokers[:restarted_count])
+                self._restore_options_and_raise(previous, broker_id, error, brokers[:restarted_count])
             # The broker has started, but something on its node may have overridden the new settings.
             if missing := self._missing_settings(broker_id, spec):
-                self._undo(previous, broker_id, why_overridden(missing), brokers[:restarted_count])
+                self._restore_options_and_raise(
+                    previous, broker_id, why_overridden(missing), brokers[:restarted_count]
+                )
             self._wait_until_in_sync()
             self._report(f"broker {broker_id} has restarted and is ready")
 
@@ -297,12 +299,12 @@ class RollingRestart:
         process: BrokerInfo | str = brokers.get(broker_id, "starting")
         return process
 
-    def _wait_for_new_process(self, broker_id: int, before: BrokerInfo | str) -> str:
-        """Wait until the broker runs in a process other than ``before``, and return "". If the broker fails
-        to start twice in a row, return the error instead.
+    def _wait_for_new_process(self, broker_id: int, old_process: BrokerInfo | str) -> str:
+        """Wait until the broker runs in a process other than ``old_process``, and return "". If the broker
+        fails to start twice in a row, return the error instead.
 
-        ``before`` and the polled values describe a running process, or are a string that says why there is
-        none.
+        ``old_process`` and the polled values describe a running process, or are a string that says why there
+        is none.
         """
         deadline = time.monotonic() + self._timeout_s
         with waiting_for(f"broker {broker_id} to start"):
@@ -313,7 +315,7 @@ class RollingRestart:
                     # A first attempt can fail merely because the old process still holds the broker's folder.
                     if error.is_repeated:
                         return error.message
-                elif process != before:
+                elif process != old_process:
                     return ""
 
                 if time.monotonic() >= deadline:
@@ -325,7 +327,9 @@ class RollingRestart:
                     )
                 time.sleep(_POLL_S)
 
-    def _undo(self, previous: ClusterSpec, broker_id: int, error: str, restarted: list[int]) -> None:
+    def _restore_options_and_raise(
+        self, previous: ClusterSpec, broker_id: int, error: str, restarted: list[int]
+    ) -> None:
         """Go back to the previous options, because a broker does not start with the new ones, and raise
         ConfigError.
 

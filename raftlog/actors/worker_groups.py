@@ -60,7 +60,7 @@ class WorkerGroups:
         self._kubernetes_read_ended = -math.inf
         self._kubernetes_error = ""
         """Why the last request to Kubernetes' API failed, if a later one may succeed."""
-        self._nodes_at_last_answer: frozenset[str] = frozenset()
+        self._nodes_at_last_response: frozenset[str] = frozenset()
         """The nodes that existed when Kubernetes' API last answered. A newer node may be in a newer group."""
         self._has_newer_nodes = False
 
@@ -90,7 +90,7 @@ class WorkerGroups:
         if is_kuberay:
             # A node that has joined since Kubernetes last responded may be due to a raised minimum that is
             # not known here yet. The flag makes ``uncertainty`` report that.
-            self._has_newer_nodes = not hosts.keys() <= self._nodes_at_last_answer
+            self._has_newer_nodes = not hosts.keys() <= self._nodes_at_last_response
             self._read_kubernetes_if_due(frozenset(hosts))
 
         minimums = self._min_nodes_by_group
@@ -151,7 +151,7 @@ class WorkerGroups:
         finally:
             self._kubernetes_read_ended = asyncio.get_running_loop().time()
         self._kubernetes_error = ""
-        self._nodes_at_last_answer = node_ids
+        self._nodes_at_last_response = node_ids
 
     def _warn_of_assumption(self, error: Exception) -> None:
         if self._min_nodes_by_group is None:

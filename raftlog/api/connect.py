@@ -248,7 +248,7 @@ def find_as_user(
     else:
         bootstrap = _bootstrap_for_servers(servers, name, transport, credentials)
 
-    cluster_id = io_thread().call(reach(bootstrap, timeout))
+    cluster_id = io_thread().call(log_in_to_any_broker(bootstrap, timeout))
     return msgspec.structs.replace(bootstrap, cluster_id=cluster_id)
 
 
@@ -320,7 +320,7 @@ def _read_ca_certificate(ca_file: str | Path | None) -> bytes | None:
     return authority
 
 
-async def reach(bootstrap: Bootstrap, timeout: float) -> str:
+async def log_in_to_any_broker(bootstrap: Bootstrap, timeout: float) -> str:
     """Connect and log in to any of the bootstrap brokers, and return the cluster id.
 
     Raises:
@@ -329,7 +329,7 @@ async def reach(bootstrap: Bootstrap, timeout: float) -> str:
     """
     runtime = replace(real_runtime(), network=network_for(bootstrap))
     connections = Connections(
-        runtime, bootstrap, client_id=process_client_id(), refresh=None, changed=lambda: None
+        runtime, bootstrap, client_id=process_client_id(), refresh=None, on_change=lambda: None
     )
     try:
         deadline = asyncio.get_running_loop().time() + timeout

@@ -33,7 +33,7 @@ from raftlog.client.cluster.retry import Backoff, retry
 from raftlog.client.consumer.assigned_partition import (
     Aborted,
     AssignedPartition,
-    end_of,
+    end_offset_and_term_of,
     is_hidden,
     unreadable,
 )
@@ -98,8 +98,8 @@ __all__ = [  # noqa: RUF022 - by subject
     "OFFSET_LATEST", "ReadEnds", "UNKNOWN_TERM", "translate_offsets",
     # reading frames
     "FetchPartition", "FetchRequest", "FetchResponse", "ArchivedVolumesRequest", "Fetcher",
-    "AssignedPartition", "Aborted", "end_of", "is_hidden", "unreadable", "ISOLATIONS", "READ_COMMITTED",
-    "READ_UNCOMMITTED", "FetchedPartition", "MissedTombstones", "TombstoneWatch",
+    "AssignedPartition", "Aborted", "end_offset_and_term_of", "is_hidden", "unreadable", "ISOLATIONS",
+    "READ_COMMITTED", "READ_UNCOMMITTED", "FetchedPartition", "MissedTombstones", "TombstoneWatch",
     "ignore_missed_tombstones", "ignore_held_back", "warn_if_half_copied",
     # writing
     "send_encoded", "send_offsets", "keep_group", "find_hazard",

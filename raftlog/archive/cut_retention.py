@@ -84,18 +84,18 @@ class KeptCuts:
     """
 
     def __init__(self, bucket: Bucket) -> None:
-        # ``oldest`` and ``oldest_ms`` describe the oldest retained cut, and ``taken`` is the number of the
-        # cut with which this cluster took over the archive. These initial values mean that they are not known
-        # yet.
+        # ``oldest`` and ``oldest_ms`` describe the oldest retained cut, and ``takeover_cut_number`` is the
+        # number of the cut with which this cluster took over the archive. These initial values mean that they
+        # are not known yet.
         self.oldest = 0
         self.oldest_ms = 0
-        self.changing: Final = asyncio.Lock()
-        self.taken = -1
+        self.change_lock: Final = asyncio.Lock()
+        self.takeover_cut_number = -1
         self._bucket = bucket
         self._cuts: dict[int, _CutInfo] = {}
-        self._listed: list[CutSummary] = []
+        self._listed_cuts: list[CutSummary] = []
         """The undamaged cuts (cluster snapshots) that the latest listing of the archive has found."""
-        self._first_recent = 0
+        self._first_recent_cut_number = 0
         """The number of the oldest recent cluster snapshot, as of the latest listing of the archive. A
         snapshot counts as recent until its successor is an hour old, and recent snapshots are always kept.
         """
@@ -109,7 +109,7 @@ class KeptCuts:
         self._unreadable_since_s: dict[int, float] = {}
         """When this leader first failed to read each listed cut that it still tries to read, by number."""
         self._listed_s = 0.0
-        self._garbage: set[str] = set()
+        self._tails_to_delete: set[str] = set()
         """The archived log files (tails) that no cut will ever reference."""
 
     def created(self, cut: Cut, began_s: float) -> None:
@@ -118,7 +118,9 @@ class KeptCuts:
         """
         self._add(cut, asyncio.get_running_loop().time())
         if began_s > self._listed_s:
-            self._garbage.update(name for name in self._unreferenced_tails if name not in self._references)
+            self._tails_to_delete.update(
+                name for name in self._unreferenced_tails if name not in self._references
+            )
             self._unreferenced_tails.clear()
 
     def _add(self, cut: Cut, created_s: float | None) -> None:
@@ -150,24 +152,25 @@ class KeptCuts:
         self._forget_unlisted_cuts(listed_numbers)
 
         await self._read(sorted(listed_numbers - self._cuts.keys()))
-        self._first_recent = self._find_first_recent_cut(listed)
+        self._first_recent_cut_number = self._find_first_recent_cut(listed)
         stored_ms = {cut_number(item.name): item.modified_ms for item in listed}
         summaries = [
             cut_info.summary
             for number in stored_ms
             if (cut_info := self._cuts.get(number)) and cut_info.summary
         ]
-        self._listed = with_store_times(summaries, stored_ms)
+        self._listed_cuts = with_store_times(summaries, stored_ms)
 
-        # ``_garbage`` has the archived log files that are queued for deletion. The cluster snapshots that
-        # were just read may have been written by another leader, and may refer to some of those files. Take
-        # the referenced files off the queue.
-        self._garbage = {name for name in self._garbage if name not in self._references}
-        # ``taken`` is the number of the cut with which this cluster took over the archive or first used it.
-        self.taken = self._find_takeover_cut_number()
+        # ``_tails_to_delete`` has the archived log files that are queued for deletion. The cluster snapshots
+        # that were just read may have been written by another leader, and may refer to some of those files.
+        # Take the referenced files off the queue.
+        self._tails_to_delete = {name for name in self._tails_to_delete if name not in self._references}
+        # ``takeover_cut_number`` is the number of the cut with which this cluster took over the archive or
+        # first used it.
+        self.takeover_cut_number = self._find_takeover_cut_number()
 
         sizes = {item.name: item.size async for page in self._bucket.list(TAILS) for item in page}
-        self._unreferenced_tails = sizes.keys() - self._references.keys() - self._garbage
+        self._unreferenced_tails = sizes.keys() - self._references.keys() - self._tails_to_delete
         self._listed_s = asyncio.get_running_loop().time()
         return sizes
 
@@ -245,12 +248,12 @@ class KeptCuts:
             ArchiveUnavailable, ArchiveRefused: A request to the object store failed.
             DamagedData: The policy cannot be read. Nothing was removed.
         """
-        async with self.changing:
+        async with self.change_lock:
             # Use one listing of the archive for the whole method, although a concurrent scan may replace the
             # listing during an ``await``. With a newer listing, the last step could delete the files of
             # cluster snapshots that the earlier steps have kept.
-            listed = self._listed
-            first_recent = self._first_recent
+            listed = self._listed_cuts
+            first_recent = self._first_recent_cut_number
             # A cut that could not be read may reference any file, so nothing is removed while there is one.
             if not listed or self._unreadable_since_s:
                 return
@@ -307,7 +310,7 @@ class KeptCuts:
             if count % _TAILS_PER_YIELD == 0:
                 await asyncio.sleep(0)
 
-        await self._bucket.remove([*tails, *sorted(self._garbage)])
+        await self._bucket.remove([*tails, *sorted(self._tails_to_delete)])
         for name in tails:
             self._references.pop(name, None)
-        self._garbage.clear()
+        self._tails_to_delete.clear()

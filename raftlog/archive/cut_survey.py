@@ -32,7 +32,7 @@ class CutSurvey:
         self.metadata = MetadataState()
         self._bucket = bucket
         self._index = CutIndex(bucket)
-        self._pieces: dict[Tail, list[Piece] | None] = {}
+        self._pieces_by_tail: dict[Tail, list[Piece] | None] = {}
         self._ends: dict[tuple[Tail, Piece], int | None] = {}
 
     async def visit(self, cut: Cut) -> None:
@@ -46,13 +46,15 @@ class CutSurvey:
         # A cut lists archived log files (tails), each with an index of its pieces, one for each Raft group in
         # it. Neighbouring cuts share most files, so read only the new indexes, and drop what this cut does
         # not need.
-        unread = [tail for tail in cut.tails if tail not in self._pieces]
-        pieces_by_tail = self._pieces | await read_indexes(self._bucket, unread)
-        self._pieces = {tail: pieces_by_tail[tail] for tail in cut.tails}
-        self._ends = {(tail, piece): end for (tail, piece), end in self._ends.items() if tail in self._pieces}
+        unread = [tail for tail in cut.tails if tail not in self._pieces_by_tail]
+        pieces_by_tail = self._pieces_by_tail | await read_indexes(self._bucket, unread)
+        self._pieces_by_tail = {tail: pieces_by_tail[tail] for tail in cut.tails}
+        self._ends = {
+            (tail, piece): end for (tail, piece), end in self._ends.items() if tail in self._pieces_by_tail
+        }
 
         index = CutIndex(self._bucket)
-        for tail, pieces in self._pieces.items():
+        for tail, pieces in self._pieces_by_tail.items():
             if pieces is None:
                 raise DamagedData(
                     f"restore point {cut.number} needs {self._bucket.url}/{tail.name}, which is missing "

@@ -259,7 +259,7 @@ async def newest_cut(bucket: Bucket) -> Cut | None:
     )
 
 
-async def newest_readable_cut(bucket: Bucket, cluster_id: str, known: int = 0) -> Cut | None:
+async def newest_readable_cut(bucket: Bucket, cluster_id: str, seen_cut_number: int = 0) -> Cut | None:
     """Return the newest undamaged cut (cluster snapshot), or None if there are no cuts.
 
     If the newest cut is damaged, the result has the contents of an earlier cut and the number of the damaged
@@ -267,10 +267,10 @@ async def newest_readable_cut(bucket: Bucket, cluster_id: str, known: int = 0) -
     result is an empty cut that belongs to ``cluster_id``.
 
     Args:
-        known: The number of a cut that the caller has already seen. If it is given, the function avoids
-            listing all older cuts.
+        seen_cut_number: The number of a cut that the caller has already seen. If it is given, the function
+            avoids listing all older cuts.
     """
-    if known and (newer := await list_cuts(bucket, known)):
+    if seen_cut_number and (newer := await list_cuts(bucket, seen_cut_number)):
         with suppress(DamagedData, FileNotFoundError):
             return await read_cut(bucket, newer[-1].name)
 

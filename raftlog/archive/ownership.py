@@ -61,7 +61,7 @@ async def find_cut(
     *,
     has_data: bool,
     take_over: bool,
-    waits: Callable[[], None] = lambda: None,
+    on_wait: Callable[[], None] = lambda: None,
 ) -> Cut | None:
     """Return the cut (cluster snapshot) that a starting cluster should restore from, or None if it should
     start from its own disks.
@@ -73,7 +73,7 @@ async def find_cut(
         cluster_id: The id of the cluster on the disks, or of the new cluster if they are empty.
         has_data: True if the disks contain data.
         take_over: The user confirms that no other cluster uses the archive any more.
-        waits: Called when this function starts waiting for further cuts.
+        on_wait: Called when this function starts waiting for further cuts.
 
     Raises:
         ArchiveTaken: The disks have data, but the archive now belongs to another cluster.
@@ -99,7 +99,7 @@ async def find_cut(
         check_not_abandoned(bucket, cut)
     # The previous cluster did not stop cleanly, so it may still be running.
     if cut.kind != CLEAN_STOP and cut.cluster_id != cluster_id and not take_over:
-        waits()
+        on_wait()
         cut = await _wait_for_cluster_to_stop(bucket, cut)
 
     _check_has_data(bucket, cut)
@@ -254,7 +254,7 @@ async def take(
         previous = newest or Cut(
             number=0, token=b"", cluster_id=cluster_id, level=1, kind=TAKEOVER, wall_ms=0, tails=()
         )
-        cut = takeover(previous, cluster_id, now_ms)
+        cut = build_takeover_cut(previous, cluster_id, now_ms)
         competing = await try_create_cut(bucket, cut)
         if competing is not None:
             is_from_previous_owner = newest is not None and competing.cluster_id == newest.cluster_id
@@ -274,28 +274,28 @@ def _shows_cluster_running(cut: Cut | None, cluster_id: str) -> bool:
     return cut is not None and cut.kind != CLEAN_STOP and cut.cluster_id == cluster_id and not cut.moved_to
 
 
-def takeover(before: Cut, cluster_id: str, now_ms: int) -> Cut:
+def build_takeover_cut(previous: Cut, cluster_id: str, now_ms: int) -> Cut:
     """Build the cut (cluster snapshot) with which the cluster ``cluster_id`` takes over the archive.
 
-    The new cut follows ``before``, and lists the same data.
+    The new cut follows ``previous``, and lists the same data.
     """
     # Reset the fields that describe only the earlier cut. A takeover begins a new era (a series of cuts), and
     # ``contents_ms`` keeps the time at which the data was captured.
     return msgspec.structs.replace(
-        before,
-        number=before.number + 1,
+        previous,
+        number=previous.number + 1,
         token=token_bytes(16),
         cluster_id=cluster_id,
         kind=TAKEOVER,
         wall_ms=now_ms,
         next_s=FIRST_CUT_S,
-        follows_stop=before.kind == CLEAN_STOP,
+        follows_stop=previous.kind == CLEAN_STOP,
         moved_to="",
         abandons_stop=False,
         precedes=(),
         closed=(),
-        era=before.number + 1,
-        contents_ms=before.contents_ms or before.wall_ms,
+        era=previous.number + 1,
+        contents_ms=previous.contents_ms or previous.wall_ms,
     )
 
 
@@ -312,7 +312,7 @@ async def record_archive_move(bucket: Bucket, cluster_id: str, moved_to: str, no
         if newest is None or newest.cluster_id != cluster_id or newest.moved_to == moved_to:
             return
         last = msgspec.structs.replace(
-            takeover(newest, cluster_id, now_ms), moved_to=moved_to, follows_stop=False, ends=None
+            build_takeover_cut(newest, cluster_id, now_ms), moved_to=moved_to, follows_stop=False, ends=None
         )
         if await try_create_cut(bucket, last) is None:
             # The cut (cluster snapshot) was created. Had its number been in use, the loop would try the next

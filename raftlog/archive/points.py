@@ -72,7 +72,7 @@ async def list_points(
             continue
         summaries.append(CutSummary.of(cut))
         progress(f"{len(summaries)} of {len(catalogue.numbers)} restore points")
-        if catalogue.offers(cut) and (point := await catalogue.describe(cut, topic)):
+        if catalogue.is_restore_point(cut) and (point := await catalogue.describe(cut, topic)):
             points.append(point)
 
     # Also list the points whose names have not expired, but whose cuts are gone.
@@ -247,7 +247,7 @@ class _Catalogue:
                     return cut
         return None
 
-    def offers(self, cut: Cut) -> bool:
+    def is_restore_point(self, cut: Cut) -> bool:
         """Return whether users may restore this cluster snapshot: it has data, and no administrator has
         expired it.
         """
@@ -299,7 +299,11 @@ class _Catalogue:
                 era_ends |= {cut.number - 1, cut.era - 1}
             # Check only the newest cluster snapshot of each era. An era is a series of snapshots during which
             # no topic was deleted, so its older snapshots cannot contain any additional topic.
-            if cut is None or not self.offers(cut) or (cut.era and checked_era == (cut.cluster_id, cut.era)):
+            if (
+                cut is None
+                or not self.is_restore_point(cut)
+                or (cut.era and checked_era == (cut.cluster_id, cut.era))
+            ):
                 continue
             checked_era = cut.cluster_id, cut.era
             await self.survey.visit(cut)
@@ -330,7 +334,9 @@ class _Catalogue:
 
     async def by_number(self, number: int) -> Cut:
         with suppress(FileNotFoundError):
-            if number in self.numbers and self.offers(cut := await read_cut(self._bucket, cut_name(number))):
+            if number in self.numbers and self.is_restore_point(
+                cut := await read_cut(self._bucket, cut_name(number))
+            ):
                 return cut
         if number in self.lost_numbers():
             name = cut_name(number)
@@ -381,13 +387,13 @@ class _Catalogue:
 
     async def by_time(self, time_ms: int) -> Cut:
         async for _, cut in self.walk(await self.numbers_until(time_ms)):
-            if cut is not None and self.offers(cut):
+            if cut is not None and self.is_restore_point(cut):
                 return cut
         raise self.not_found(f"no point at or before {format_time(time_ms)}{await self.describe_oldest()}")
 
     async def describe_oldest(self) -> str:
         async for _, cut in self.walk(self.numbers):
-            if cut is not None and self.offers(cut):
+            if cut is not None and self.is_restore_point(cut):
                 return f": its oldest is restore point {cut.number} of {cut.time}"
         return ""
 

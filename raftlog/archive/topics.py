@@ -115,7 +115,7 @@ class ArchivedTopics:
         self._bucket = bucket
         self._pieces = pieces
         self._metadata = metadata
-        self._is_final = is_final
+        self._is_chosen_cut = is_final
         self.cut: Final = cut
         self.coordinators: Final = ArchivedCoordinators(cut, pieces, metadata)
 
@@ -236,9 +236,11 @@ class ArchivedTopics:
         newest = None
         is_committed = isolation == "read_committed"
         # A transaction that is still open normally ends the readable records, so that a later read can
-        # continue there. If the caller has chosen this cut (``_is_final``), no read continues from it, so the
-        # committed records behind such a transaction are included.
-        readable_end = state.last_stable_offset if is_committed and not self._is_final else state.next_offset
+        # continue there. If the caller has chosen this cut (``_is_chosen_cut``), no read continues from it,
+        # so the committed records behind such a transaction are included.
+        readable_end = (
+            state.last_stable_offset if is_committed and not self._is_chosen_cut else state.next_offset
+        )
         if readable_end > end:
             aborted = await self._aborted_in(state, end, readable_end) if is_committed else ()
             newest = NewestRecords(self._pieces.entry_places(topic_id, index), aborted)
@@ -284,7 +286,7 @@ class ArchivedTopics:
         self, state: PartitionState, start: int, end: int
     ) -> tuple[tuple[int, int, int], ...]:
         aborted = state.aborted_in(start, end)
-        if self._is_final:
+        if self._is_chosen_cut:
             for producer_id, transaction in state.open.items():
                 if not await self.coordinators.is_committed(
                     producer_id, transaction.epoch, transaction.number

@@ -72,20 +72,21 @@ class VolumeListing:
         self.log_start = log_start
         # A bundle is a group of volume files. To save memory, its files are only counted, unless the caller
         # has opened it or retention has deleted some of them.
-        self.opened: list[Volume] = []
-        self._counted: list[Volume] = []
+        self.opened_bundles: list[Volume] = []
+        self._counted_bundles: list[Volume] = []
         for bundle in volumes:
             if not bundle.is_bundle:
                 continue
             if bundle in opened or bundle.base_offset < log_start:
-                self.opened.append(bundle)
+                self.opened_bundles.append(bundle)
             else:
-                self._counted.append(bundle)
+                self._counted_bundles.append(bundle)
 
-        # ``_ends`` and ``_own_names`` have the end offset and the file name of each counted bundle.
-        # ``_counts`` and ``_sizes`` total the files that are found for it, by its index in ``_counted``.
-        self._ends = [bundle.end_offset for bundle in self._counted]
-        self._own_names = [volume_name(*group, bundle) for bundle in self._counted]
+        # ``_bundle_end_offsets`` and ``_bundle_file_names`` have the end offset and the file name of each
+        # counted bundle. ``_counts`` and ``_sizes`` total the files that are found for it, by its index in
+        # ``_counted_bundles``.
+        self._bundle_end_offsets = [bundle.end_offset for bundle in self._counted_bundles]
+        self._bundle_file_names = [volume_name(*group, bundle) for bundle in self._counted_bundles]
         self._counts = Counter[int]()
         self._sizes = Counter[int]()
         self._objects: dict[str, ListedObject] = {}
@@ -116,13 +117,13 @@ class VolumeListing:
             self._add_expired(offset, listed)
             return
 
-        number = bisect_right(self._ends, offset)
+        number = bisect_right(self._bundle_end_offsets, offset)
         # The files of a bundle that is not opened are only counted. The bundle's own file and its markers are
         # kept.
         if (
-            number < len(self._counted)
-            and self._counted[number].base_offset <= offset
-            and not listed.name.startswith(self._own_names[number])
+            number < len(self._counted_bundles)
+            and self._counted_bundles[number].base_offset <= offset
+            and not listed.name.startswith(self._bundle_file_names[number])
         ):
             self._counts[number] += 1
             self._sizes[number] += listed.size
@@ -183,7 +184,7 @@ class VolumeListing:
         """
         return [
             bundle
-            for number, bundle in enumerate(self._counted)
+            for number, bundle in enumerate(self._counted_bundles)
             if (self._counts[number], self._sizes[number]) != (bundle.bundled_count, bundle.bundled_bytes)
         ]
 

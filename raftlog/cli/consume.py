@@ -162,7 +162,7 @@ def consume(
         _consumer(log, topic, list(selection.places)) as consumer,
     ):
         # Turn off the warning about missed tombstones, which matters only when an earlier read is resumed.
-        _only_look(consumer)
+        _ignore_missed_tombstones(consumer)
         _seek_to_start(log, consumer, topic, position, selection)
 
         read = partial(_follow if follow else _read_to_end, consumer)
@@ -347,7 +347,7 @@ def _seek_offset(log: Log, consumer: Consumer, place: TopicPartition, offset: in
     consumer.seek(place, max(partition.start_offset, min(offset, partition.committed)))
 
 
-def _only_look(consumer: Consumer) -> None:
+def _ignore_missed_tombstones(consumer: Consumer) -> None:
     """Turn off the consumer's warning that compaction has removed unread tombstones.
 
     The warning matters only to a consumer that resumes an earlier read, which this command does not do.
@@ -359,7 +359,7 @@ def _only_look(consumer: Consumer) -> None:
 
 
 def _offset_of_last_records(
-    log: Log, place: TopicPartition, partition: PartitionDescription, count: int
+    log: Log, name: TopicPartition, partition: PartitionDescription, count: int
 ) -> int:
     """Return the offset at which the last ``count`` records of a partition begin.
 
@@ -377,10 +377,10 @@ def _offset_of_last_records(
     span = count
     while count and has_gaps:
         begin = max(end - span, first)
-        with log.consumer(assign=[place]) as reader:
-            _only_look(reader)
+        with log.consumer(assign=[name]) as reader:
+            _ignore_missed_tombstones(reader)
             ignore_held_back(reader)  # The read that prints the records warns once.
-            reader.seek(place, begin)
+            reader.seek(name, begin)
             chunks = _skip_unreadable_batches(reader, partial(_read_to_end, reader), lambda _: None)
             offsets = deque((record.offset for record in chain.from_iterable(chunks)), maxlen=count)
         if len(offsets) == count:

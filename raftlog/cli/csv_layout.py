@@ -285,9 +285,9 @@ def _is_padded(reading: _Reading, lines: Iterator[str], first_line: int) -> bool
     return bool(in_header) and all(in_header) and 2 * sum(in_data) >= len(in_data)
 
 
-def _skip_titles(plain: Sequence[_Reading], default: _Reading) -> _Reading:
+def _skip_titles(readings: Sequence[_Reading], default: _Reading) -> _Reading:
     """Return the reading that clearly has a table below titles, or ``default`` if there is no such table."""
-    tables = [table for reading in plain if (table := _first_table_below_titles(reading))]
+    tables = [table for reading in readings if (table := _first_table_below_titles(reading))]
     possible = [table for table in tables if _is_possible_alternative(table, default)]
     clear = [table for table in possible if _is_clear_alternative(table, default)]
 

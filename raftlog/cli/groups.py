@@ -455,7 +455,7 @@ def reset(
     ] = False,
 ) -> None:
     """Change a group's committed offsets for a topic. The group must have no members."""
-    target = _target(to, topic, partitions)
+    target = _parse_reset_target(to, topic, partitions)
     # An integer is a time in milliseconds. Offsets come as a dict by partition.
     if isinstance(target, int):
         typer.echo(f"resetting to the first records at or after {say_time(target)}", err=True)
@@ -530,8 +530,8 @@ def rewind(
         raise ConfigError("specify either --to-point, which restores the state, or --to, which deletes it")
     if to.isdecimal():
         raise ConfigError(f"--to must be earliest, current, latest or a time, got the number {to}")
-    # Offsets were rejected above, so ``_target`` needs no topic and no partitions.
-    target: ResetTo | Literal["current"] = "current" if to == "current" else _target(to, "", None)
+    # Offsets were rejected above, so ``_parse_reset_target`` needs no topic and no partitions.
+    target: ResetTo | Literal["current"] = "current" if to == "current" else _parse_reset_target(to, "", None)
     # An integer is a time in milliseconds.
     if isinstance(target, int):
         typer.echo(f"rewinding to the first records at or after {say_time(target)}", err=True)
@@ -581,7 +581,7 @@ def _print_offsets(offsets: dict[TopicPartition, int], as_json: bool) -> None:
     console().print(rows, markup=False)
 
 
-def _target(text: str, topic: str, partitions: list[int] | None) -> ResetTo:
+def _parse_reset_target(text: str, topic: str, partitions: list[int] | None) -> ResetTo:
     """Parse ``--to`` into "earliest", "latest", a time in milliseconds, or an offset for each of
     ``partitions``.
     """

@@ -113,7 +113,7 @@ def _translate(number: int, text: bytes, error: Exception) -> _Record:
         )
 
     try:
-        fields["headers"] = _headers(fields.get("headers") or [])
+        fields["headers"] = _to_header_pairs(fields.get("headers") or [])
         if isinstance(fields.get("timestamp_ms"), str):
             fields["timestamp_ms"] = parse_timestamp_ms(fields["timestamp_ms"])
         return msgspec.convert(fields, _Record)
@@ -161,7 +161,7 @@ def _unknown_field_hint(name: str) -> str:
     )
 
 
-def _headers(given: Any) -> list[tuple[str, Any]]:
+def _to_header_pairs(given: Any) -> list[tuple[str, Any]]:
     """Convert headers in any supported format to (name, value) pairs.
 
     The formats are a list of pairs (``consume --json``), a list of objects (rpk), a flat list of alternating

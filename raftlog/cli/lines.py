@@ -94,7 +94,7 @@ class TextLines:
         self, stream: BinaryIO, *, universal_newlines: bool = False, keep_endings: bool = False
     ) -> None:
         self._stream = stream
-        self._any_end = universal_newlines
+        self._has_universal_newlines = universal_newlines
         self._keep_endings = keep_endings
         self.number = 0
 
@@ -105,8 +105,8 @@ class TextLines:
             BadLine: The input is UTF-16, or a line is longer than LINE_MAX_BYTES.
         """
         is_windows = False
-        # ``_any_end`` is the ``universal_newlines`` option: a lone \r also ends a line.
-        if self._any_end:
+        # ``_has_universal_newlines`` is the ``universal_newlines`` option: a lone \r also ends a line.
+        if self._has_universal_newlines:
             lines = _universal_newline_lines(self._stream, self._keep_endings)
         else:
             lines = _lines(self._stream)

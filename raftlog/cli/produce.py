@@ -263,7 +263,7 @@ def _check_options(
 
 
 def _print_count(upload: Upload, *, mentions_empty: bool) -> None:
-    empty = f", {upload.empty} of them empty" if upload.empty and mentions_empty else ""
+    empty = f", {upload.empty_count} of them empty" if upload.empty_count and mentions_empty else ""
     typer.echo(f"{upload.count} record{'' if upload.count == 1 else 's'} acknowledged{empty}", err=True)
 
 

@@ -40,14 +40,14 @@ class Upload:
     def __init__(self, log: Log, producer: Producer, progress: Progress, to: Destination) -> None:
         self.count = 0
         """The number of records that have been passed to the producer."""
-        self.empty = 0
+        self.empty_count = 0
         """How many of them have an empty value."""
         self._log = log
         self._producer = producer
         self._progress = progress
-        self._to = to
+        self._destination = to
         self._sent = SentLines()
-        self._placed_keys: list[tuple[bytes, int]] = []
+        self._sampled_key_partitions: list[tuple[bytes, int]] = []
         self._was_sending = False
 
     def run(self, reader: InputReader) -> None:
@@ -58,12 +58,15 @@ class Upload:
         try:
             self._send_all(lines, reader)
             if not self.count:
-                self._log.describe_topic(self._to.topic)  # Report a mistyped name even if the input is empty.
+                # Report a mistyped name even if the input is empty.
+                self._log.describe_topic(self._destination.topic)
             self._producer.flush()
             # These are keys of imported records that kept their partitions. Check whether this topic would
             # choose the same partitions for them.
-            if self._placed_keys:
-                _warn_of_other_partition_count(self._log, self._to.topic, self._placed_keys)
+            if self._sampled_key_partitions:
+                _warn_of_other_partition_count(
+                    self._log, self._destination.topic, self._sampled_key_partitions
+                )
         except (KeyboardInterrupt, SystemExit):
             # ``describe_interruption`` reports whether the signal arrived inside ``send``.
             self._was_sending = progress.is_sending
@@ -94,7 +97,7 @@ class Upload:
         """
         producer = self._producer
         progress = self._progress
-        destination = self._to
+        destination = self._destination
         fixed_ms = destination.timestamp_ms
         has_failures = producer._core.sender.failed.has_unreported
 
@@ -120,11 +123,11 @@ class Upload:
             self._sent.add(reader.number, progress.latest)
             progress.is_sending = False
 
-            self.empty += line.value == b""
+            self.empty_count += line.value == b""
             # Keep a sample of keys with their given partitions, to warn later if the topic partitions
             # differently.
-            if line.key and line_partition is not None and len(self._placed_keys) < _KEYS_CHECKED:
-                self._placed_keys.append((line.key, line_partition))
+            if line.key and line_partition is not None and len(self._sampled_key_partitions) < _KEYS_CHECKED:
+                self._sampled_key_partitions.append((line.key, line_partition))
 
     def _line_error(self, kind: type[RaftlogError], error: RaftlogError, number: int) -> RaftlogError:
         """Flush the producer, and return the error for a rejected input line, with a hint that says how many
@@ -133,8 +136,8 @@ class Upload:
         written = self.count
         failures = ""
         hint = error.hint
-        if self._to.keeps_partitions and isinstance(error, UnknownPartition):
-            hint = _too_few_partitions_hint(self._to.topic, "N")
+        if self._destination.keeps_partitions and isinstance(error, UnknownPartition):
+            hint = _too_few_partitions_hint(self._destination.topic, "N")
 
         try:
             self._producer.flush()

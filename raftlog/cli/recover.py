@@ -118,7 +118,7 @@ async def _recover(folders: list[Path], yes: bool) -> None:
         cluster_name = next(iter(stores.values())).identity.cluster_name
         _check_recovery_needed(loss, was_interrupted, cluster_name)
 
-        _print(out, loss, stores)
+        _print_assessment(out, loss, stores)
         if was_interrupted:
             out.print(
                 "An earlier recovery was not finished. It must be completed, and this command resumes it."
@@ -150,7 +150,7 @@ def _check_recovery_needed(loss: LossAssessment, begun: bool, cluster: str) -> N
     )
 
 
-def _print(out: Console, loss: LossAssessment, stores: Mapping[int, OfflineStore]) -> None:
+def _print_assessment(out: Console, loss: LossAssessment, stores: Mapping[int, OfflineStore]) -> None:
     """Print which brokers survive, what a recovery would keep of each affected partition, and its
     consequences.
     """

@@ -263,11 +263,11 @@ def _connect_from_cache(name: str) -> Log | None:
 
 def responds(bootstrap: Bootstrap) -> bool:
     """Return whether a broker promptly responds at these addresses, which may be outdated."""
-    from raftlog.api.connect import reach
+    from raftlog.api.connect import log_in_to_any_broker
     from raftlog.client.cluster.io_thread import io_thread
 
     try:
-        io_thread().call(reach(bootstrap, RECALL_TIMEOUT_S))
+        io_thread().call(log_in_to_any_broker(bootstrap, RECALL_TIMEOUT_S))
     except RaftlogError:
         return False
     return True

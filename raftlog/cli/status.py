@@ -361,17 +361,17 @@ def _rate_cells(rates: Rates | None) -> list[str]:
 
 
 def partitions_table(
-    topics: list[TopicDescription], records: dict[tuple[str, int], float] | None = None
+    topics: list[TopicDescription], record_rates: dict[tuple[str, int], float] | None = None
 ) -> Table:
     """Build the table of partitions, with the leader, term, replicas, offsets and lagging replicas of each.
 
-    If ``records`` is given, the table includes records per second. If any topic is compacted, it also shows
-    how much was written since the last compaction.
+    If ``record_rates`` is given, the table includes records per second. If any topic is compacted, it also
+    shows how much was written since the last compaction.
     """
     from raftlog.kafka_settings import is_compacted
 
     headers = ["topic", "partition", "leader", "term", "replicas", "start", "committed", "end", "behind"]
-    if records is not None:
+    if record_rates is not None:
         headers.insert(-1, "records/s")
     # The "dirty" column is the share that was written since the last compaction. Optional columns are
     # inserted before the last one, "behind".
@@ -397,8 +397,8 @@ def partitions_table(
                 str(partition.end_offset),
                 f"[yellow]{' '.join(map(str, partition.lagging))}[/yellow]",
             ]
-            if records is not None:
-                rate = records.get((topic.name, partition.index))
+            if record_rates is not None:
+                rate = record_rates.get((topic.name, partition.index))
                 cells.insert(-1, "" if rate is None else f"{rate:,.0f}")
             if has_dirty:
                 cells.insert(-1, _format_dirty_ratio(partition) if is_compacted(topic.config) else "")

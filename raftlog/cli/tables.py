@@ -89,7 +89,7 @@ class Table:
     ) -> None:
         self._headers = columns
         self._right_aligned_columns = right
-        self._names = names
+        self._shrinkable_columns = names
         self._optional_columns = optional
         self._rows: list[tuple[Cell, ...]] = []
 
@@ -115,7 +115,7 @@ class Table:
                 name,
                 [text_of(row[at]) for row in self._rows],
                 is_right=name in self._right_aligned_columns,
-                is_name=name in self._names,
+                is_name=name in self._shrinkable_columns,
             )
             for at, name in enumerate(self._headers)
         ]
@@ -165,7 +165,11 @@ class Table:
                 column.width = max(column.width - excess, column.min_width(name_max))
 
     def _shortening_order(self, name: str) -> int:
-        return self._names.index(name) if name in self._names else len(self._names)
+        return (
+            self._shrinkable_columns.index(name)
+            if name in self._shrinkable_columns
+            else len(self._shrinkable_columns)
+        )
 
 
 class _Column:

@@ -69,9 +69,9 @@ class TimeColumn:
             check_time_format(time_format)
         self._format = time_format
         self._warn = warn
-        self._proofs: dict[str, _Proof] = {}
+        self._order_proofs: dict[str, _Proof] = {}
         """For each date separator, the first date that has shown whether the day or the month comes first."""
-        self._has_inferred = False
+        self._has_reported_order = False
 
     def scan(self, rows: Iterable[UntimedRow]) -> None:
         """Scan a whole file to find out whether its dates put the day or the month first.
@@ -157,17 +157,17 @@ class TimeColumn:
         """
         date = parse_numeric_date(row.time or "")
         if date is not None and (order := date.only_order) is not None:
-            for proof in self._proofs.values():
+            for proof in self._order_proofs.values():
                 if proof.order != order:
                     hint = "write all dates in one order"
-                    if self._has_inferred:
+                    if self._has_reported_order:
                         hint += ", and check the times of any records written"
                     raise MixedOrders(
                         f"line {row.number}: {row.time!r} begins with the {order}, but {proof.row.time!r} in "
                         f"line {proof.row.number} begins with the {proof.order}",
                         hint=hint,
                     )
-            self._proofs.setdefault(date.separator, _Proof(order, row))
+            self._order_proofs.setdefault(date.separator, _Proof(order, row))
         return date
 
     def _choose_reading(
@@ -183,7 +183,7 @@ class TimeColumn:
             return next(iter(date.readings.values()))
 
         later_rows = look_ahead()
-        while date.separator not in self._proofs:
+        while date.separator not in self._order_proofs:
             if (later := next(later_rows, None)) is None:
                 raise BadLine(
                     f"line {row.number}: {row.time!r} may begin with the day or with the month",
@@ -192,9 +192,9 @@ class TimeColumn:
                 )
             self._learn_from(later)
 
-        proof = self._proofs[date.separator]
-        if not self._has_inferred:
-            self._has_inferred = True
+        proof = self._order_proofs[date.separator]
+        if not self._has_reported_order:
+            self._has_reported_order = True
             self._warn(
                 f"reading dates such as {row.time!r} with the {proof.order} first, because line "
                 f"{proof.row.number} has {proof.row.time!r}"

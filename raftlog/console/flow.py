@@ -39,15 +39,15 @@ class Node:
     """Whether records flow between this node and the pipeline whose page is shown, in either direction."""
 
 
-def describe_flow(shown: GroupDescription, sample: Sample) -> dict[str, Any] | None:
+def describe_flow(shown_group: GroupDescription, sample: Sample) -> dict[str, Any] | None:
     """Return what the picture on a group's page shows, or None if no processor or mirror is connected.
 
     The picture is a graph whose nodes are groups and queues, linked by the topics that they read and write.
     ``sample`` is the console's latest snapshot of the cluster.
     """
-    groups = sample.groups | {shown.name: shown}
+    groups = sample.groups | {shown_group.name: shown_group}
     nodes = [_node_of_group(group, sample) for group in groups.values()]
-    pipeline = pipeline_of_stage(shown.name) or shown.name
+    pipeline = pipeline_of_stage(shown_group.name) or shown_group.name
     pipeline_nodes = [node for node in nodes if node.pipeline == pipeline]
     queue_groups = {group.name for group in groups.values() if group.protocol == QUEUE_PROTOCOL}
     nodes += [_node_of_queue(queue, sample) for queue in sample.queues if queue.group not in queue_groups]

@@ -230,7 +230,7 @@ _OFFSET_SORTS: Final = {
 
 
 def _offset(group: str, offset: GroupOffsetDescription, sampler: Sampler) -> OffsetRow:
-    series = sampler.partition_lag.get((group, offset.topic, offset.partition))
+    series = sampler.partition_lag_history.get((group, offset.topic, offset.partition))
     return OffsetRow(
         topic=offset.topic,
         partition=offset.partition,

@@ -82,9 +82,9 @@ def _dead_letters_by_topic(sample: Sample) -> dict[str, int]:
     return of_queues | by_topic
 
 
-def _broker(broker: BrokerDescription, sample: Sample, behind: list[LagCause]) -> dict[str, Any]:
-    """Return a broker's row for the Overview page. ``behind`` has the lagging replicas of all brokers,
-    grouped by cause.
+def _broker(broker: BrokerDescription, sample: Sample, lag_causes_of_all: list[LagCause]) -> dict[str, Any]:
+    """Return a broker's row for the Overview page. ``lag_causes_of_all`` has the lagging replicas of all
+    brokers, grouped by cause.
     """
     return {
         "id": broker.id,
@@ -98,6 +98,8 @@ def _broker(broker: BrokerDescription, sample: Sample, behind: list[LagCause]) -
         "storage_fault": broker.storage_fault,
         "replicas": broker.replicas,
         "leaders": broker.leaders,
-        "behind": sum(cause.partitions + cause.internal for cause in behind if cause.broker == broker.id),
+        "behind": sum(
+            cause.partitions + cause.internal for cause in lag_causes_of_all if cause.broker == broker.id
+        ),
         "rates": sample.brokers.get(broker.id),
     }

@@ -61,7 +61,7 @@ _SORTS: Final = {
 
 
 def _row(queue: QueueDescription, sampler: Sampler, history: int = SPARKLINE_POINTS) -> ConsoleQueueRow:
-    series = sampler.tasks.get((queue.topic, queue.group))
+    series = sampler.task_count_history.get((queue.topic, queue.group))
     return ConsoleQueueRow(
         topic=queue.topic,
         group=queue.group,

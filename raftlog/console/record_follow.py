@@ -70,7 +70,7 @@ async def follow(
     async def start_reading(new_views: Sequence[PartitionView], where: int) -> None:
         offsets = await fetcher.offsets.find_each(new_views, where)
         for view, offset in zip(new_views, offsets, strict=True):
-            partition = AssignedPartition(view, where, fetcher.changed)
+            partition = AssignedPartition(view, where, fetcher.partitions_to_reexamine)
             partition.jump(offset)
             positions[partition] = offset
         fetcher.assign(positions)
@@ -100,9 +100,9 @@ async def follow(
                 scanned += await _search_buffer(
                     partition, positions, rows, record_filter, show_aborted=show_aborted, executor=executor
                 )
-                # ``changed`` is an ordered set of the partitions that the fetcher should consider fetching
-                # again.
-                fetcher.changed[partition] = None
+                # ``partitions_to_reexamine`` is an ordered set of the partitions that the fetcher should
+                # consider fetching again.
+                fetcher.partitions_to_reexamine[partition] = None
 
             fetcher.wake()
             yield rows, scanned
@@ -145,7 +145,7 @@ async def _search_buffer(
             newest=True,
             # A last stable offset of 0 shows markers too, and labels every transactional record
             # as open.
-            stable=0 if show_aborted else None,
+            last_stable_offset=0 if show_aborted else None,
         )
         result = await loop.run_in_executor(executor, search)
         rows[:] = [*rows, *result.rows][-ROWS_MAX:]

@@ -130,7 +130,7 @@ def find_rows(
     *,
     rows_max: int,
     newest: bool = False,
-    stable: int | None = None,
+    last_stable_offset: int | None = None,
     size_max: int = PREVIEW_BYTES,
 ) -> SearchResult:
     """Find the records that match a filter in fetched frames (encoded log entries).
@@ -144,9 +144,9 @@ def find_rows(
         record_filter: The filter that records must match.
         rows_max: The maximum number of rows to return.
         newest: Whether to return the last matches instead of the first if there are more than ``rows_max``.
-        stable: The last stable offset, from which transactions count as open. If it is given, the result also
-            includes markers and the records of aborted and open transactions. If it is None, markers and
-            aborted records are skipped, as they are for consumers.
+        last_stable_offset: The last stable offset, from which transactions count as open. If it is given, the
+            result also includes markers and the records of aborted and open transactions. If it is None,
+            markers and aborted records are skipped, as they are for consumers.
         size_max: The size in bytes to which keys, values and header values are truncated.
 
     Raises:
@@ -171,7 +171,7 @@ def find_rows(
                 result.first_ms = header.first_timestamp
             result.last_ms = header.max_timestamp
 
-        batch_entries = _entries(batch, header, aborted, record_filter, stable)
+        batch_entries = _entries(batch, header, aborted, record_filter, last_stable_offset)
         if header.base_offset < first or header.next_offset > end:
             batch_entries = [entry for entry in batch_entries if first <= entry.offset < end]
         entries += batch_entries
@@ -190,27 +190,31 @@ def find_rows(
 
 
 def _entries(
-    batch: memoryview, header: BatchHeader, aborted: Aborted, record_filter: Filter, stable: int | None
+    batch: memoryview,
+    header: BatchHeader,
+    aborted: Aborted,
+    record_filter: Filter,
+    last_stable_offset: int | None,
 ) -> list[_Entry]:
     """Return the entries of one batch that should be shown: its matching records, its transaction marker, or
     a note that it is unreadable.
 
-    ``stable`` is the last stable offset, from which transactions count as open. None hides markers and
-    aborted records, as for a consumer. An empty filter is false, and matches everything.
+    ``last_stable_offset`` is the last stable offset, from which transactions count as open. None hides
+    markers and aborted records, as for a consumer. An empty filter is false, and matches everything.
     """
     offset = header.base_offset
     try:
         if header.is_control:
-            if stable is None or record_filter:
+            if last_stable_offset is None or record_filter:
                 return []
             kind = "commit" if decode_marker(batch, header).commit else "abort"
             return [_Entry(offset, header, header.size, kind)]
 
         is_aborted = bool(aborted) and is_hidden(header, aborted)
-        if is_aborted and stable is None:
+        if is_aborted and last_stable_offset is None:
             return []
         kind = "aborted" if is_aborted else ""
-        if stable is not None and header.is_transactional and offset >= stable:
+        if last_stable_offset is not None and header.is_transactional and offset >= last_stable_offset:
             kind = "open"
 
         return _matching_entries(batch, header, record_filter, kind)

@@ -33,7 +33,7 @@ from raftlog.api.extension import (
     OffsetFinder,
     PartitionView,
     RpcConnection,
-    end_of,
+    end_offset_and_term_of,
 )
 from raftlog.console.record_rows import MARKER_KINDS, Row, SearchResult, find_rows
 from raftlog.errors import OffsetOutOfRange, RaftlogError
@@ -46,14 +46,14 @@ SEARCH_BYTES: Final = 1 << 20
 BROWSE_BYTES: Final = 4 << 20
 """The approximate total size of the first fetches from all partitions when the scan has no filter."""
 BROWSE_BYTES_MIN: Final = 16 << 10
-PREFETCH_LANES_MAX: Final = 16
+PREFETCH_PARTITIONS_MAX: Final = 16
 """A scan of at most this many partitions prefetches: it requests a partition's next records while it is still
 searching the previous ones.
 """
 _COMBINED_FETCHES_MAX: Final = 200
 """The maximum number of partitions whose first fetches are combined into one request.
 
-Fetches are combined only if the scan has more than ``PREFETCH_LANES_MAX`` partitions.
+Fetches are combined only if the scan has more than ``PREFETCH_PARTITIONS_MAX`` partitions.
 """
 _FETCHES_MAX: Final = 8
 """The maximum number of fetches for one range of offsets when a scan reads backwards. If the range needs
@@ -86,19 +86,19 @@ class _PartitionCursor:
 
     view: PartitionView
     position: int
-    limit: int
+    stop_offset: int
     position_ms: int | None = None
     """The record timestamp at the current position, or None if nothing has been read yet."""
     rows: deque[Row] = field(default_factory=deque)
     """The rows that were found but not returned yet, in the order in which they will be returned."""
-    step: int = 0
+    offsets_per_fetch: int = 0
     """The number of offsets to read in one step when scanning backwards."""
     prefetch: _Prefetch | None = None
     """The pending prefetch, or None if there is none."""
 
     @property
     def is_at_end(self) -> bool:
-        return self.position == self.limit and not self.rows
+        return self.position == self.stop_offset and not self.rows
 
     def rewind(self, newest: bool) -> None:
         """Discard the rows that were found but not returned, and move the cursor back so that they are read
@@ -145,14 +145,14 @@ class Scan:
         executor: Executor,
     ) -> None:
         self._cluster = cluster
-        self.newest = newest
+        self.is_newest_first = newest
         self.lock = asyncio.Lock()
         """Callers must hold this lock while they read from the scan."""
         self._filter = record_filter
         self._show_aborted = show_aborted
         self._executor = executor
-        self._committed = OffsetFinder(cluster, READ_COMMITTED)
-        self._uncommitted = OffsetFinder(cluster, READ_UNCOMMITTED)
+        self._committed_offset_finder = OffsetFinder(cluster, READ_COMMITTED)
+        self._uncommitted_offset_finder = OffsetFinder(cluster, READ_UNCOMMITTED)
         self._cursors: list[_PartitionCursor] = []
         self._last_stable_offsets: dict[int, int] = {}
         """Maps each partition to its last stable offset. Transactions at or after that offset count as
@@ -160,13 +160,13 @@ class Scan:
         """
         self._fetch_bytes = SEARCH_BYTES
         """The size of each fetch, in bytes."""
-        self.total = 0
+        self.total_offsets = 0
         """The total number of offsets to scan, over all partitions."""
 
     @property
     def offsets_scanned(self) -> int:
         """The number of offsets that have been scanned so far."""
-        return self.total - sum(abs(cursor.limit - cursor.position) for cursor in self._cursors)
+        return self.total_offsets - sum(abs(cursor.stop_offset - cursor.position) for cursor in self._cursors)
 
     @property
     def is_at_end(self) -> bool:
@@ -186,23 +186,28 @@ class Scan:
             RaftlogError: A partition's leader was not found, or the topic was deleted.
         """
         starts, stable = await asyncio.gather(
-            self._committed.find_each(views, OFFSET_EARLIEST), self._committed.find_each(views, OFFSET_LATEST)
+            self._committed_offset_finder.find_each(views, OFFSET_EARLIEST),
+            self._committed_offset_finder.find_each(views, OFFSET_LATEST),
         )
-        ends = await self._uncommitted.find_each(views, OFFSET_LATEST) if self._show_aborted else stable
+        ends = (
+            await self._uncommitted_offset_finder.find_each(views, OFFSET_LATEST)
+            if self._show_aborted
+            else stable
+        )
         begins: Sequence[int | None] = [offset] * len(views)
         if time_ms is not None:
-            begins = await self._committed.find_each_by_time(views, time_ms)
+            begins = await self._committed_offset_finder.find_each_by_time(views, time_ms)
 
         for view, start, end, last_stable, begin in zip(views, starts, ends, stable, begins, strict=True):
             self._last_stable_offsets[view.index] = last_stable
             if begin is None:
-                begin = end if self.newest else start
+                begin = end if self.is_newest_first else start
             begin = min(max(begin, start), end)
             # The last argument is the cursor's limit, the offset at which it stops.
-            cursor = _PartitionCursor(view, begin, start if self.newest else end)
+            cursor = _PartitionCursor(view, begin, start if self.is_newest_first else end)
             if not cursor.is_at_end:
                 self._cursors.append(cursor)
-        self.total = sum(abs(cursor.limit - cursor.position) for cursor in self._cursors)
+        self.total_offsets = sum(abs(cursor.stop_offset - cursor.position) for cursor in self._cursors)
 
     async def rows(self, count: int) -> AsyncGenerator[list[Row]]:
         """Yield the next ``count`` rows, in lists, as they are found.
@@ -216,7 +221,7 @@ class Scan:
         # A search through a few partitions requests each one's next records while it is still filtering the
         # previous ones.
         is_searching = bool(self._filter)
-        prefetch = is_searching and len(cursors) <= PREFETCH_LANES_MAX
+        prefetch = is_searching and len(cursors) <= PREFETCH_PARTITIONS_MAX
         # Each read buffers about twice its partition's share of the requested rows.
         rows_max = 1 + 2 * count // max(len(cursors), 1)
         self._fetch_bytes = SEARCH_BYTES if is_searching else _browse_fetch_bytes(len(cursors))
@@ -225,8 +230,8 @@ class Scan:
         try:
             # With many partitions, a request for each would be slow. Fetch their first batches together, with
             # one request per leader.
-            if len(cursors) > PREFETCH_LANES_MAX:
-                for connection, led_cursors in self._unread_lanes_by_leader(cursors):
+            if len(cursors) > PREFETCH_PARTITIONS_MAX:
+                for connection, led_cursors in self._unread_cursors_by_leader(cursors):
                     await self._fetch_combined(connection, led_cursors, rows_max)
                     for cursor in led_cursors:
                         await self._read_next_range(cursor, rows_max, prefetch)
@@ -256,7 +261,7 @@ class Scan:
             # again.
             for cursor in cursors:
                 cursor.cancel_prefetch()
-                cursor.rewind(self.newest)
+                cursor.rewind(self.is_newest_first)
 
     def _heap_key(self, cursor: _PartitionCursor) -> float:
         """Return the heap key of a partition's cursor. The cursor with the lowest key is read next."""
@@ -265,36 +270,36 @@ class Scan:
             time_ms = None if cursor.rows[0].kind in MARKER_KINDS else cursor.rows[0].timestamp_ms
         if time_ms is None:
             return float("-inf")
-        return -time_ms if self.newest else time_ms
+        return -time_ms if self.is_newest_first else time_ms
 
     # -- reading ---------------------------------------------------------------------------------------------
 
     async def _read_next_range(self, cursor: _PartitionCursor, rows_max: int, prefetch: bool) -> None:
         """Read the next range of offsets from one partition, and buffer the matching rows in ``cursor``."""
         try:
-            if self.newest:
+            if self.is_newest_first:
                 await self._read_backward(cursor, rows_max, prefetch)
             else:
                 await self._read_forward(cursor, rows_max, prefetch)
         # Old records were deleted during the scan, or the newest ones were lost in a power failure.
         except OffsetOutOfRange:
             cursor.cancel_prefetch()
-            start = await self._uncommitted.find(cursor.view, OFFSET_EARLIEST)
-            end = await self._uncommitted.find(cursor.view, OFFSET_LATEST)
+            start = await self._uncommitted_offset_finder.find(cursor.view, OFFSET_EARLIEST)
+            end = await self._uncommitted_offset_finder.find(cursor.view, OFFSET_LATEST)
             cursor.position = min(max(cursor.position, start), end)
-            cursor.limit = min(max(cursor.limit, start), end)
+            cursor.stop_offset = min(max(cursor.stop_offset, start), end)
 
     async def _read_forward(self, cursor: _PartitionCursor, rows_max: int, prefetch: bool) -> None:
         fetched = await self._fetch(cursor, cursor.position)
         frames, _ = fetched
         fetched_end = _end_offset(frames)
         if fetched_end is None:
-            cursor.position = cursor.limit
+            cursor.position = cursor.stop_offset
             return
-        if prefetch and fetched_end < cursor.limit:
+        if prefetch and fetched_end < cursor.stop_offset:
             self._start_prefetch(cursor, fetched_end)
 
-        result = await self._find(cursor, fetched, cursor.position, rows_max)
+        result = await self._find_rows(cursor, fetched, cursor.position, rows_max)
         cursor.position = result.next
         if result.last_ms is not None:
             cursor.position_ms = result.last_ms
@@ -331,19 +336,19 @@ class Scan:
             # Compaction has removed the remaining records of this offset range.
             if fetched_end is None or begin >= end:
                 if is_first_fetch:
-                    cursor.step *= _STEP_GROWTH_IN_GAP
+                    cursor.offsets_per_fetch *= _STEP_GROWTH_IN_GAP
                 break
 
             # A fetch returns whole batches, so the data may begin before the requested offset.
             if is_first_fetch:
-                at = first = max(min(first, begin), cursor.limit)
+                at = first = max(min(first, begin), cursor.stop_offset)
             # This fetch completes the range. Estimate the next range from its size, and start fetching that.
             if fetched_end >= end:
-                cursor.step = _next_step(cursor.step, size, fetched_end - first)
-                if prefetch and first > cursor.limit:
-                    self._start_prefetch(cursor, max(first - cursor.step, cursor.limit))
+                cursor.offsets_per_fetch = _next_step(cursor.offsets_per_fetch, size, fetched_end - first)
+                if prefetch and first > cursor.stop_offset:
+                    self._start_prefetch(cursor, max(first - cursor.offsets_per_fetch, cursor.stop_offset))
 
-            result = await self._find(cursor, fetched, at, rows_max)
+            result = await self._find_rows(cursor, fetched, at, rows_max)
             rows.extend(result.rows)
             if is_first_fetch and result.first_ms is not None:
                 cursor.position_ms = result.first_ms
@@ -359,15 +364,20 @@ class Scan:
     def _start_of_backward_range(self, cursor: _PartitionCursor, rows_max: int) -> int:
         """Return the first offset of the next range to read below the cursor's position."""
         end = cursor.position
-        # ``step`` is the estimated number of offsets that fit into one fetch, or 0 before the first read.
-        cursor.step = cursor.step or rows_max
-        first = max(end - cursor.step, cursor.limit) if cursor.prefetch is None else cursor.prefetch.offset
+        # ``offsets_per_fetch`` is the estimated number of offsets that fit into one fetch, or 0 before the
+        # first read.
+        cursor.offsets_per_fetch = cursor.offsets_per_fetch or rows_max
+        first = (
+            max(end - cursor.offsets_per_fetch, cursor.stop_offset)
+            if cursor.prefetch is None
+            else cursor.prefetch.offset
+        )
         # Stop the range at the last stable offset, because the two sides of it are fetched with different
         # isolation levels.
         last_stable = self._last_stable_offsets[cursor.view.index]
         return last_stable if first < last_stable < end else first
 
-    def _unread_lanes_by_leader(
+    def _unread_cursors_by_leader(
         self, cursors: list[_PartitionCursor]
     ) -> Iterator[tuple[RpcConnection, list[_PartitionCursor]]]:
         """Yield (connection to a leader, cursors of some of its partitions) for the partitions that the scan
@@ -392,7 +402,7 @@ class Scan:
         """
         # A backward scan starts reading ``rows_max`` offsets below its position.
         offsets = [
-            max(cursor.position - rows_max, cursor.limit) if self.newest else cursor.position
+            max(cursor.position - rows_max, cursor.stop_offset) if self.is_newest_first else cursor.position
             for cursor in cursors
         ]
         requested = [
@@ -422,7 +432,7 @@ class Scan:
                 cursor.prefetch = _Prefetch(at, fetched)
             begin += row.length
 
-    async def _find(
+    async def _find_rows(
         self, cursor: _PartitionCursor, fetched: _Fetched, first: int, rows_max: int
     ) -> SearchResult:
         frames, aborted = fetched
@@ -432,11 +442,11 @@ class Scan:
             aborted,
             partition=cursor.view.index,
             first=first,
-            end=cursor.position if self.newest else cursor.limit,
+            end=cursor.position if self.is_newest_first else cursor.stop_offset,
             record_filter=self._filter,
             rows_max=rows_max,
-            newest=self.newest,
-            stable=self._last_stable_offsets[cursor.view.index] if self._show_aborted else None,
+            newest=self.is_newest_first,
+            last_stable_offset=self._last_stable_offsets[cursor.view.index] if self._show_aborted else None,
         )
         return await asyncio.get_running_loop().run_in_executor(self._executor, search)
 
@@ -455,7 +465,7 @@ class Scan:
 
     async def _request(self, view: PartitionView, offset: int) -> _Fetched:
         is_stable = offset < self._last_stable_offsets[view.index]
-        finder = self._committed if is_stable else self._uncommitted
+        finder = self._committed_offset_finder if is_stable else self._uncommitted_offset_finder
         return await finder.read_at(view, offset, self._fetch_bytes)
 
 
@@ -467,7 +477,7 @@ def _first_offset(frames: memoryview) -> int:
 
 def _end_offset(frames: memoryview) -> int | None:
     """Return the offset after the last batch in ``frames``, or None if they contain no batch."""
-    end = end_of(frames)
+    end = end_offset_and_term_of(frames)
     return None if end is None else end[0]
 
 

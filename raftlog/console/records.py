@@ -183,7 +183,7 @@ async def _search_lines(scan: Scan, scan_id: str, count: int) -> AsyncGenerator[
     loop = asyncio.get_running_loop()
     # The page may resume the search before the server has noticed that the previous request was aborted.
     async with scan.lock:
-        yield {"next": scan_id, "total": scan.total, "looked_at": scan.offsets_scanned}
+        yield {"next": scan_id, "total": scan.total_offsets, "looked_at": scan.offsets_scanned}
         reported_at = loop.time()
         unsent = []
         async with aclosing(scan.rows(count)) as pieces:

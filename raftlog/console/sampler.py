@@ -130,9 +130,9 @@ class Sampler:
         """The history of records written per second, by topic."""
         self.lag: dict[str, Series] = {}
         """The history of each group's total lag, by group name."""
-        self.partition_lag: dict[tuple[str, str, int], Series] = {}
+        self.partition_lag_history: dict[tuple[str, str, int], Series] = {}
         """The history of each group's lag per partition, by (group, topic, partition)."""
-        self.tasks: dict[tuple[str, str], Series] = {}
+        self.task_count_history: dict[tuple[str, str], Series] = {}
         """The history of each queue's number of unfinished tasks, by (topic, group)."""
         self.archive_lag = Series(RECENT_S)
         """The history of how many seconds the archive lags behind the acknowledged writes."""
@@ -275,14 +275,14 @@ class Sampler:
             _series(self.lag, group.name, HOUR_S).add(sample.at, lag)
             for offset in group.offsets:
                 key = (group.name, offset.topic, offset.partition)
-                _series(self.partition_lag, key, HOUR_S).add(sample.at, offset.lag)
+                _series(self.partition_lag_history, key, HOUR_S).add(sample.at, offset.lag)
         for queue in sample.queues:
-            _series(self.tasks, (queue.topic, queue.group), HOUR_S).add(sample.at, queue.size)
+            _series(self.task_count_history, (queue.topic, queue.group), HOUR_S).add(sample.at, queue.size)
         if (archive_lag_s := unsaved_s(sample.cluster)) is not None:
             self.archive_lag.add(sample.at, archive_lag_s)
 
         _drop_stale(self.records, sample.at - RECENT_S)
-        for series_by_key in (self.lag, self.partition_lag, self.tasks):
+        for series_by_key in (self.lag, self.partition_lag_history, self.task_count_history):
             _drop_stale(series_by_key, sample.at - HOUR_S)
 
     def _record_traffic(self, sample: Sample) -> None:

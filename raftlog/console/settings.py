@@ -32,12 +32,12 @@ class SettingRow(msgspec.Struct, frozen=True):
     """The allowed values of a boolean or enumerated setting. The list is empty for other settings."""
 
 
-def setting_rows(model: type[Settings], given: Mapping[str, Any]) -> list[SettingRow]:
+def setting_rows(model: type[Settings], explicit_settings: Mapping[str, Any]) -> list[SettingRow]:
     """Return a row for each setting of ``model``. Settings that differ from their defaults come first."""
     about = setting_docs(model)
     rows = []
     for name, field in model.model_fields.items():
-        value = given.get(name, field.default)
+        value = explicit_settings.get(name, field.default)
         rows.append(
             SettingRow(
                 name,
@@ -51,7 +51,7 @@ def setting_rows(model: type[Settings], given: Mapping[str, Any]) -> list[Settin
 
     # The remaining settings are not fields of the model. They are Kafka settings that raftlog only stores, or
     # come from a newer release.
-    for name in sorted(given.keys() - model.model_fields.keys()):
+    for name in sorted(explicit_settings.keys() - model.model_fields.keys()):
         stored = model.kafka_stored.get(name)
         if stored is None:
             default = None
@@ -60,7 +60,9 @@ def setting_rows(model: type[Settings], given: Mapping[str, Any]) -> list[Settin
             default = stored.default
             description = _NO_EFFECT_DESCRIPTION
         rows.append(
-            SettingRow(name, value=str(given[name]), default=default, differs=True, about=description)
+            SettingRow(
+                name, value=str(explicit_settings[name]), default=default, differs=True, about=description
+            )
         )
 
     return sorted(rows, key=lambda row: not row.differs)

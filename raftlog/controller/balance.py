@@ -274,8 +274,8 @@ class Planner:
         """Plan to move a partition's replicas off lost and draining brokers, and then to add or remove
         replicas until it has its replication factor.
 
-        ``number`` is the partition's index in ``_current_assignments``. In the calls of ``_replace``, None as
-        the old broker only adds a replica, and None as the new broker only removes one.
+        ``number`` is the partition's index in ``_current_assignments``. In the calls of ``_replace_broker``,
+        None as the old broker only adds a replica, and None as the new broker only removes one.
         """
         current = self._current_assignments[number]
         reason = Reason.FACTOR
@@ -292,17 +292,17 @@ class Planner:
                 reason = Reason.LEADER_LEAVES if position == 0 else Reason.DRAIN
 
             if len(self._planned_replicas[number]) > current.factor:
-                self._replace(number, broker_id, None, reason)
+                self._replace_broker(number, broker_id, None, reason)
             elif (new := self._choose_broker(number, broker_id)) is not None:
-                self._replace(number, broker_id, new, reason)
+                self._replace_broker(number, broker_id, new, reason)
 
         while len(self._planned_replicas[number]) < current.factor:
             new = self._choose_broker(number, None)
             if new is None:
                 break
-            self._replace(number, None, new, Reason.FACTOR)
+            self._replace_broker(number, None, new, Reason.FACTOR)
         while len(self._planned_replicas[number]) > current.factor:
-            self._replace(number, self._choose_replica_to_remove(number), None, Reason.FACTOR)
+            self._replace_broker(number, self._choose_replica_to_remove(number), None, Reason.FACTOR)
 
         # The preferred leader is lost or leaving, so choose a new one among the live replicas.
         if current.brokers and self._brokers[current.brokers[0]].state not in STAYING_STATES:
@@ -382,7 +382,7 @@ class Planner:
             is_first = broker_id == self._planned_replicas[number][0]
             return (
                 stays,
-                *self._cost(others),
+                *self._spread_cost(others),
                 is_first,
                 -len(self._partitions_on[broker_id]),
                 -self._bytes[broker_id],
@@ -390,7 +390,7 @@ class Planner:
 
         return min(self._planned_replicas[number], key=least_valuable_first)
 
-    def _cost(self, brokers: Iterable[int]) -> _Cost:
+    def _spread_cost(self, brokers: Iterable[int]) -> _Cost:
         sites = [self._brokers[broker_id] for broker_id in brokers]
         nodes = [broker.node_id for broker in sites]
         zones = [broker.zone for broker in sites]
@@ -421,12 +421,14 @@ class Planner:
         """Move replicas of the partition for as long as that improves their spread over nodes and zones."""
         planned = self._planned_replicas[number]
         has_changed = False
-        while len(planned) > 1 and (cost := self._cost(planned)) > self._cost_lower_bound(len(planned)):
+        while len(planned) > 1 and (cost := self._spread_cost(planned)) > self._cost_lower_bound(
+            len(planned)
+        ):
             replacement = self._best_replacement(number, cost)
             if replacement is None:
                 break
             old, new = replacement
-            self._replace(number, old, new, Reason.SPREAD)
+            self._replace_broker(number, old, new, Reason.SPREAD)
             has_changed = True
         return has_changed
 
@@ -447,7 +449,7 @@ class Planner:
             if new is None:
                 continue
 
-            new_cost = self._cost(new if broker_id == old else broker_id for broker_id in planned)
+            new_cost = self._spread_cost(new if broker_id == old else broker_id for broker_id in planned)
             load_difference = len(self._partitions_on[new]) - len(self._partitions_on[old])
             rank = new_cost, load_difference
             if new_cost < cost and (best_rank is None or rank < best_rank):
@@ -455,7 +457,7 @@ class Planner:
                 best_rank = rank
         return best
 
-    def _replace(self, number: int, old: int | None, new: int | None, reason: Reason) -> None:
+    def _replace_broker(self, number: int, old: int | None, new: int | None, reason: Reason) -> None:
         """Replace broker ``old`` with ``new`` in the partition's plan. If ``old`` is None, only add; if
         ``new`` is None, only remove.
         """
@@ -549,7 +551,7 @@ class Planner:
 
                 chosen = self._choose_partition(source, target)
                 if chosen is not None:
-                    self._replace(chosen, source.id, target.id, Reason.BALANCE)
+                    self._replace_broker(chosen, source.id, target.id, Reason.BALANCE)
                     self._unblock(blocked, chosen)
                     return True
 
@@ -655,11 +657,11 @@ class Planner:
                 difference = self._bytes[source.id] - self._bytes[target.id]
                 if difference <= tolerance:
                     break
-                if self._swap(source, target, difference):
+                if self._swap_partitions(source, target, difference):
                     return True
         return False
 
-    def _swap(self, source: BrokerSummary, target: BrokerSummary, difference: int) -> bool:
+    def _swap_partitions(self, source: BrokerSummary, target: BrokerSummary, difference: int) -> bool:
         """Swap a large partition of ``source`` for a small one of ``target``, and return whether a suitable
         pair was found.
 
@@ -684,8 +686,8 @@ class Planner:
             return False
 
         large_one, small_one = best_pair
-        self._replace(large_one, source.id, target.id, Reason.BALANCE)
-        self._replace(small_one, target.id, source.id, Reason.BALANCE)
+        self._replace_broker(large_one, source.id, target.id, Reason.BALANCE)
+        self._replace_broker(small_one, target.id, source.id, Reason.BALANCE)
         return True
 
     def _swap_candidates(

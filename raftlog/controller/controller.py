@@ -206,7 +206,7 @@ class Controller:
         tracker = self._observer.tracker
         previous_view = self.view
         # Unary plus copies the counter of replicas per broker, without the brokers that have none.
-        self.view = ClusterView(image, observed, at=self._loop.time(), replicas=+tracker.held)
+        self.view = ClusterView(image, observed, at=self._loop.time(), replicas=+tracker.replicas_by_broker)
         log_changes(logger, previous_view, self.view)
 
         actions = await self._decide_actions(image, observed)

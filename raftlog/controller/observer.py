@@ -82,7 +82,7 @@ class Observer:
         """The Raft term of the metadata leader that supplied ``image``."""
         # These are the brokers from which the metadata leader had heard at the latest poll.
         self._heard_broker_ids: frozenset[int] = frozenset()
-        self._digests: dict[int, bytes] = {}
+        self._report_digests: dict[int, bytes] = {}
         """Maps a broker id to the hash of the broker's last report. The next poll sends it, so that an
         unchanged report is not sent again.
         """
@@ -120,20 +120,20 @@ class Observer:
         """
         image, response = await self.fetch_metadata()
         self.tracker.update_metadata(image)
-        for broker_id in self._digests.keys() - image.brokers.keys():
+        for broker_id in self._report_digests.keys() - image.brokers.keys():
             self._forget(broker_id)
 
         heard = frozenset(response.heard)
         heard_before = self._heard_broker_ids
         self._heard_broker_ids = heard
 
-        unconfirmed = image.brokers.keys() - (heard & heard_before & self._digests.keys())
+        unconfirmed = image.brokers.keys() - (heard & heard_before & self._report_digests.keys())
         polled = unconfirmed | self._brokers_with_moves() | self._next_round_robin(list(image.brokers))
         await self._poll_brokers(polled)
 
         # A polled broker may no longer lead some partitions. A second round finds their new leaders.
         await self._poll_brokers(self._brokers_with_moves() - polled)
-        return PollResult(image, heard, frozenset(self._digests), frozenset(response.voters))
+        return PollResult(image, heard, frozenset(self._report_digests), frozenset(response.voters))
 
     def _brokers_with_moves(self) -> set[int]:
         return {broker_id for partition in self.tracker.unconverged() for _, broker_id in partition.members}
@@ -182,21 +182,21 @@ class Observer:
 
     async def _poll_brokers(self, broker_ids: Collection[int]) -> None:
         asked = sorted(broker_ids)
-        reports: Iterable[ReportResponse | None] = await asyncio.gather(*map(self._report, asked))
+        reports: Iterable[ReportResponse | None] = await asyncio.gather(*map(self._request_report, asked))
         for broker_id, report in zip(asked, reports, strict=True):
             if report is None:
                 self.tracker.record_report(broker_id, ())
                 self._forget(broker_id)
                 continue
-            if not report.digest or report.digest != self._digests.get(broker_id):
+            if not report.digest or report.digest != self._report_digests.get(broker_id):
                 self.tracker.record_report(broker_id, report.leads)
-            self._digests[broker_id] = report.digest
+            self._report_digests[broker_id] = report.digest
             self.loads[broker_id] = Load(
                 report.held_bytes, report.free_bytes, self._cpu_usage(broker_id, report)
             )
 
     def _forget(self, broker_id: int) -> None:
-        for known in (self._digests, self.loads, self._cpu_window_start):
+        for known in (self._report_digests, self.loads, self._cpu_window_start):
             known.pop(broker_id, None)
 
     def _cpu_usage(self, broker_id: int, report: ReportResponse) -> float:
@@ -217,7 +217,7 @@ class Observer:
         used_s = (now.processor_ms - start.processor_ms) / 1000
         return min(1.0, used_s / elapsed_s)
 
-    async def _report(self, broker_id: int) -> ReportResponse | None:
+    async def _request_report(self, broker_id: int) -> ReportResponse | None:
         """Request a broker's report of its load and the partitions that it leads. Return None if it does not
         respond.
 
@@ -225,7 +225,7 @@ class Observer:
         also carries the controller's findings, which the broker passes on to clients.
         """
         request = ReportRequest(
-            known=self._digests.get(broker_id, b""),
+            known=self._report_digests.get(broker_id, b""),
             nodes_without_brokers=self._nodes_without_brokers,
             former_data=self.former_data,
             removed_folders=self.removed_folders,
@@ -234,7 +234,7 @@ class Observer:
 
         # Every pass of the controller waits for this call. Use a short timeout for a broker that neither the
         # metadata leader nor the previous poll has reached.
-        is_reachable = broker_id in self._heard_broker_ids or broker_id in self._digests
+        is_reachable = broker_id in self._heard_broker_ids or broker_id in self._report_digests
         try:
             async with asyncio.timeout(REPORT_TIMEOUT_S if is_reachable else _AWAY_TIMEOUT_S):
                 connection = await self._client.connections.to(broker_id)

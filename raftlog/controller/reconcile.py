@@ -152,7 +152,7 @@ class Work(NamedTuple):
     """The moves that the cluster needs and that can be carried out now, most urgent first."""
     unconverged: Sequence[Partition]
     """The partitions that do not yet have their assigned replicas or their preferred leader."""
-    held: Mapping[int, int]
+    replicas_by_broker: Mapping[int, int]
     """The number of replicas on each broker, by broker id. Brokers without replicas are omitted."""
 
 
@@ -253,7 +253,9 @@ def find_work(image: MetadataState, observed: ObservedCluster, states: Mapping[i
     return Work(
         moves=executable_moves,
         unconverged=[partition for partition in partitions if not is_converged(partition, observed.led)],
-        held=Counter(broker_id for partition in partitions for _, broker_id in partition.members),
+        replicas_by_broker=Counter(
+            broker_id for partition in partitions for _, broker_id in partition.members
+        ),
     )
 
 
@@ -469,7 +471,7 @@ def _brokers_needed_for_load(observed: ObservedCluster, work: Work) -> int:
         # Ignore the CPU load while replicas are being copied, because copying must not cause more brokers to
         # join.
         loads = [Load(load.held_bytes, load.free_bytes) for load in loads]
-    return broker_count_for_load(loads, sum(work.held.values()))
+    return broker_count_for_load(loads, sum(work.replicas_by_broker.values()))
 
 
 def nodes_without_brokers(image: MetadataState, observed: ObservedCluster, policy: Policy) -> dict[str, str]:
@@ -596,7 +598,7 @@ def _retire_surplus_brokers(
 
     # Finish an earlier retirement: remove a drained broker if its node has enough brokers without it.
     for broker_id, state in states.items():
-        is_empty = broker_id not in work.held and broker_id not in observed.voters
+        is_empty = broker_id not in work.replicas_by_broker and broker_id not in observed.voters
         staying_on_same_node = brokers_by_node.get(image.brokers[broker_id].node_id, ())
         if state is BrokerState.DRAINING and is_empty and len(staying_on_same_node) >= per_node_max:
             yield RemoveEmptyBroker(broker_id)
@@ -666,7 +668,7 @@ def _brokers_to_remove(
     """
     alive_count = sum(state is BrokerState.ALIVE for state in states.values())
     for broker_id, state in states.items():
-        if state is not BrokerState.LOST or broker_id in work.held or not alive_count:
+        if state is not BrokerState.LOST or broker_id in work.replicas_by_broker or not alive_count:
             continue
 
         is_gone = _is_data_lost(broker_id, image.brokers[broker_id].node_id, observed)

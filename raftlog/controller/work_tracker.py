@@ -44,9 +44,9 @@ class WorkTracker:
 
     def __init__(self) -> None:
         self.partitions = 0
-        # ``held`` counts the replicas on each broker. ``is_outdated`` says whether the metadata or the
-        # leaders have changed since the plan was computed.
-        self.held: Counter[int] = Counter()
+        # ``replicas_by_broker`` counts the replicas on each broker. ``is_outdated`` says whether the metadata
+        # or the leaders have changed since the plan was computed.
+        self.replicas_by_broker: Counter[int] = Counter()
         self.is_outdated = True
         self._changes = TopicChanges()
         self._partitions: dict[_Key, Partition] = {}
@@ -96,12 +96,12 @@ class WorkTracker:
         if before is not None:
             for replica_id, broker_id in before.members:
                 self._keys.pop(replica_id, None)
-                self.held[broker_id] -= 1
+                self.replicas_by_broker[broker_id] -= 1
         if after is not None:
             self._partitions[key] = after
             for replica_id, broker_id in after.members:
                 self._keys[replica_id] = key
-                self.held[broker_id] += 1
+                self.replicas_by_broker[broker_id] += 1
 
     def record_report(self, broker_id: int, rows: Sequence[LedPartitionRow]) -> None:
         """Record a broker's report of the partitions that it leads. Pass no rows if the broker did not
@@ -202,4 +202,4 @@ class WorkTracker:
         """Return the pending moves, the unfinished partitions and the replica counts, for
         :func:`~raftlog.controller.reconcile.decide`.
         """
-        return Work(self._executable_moves(), self.unconverged(), +self.held)
+        return Work(self._executable_moves(), self.unconverged(), +self.replicas_by_broker)

@@ -19,7 +19,7 @@ from raftlog.api.extension import (
     OFFSET_EARLIEST,
     UNKNOWN_TERM,
     ArchivedVolumesRequest,
-    end_of,
+    end_offset_and_term_of,
 )
 from raftlog.archive.bucket import Bucket
 from raftlog.archive.cuts import CUTS
@@ -255,7 +255,7 @@ async def _read_from(bucket: Bucket, partition: ArchivedPartition, offset: int) 
 
 
 def _extends_past(frames: Buffer, offset: int) -> bool:
-    last = end_of(memoryview(frames))
+    last = end_offset_and_term_of(memoryview(frames))
     if last is None:
         return False
     end_offset, _ = last

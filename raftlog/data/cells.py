@@ -54,7 +54,7 @@ class CellEncoder:
 
     name: str
     is_from_frame: bool
-    restores: bool
+    has_passed_numpy: bool
 
     def encode(self, column: Any, given: pa.DataType) -> list[msgspec.Raw]:
         """Return each cell as JSON. ``given`` is the type of the input column of this name, or null.
@@ -69,15 +69,17 @@ class CellEncoder:
                 raise
             raise InvalidRecord(f"cannot encode the column {self.name!r} as JSON: {error}") from error
 
-    def _column(self, column: Any, given: pa.DataType) -> list[msgspec.Raw]:
+    def _column(self, column: Any, input_type: pa.DataType) -> list[msgspec.Raw]:
         """Return each cell of a column as JSON. The column is encoded in bulk if it has one type, and
         otherwise cell by cell.
 
-        ``given`` is the type that the column had in the input of the user's function, or null for a new
+        ``input_type`` is the type that the column had in the input of the user's function, or null for a new
         column.
         """
         if isinstance(column, pa.Array | pa.ChunkedArray):
-            return self._arrow(plain_column(pa.table({self.name: column}), self.name), given)
+            return self._encode_arrow_array(
+                plain_column(pa.table({self.name: column}), self.name), input_type
+            )
 
         if json_values.is_tensor(column):
             column = _as_numpy(column)
@@ -85,25 +87,25 @@ class CellEncoder:
         if has_one_numpy_type:
             column = _with_time_unit_for_arrow(column)
             with suppress(pa.ArrowNotImplementedError, ConfigError):  # such as pandas' periods
-                return self._arrow(pa.array(column, from_pandas=self.is_from_frame), given)
+                return self._encode_arrow_array(pa.array(column, from_pandas=self.is_from_frame), input_type)
 
         cells = list(column)
         if self.is_from_frame:
             cells = _with_nan_as_none(cells)
-        elif all(isinstance(cell, datetime) for cell in cells) and (times := _short_times(cells)):
+        elif all(isinstance(cell, datetime) for cell in cells) and (times := _times_in_coarsest_unit(cells)):
             # Python datetimes are encoded in bulk too, in the coarsest unit that holds them all unchanged.
-            return self._arrow(times, given)
+            return self._encode_arrow_array(times, input_type)
 
-        # ``restores`` means that the function got NumPy arrays, in which integers with nulls became doubles
-        # and may have been rounded. Check for that now. Below, the cells are encoded in groups of one type,
-        # which would hide the nulls from check_digits.
-        if self.restores and _may_have_lost_digits(cells, given):
+        # ``has_passed_numpy`` means that the function got NumPy arrays, in which integers with nulls became
+        # doubles and may have been rounded. Check for that now. Below, the cells are encoded in groups of one
+        # type, which would hide the nulls from check_digits.
+        if self.has_passed_numpy and _may_have_lost_digits(cells, input_type):
             raise InvalidRecord(f"column {self.name!r}: {PRECISION_LOSS_MESSAGE}")
-        return self._cells(cells, given)
+        return self._encode_cells(cells, input_type)
 
-    def _arrow(self, array: pa.Array, given: pa.DataType) -> list[msgspec.Raw]:
-        if self.restores:
-            read = pa.schema({self.name: given})
+    def _encode_arrow_array(self, array: pa.Array, input_type: pa.DataType) -> list[msgspec.Raw]:
+        if self.has_passed_numpy:
+            read = pa.schema({self.name: input_type})
             rows = restored(pa.table({self.name: array}), read)
             check_digits(rows, read, {})
             array = rows.column(0).combine_chunks()
@@ -112,17 +114,23 @@ class CellEncoder:
         except InvalidRecord as error:
             raise InvalidRecord(f"column {self.name!r}: {error.message}", hint=error.hint) from error
 
-    def _cells(self, cells: list[Any], given: pa.DataType) -> list[msgspec.Raw]:
+    def _encode_cells(self, cells: list[Any], input_type: pa.DataType) -> list[msgspec.Raw]:
         groups: dict[Hashable, list[int]] = defaultdict(list)
         for at, cell in enumerate(cells):
             groups[_kind_of(cell)].append(at)
 
         texts: dict[int, msgspec.Raw] = {}
         for positions in groups.values():
-            texts.update(zip(positions, self._alike([cells[at] for at in positions], given), strict=True))
+            texts.update(
+                zip(
+                    positions,
+                    self._encode_cells_of_one_kind([cells[at] for at in positions], input_type),
+                    strict=True,
+                )
+            )
         return [texts[at] for at in range(len(cells))]
 
-    def _alike(self, cells: list[Any], given: pa.DataType) -> list[msgspec.Raw]:
+    def _encode_cells_of_one_kind(self, cells: list[Any], input_type: pa.DataType) -> list[msgspec.Raw]:
         """Encode cells for which :func:`_kind_of` is equal."""
         first = cells[0]
         kind = type(first)
@@ -132,32 +140,34 @@ class CellEncoder:
         if first is None or kind in (bool, int) or item_type in (bool, int) or is_time_with_zone:
             return [_raw(cell) for cell in cells]
         if isinstance(first, Mapping):
-            return self._objects(cells, given)
+            return self._objects(cells, input_type)
         if kind in _ARROW_SCALARS or item_type in (float, str) or _is_arrow_array_or_number(first):
-            return self._arrow(pa.array(cells), given)
+            return self._encode_arrow_array(pa.array(cells), input_type)
         if isinstance(first, list | tuple):
             # Encode the items of all lists together, and then divide them among their lists again.
-            texts = iter(self._cells([item for cell in cells for item in cell], type_at(given, (None,))))
+            texts = iter(
+                self._encode_cells([item for cell in cells for item in cell], type_at(input_type, (None,)))
+            )
             return [_raw(list(islice(texts, len(cell)))) for cell in cells]
-        return self._cells([_simpler(cell) for cell in cells], given)
+        return self._encode_cells([_simpler(cell) for cell in cells], input_type)
 
-    def _objects(self, cells: list[Mapping[Any, Any]], given: pa.DataType) -> list[msgspec.Raw]:
-        known = {field.name: field.type for field in given} if pa.types.is_struct(given) else {}
+    def _objects(self, cells: list[Mapping[Any, Any]], input_type: pa.DataType) -> list[msgspec.Raw]:
+        known = {field.name: field.type for field in input_type} if pa.types.is_struct(input_type) else {}
         # Encode each known field as a column of its own, and all other fields together. The iterators return
         # the results in the order in which the objects are rebuilt below.
         texts = {
-            name: iter(self._cells([cell[name] for cell in cells if name in cell], kind))
+            name: iter(self._encode_cells([cell[name] for cell in cells if name in cell], kind))
             for name, kind in known.items()
         }
         others = iter(
-            self._cells([cell[name] for cell in cells for name in cell if name not in known], _NO_TYPE)
+            self._encode_cells([cell[name] for cell in cells for name in cell if name not in known], _NO_TYPE)
         )
         objects = [{name: next(texts.get(name, others)) for name in cell} for cell in cells]
         return list(map(_raw, _in_one_key_order(objects)))
 
 
 def _with_time_unit_for_arrow(column: Any) -> Any:
-    """Convert NumPy datetimes to a unit of seconds or finer, because Arrow has no hours or days."""
+    """Convert NumPy datetimes to a unit of seconds or finer, as Arrow's timestamps require."""
     # NumPy's kind "M" is datetime64.
     if isinstance(column, np.ndarray) and column.dtype.kind == "M":
         return column.astype(np.promote_types(column.dtype, "M8[s]"))
@@ -165,7 +175,7 @@ def _with_time_unit_for_arrow(column: Any) -> Any:
 
 
 def _with_nan_as_none(cells: list[Any]) -> list[Any]:
-    """Return the cells of a DataFrame, in which NaN stands for null."""
+    """Replace NaN by None, because NaN stands for null in the cells of a DataFrame."""
     return [None if isinstance(cell, float) and isnan(cell) else cell for cell in cells]
 
 
@@ -216,7 +226,7 @@ def _raw(value: Any) -> msgspec.Raw:
     return msgspec.Raw(msgspec.json.encode(value, enc_hook=json_values.to_plain))
 
 
-def _short_times(cells: list[datetime]) -> pa.Array | None:
+def _times_in_coarsest_unit(cells: list[datetime]) -> pa.Array | None:
     """Return times in the coarsest unit that holds them, or None if Arrow would change one of them."""
     if len(set(map(_kind_of, cells))) > 1 or any(getattr(cell, "nanosecond", 0) for cell in cells):
         return None
@@ -265,7 +275,9 @@ def _as_numpy(tensor: Any) -> Any:
 
 
 def _simpler(cell: Any) -> Any:
-    """Convert a cell of another type towards the types that :meth:`CellEncoder._alike` encodes."""
+    """Convert a cell of another type towards the types that :meth:`CellEncoder._encode_cells_of_one_kind`
+    encodes.
+    """
     if isinstance(cell, pa.Scalar):
         return cell.as_py()
     if isinstance(cell, pa.Array):

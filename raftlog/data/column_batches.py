@@ -91,13 +91,13 @@ class DecodedBatch:
         return _in_format(self.rows, "numpy") if self.batch_format == "numpy" else {}
 
     @cached_property
-    def _sources(self) -> list[dict[str, msgspec.Raw]]:
+    def _source_fields(self) -> list[dict[str, msgspec.Raw]]:
         values = _values_of(self.records)
         return [unchanged.fields_of(values.get(_place_of(record))) for record in self.records]
 
     @cached_property
     def _inputs(self) -> dict[str, list[Any]]:
-        """The cells of the input columns that :meth:`_compare` has needed so far."""
+        """The cells of the input columns that :meth:`_are_cells_unchanged` has needed so far."""
         return {}
 
     def encode(self, encoder: CellEncoder, column: Any, owners: Sequence[int]) -> list[msgspec.Raw]:
@@ -130,7 +130,7 @@ class DecodedBatch:
         # The JSON differs from the original, or could not be produced (``texts`` is None). That does not
         # prove that the function has changed anything, so compare each cell's value with the one that the
         # function was given.
-        are_same = list(self._compare(name, column, owners))
+        are_same = list(self._are_cells_unchanged(name, column, owners))
         if texts is None:
             return originals if all(are_same) else encoder.encode(column, given)
 
@@ -140,7 +140,10 @@ class DecodedBatch:
     def _original_json(self, name: str, field: Field | None) -> list[msgspec.Raw] | None:
         """Return the JSON that each cell of an input column had in its record, or None if that is unknown."""
         if field is not None and unchanged.needs_source(field):
-            return [source.get(field.key, source.get(field.name, unchanged.NULL)) for source in self._sources]
+            return [
+                source.get(field.key, source.get(field.name, unchanged.NULL))
+                for source in self._source_fields
+            ]
         return unchanged.declared_texts(self.rows[name], field) or None
 
     def _former_name(self, name: str, column: Any, owners: Sequence[int]) -> str:
@@ -152,9 +155,11 @@ class DecodedBatch:
                 return former
         # Only objects are recognized by their values, because a result may equal a simpler value by chance.
         structs = [former for former, field in self.fields.items() if unchanged.has_struct(field)]
-        return next((former for former in structs if all(self._compare(former, column, owners))), name)
+        return next(
+            (former for former in structs if all(self._are_cells_unchanged(former, column, owners))), name
+        )
 
-    def _compare(self, name: str, column: Any, owners: Sequence[int]) -> Iterator[bool]:
+    def _are_cells_unchanged(self, name: str, column: Any, owners: Sequence[int]) -> Iterator[bool]:
         """Yield for each returned cell whether it equals its record's cell in the input column ``name``."""
         if name not in self._inputs:
             # Convert the input again, because the function may have changed its dicts in place.
@@ -393,7 +398,7 @@ class ColumnBatches:
         if name not in part.columns:  # Only other batches of this call have the column.
             return [unchanged.NULL] * part.size
         restores = self._format == "numpy" and self._typed is not None
-        encoder = CellEncoder(name, is_from_frame=part.labels is not None, restores=restores)
+        encoder = CellEncoder(name, is_from_frame=part.frame_index is not None, has_passed_numpy=restores)
         return batch.encode(encoder, part.columns[name], owners)
 
     def _warn_of_repeated_values(self, *, may_repeat: bool) -> None:
@@ -431,8 +436,10 @@ class ColumnBatches:
         # A result may equal the input column by chance, as when the function predicts the name of the source
         # topic. It still counts as a result if it is the only one of these columns that is not the array that
         # the function was given. That test is skipped if the function got NumPy arrays and returned a
-        # DataFrame (which has ``labels``), because all of its columns are then new arrays.
-        ambiguous_names = () if batch.arrays and part.labels is not None else ("topic", "partition", "offset")
+        # DataFrame (which has ``frame_index``), because all of its columns are then new arrays.
+        ambiguous_names = (
+            () if batch.arrays and part.frame_index is not None else ("topic", "partition", "offset")
+        )
         results = [name for name in ambiguous_names if name in own and batch.has_replaced_only(name, own)]
 
         # A column that no longer equals the input also holds a result.

@@ -241,7 +241,7 @@ class OpenBatch:
         when a write commits them.
         """
         self.offsets = offsets
-        self.reached: dict[str, Mapping[Any, int]] = {}
+        self.offsets_by_table: dict[str, Mapping[Any, int]] = {}
         """For each table that has received this batch, the offsets at which its next write must start. The
         key is a hash of the table's name.
         """
@@ -254,7 +254,7 @@ class OpenBatch:
         """
         _open_batches.discard(self)
         return {
-            name: min((reached.get(name, end) for reached in self.reached.values()), default=end)
+            name: min((reached.get(name, end) for reached in self.offsets_by_table.values()), default=end)
             for name, end in self.offsets.items()
         }
 

@@ -39,7 +39,7 @@ class TombstoneCheck:
     def __init__(self, log: Log) -> None:
         self.watch: Final = TombstoneWatch()
         self._client = client_of(log)
-        self._at_risk: dict[TopicPartition, int] = {}
+        self._starts_at_risk: dict[TopicPartition, int] = {}
         """The partitions in which the current read resumes inside the compacted part of the log, and so could
         miss tombstones. Each value is the read's start offset.
         """
@@ -60,7 +60,7 @@ class TombstoneCheck:
         """Return the tombstones that compaction removed during the read, and that the read may therefore have
         missed.
         """
-        starts = self._at_risk
+        starts = self._starts_at_risk
         return self._client.io.call(self._check(starts, starts)) if starts else []
 
     async def _check(
@@ -69,11 +69,12 @@ class TombstoneCheck:
         """Return the tombstones that compaction has removed from the reads that begin at ``starts``.
 
         ``resumed`` has the partitions in which the read continues an earlier one. Those that may still lose
-        tombstones during the read are stored in ``_at_risk``, so that :meth:`after_read` checks them again.
+        tombstones during the read are stored in ``_starts_at_risk``, so that :meth:`after_read` checks them
+        again.
         """
         cluster = self._client.cluster
         all_missed: list[MissedTombstones] = []
-        self._at_risk = {}
+        self._starts_at_risk = {}
 
         async def check(name: TopicPartition, start: int) -> None:
             view = await cluster.partition(*name, timeout=LOOKUP_TIMEOUT_S)
@@ -86,7 +87,7 @@ class TombstoneCheck:
             # The broker sets ``row.tombstones`` only if the read starts in the compacted part of the log,
             # where compaction may remove further tombstones while the read runs.
             if row.tombstones is not None and name in resumed and start > row.log_start:
-                self._at_risk[name] = start
+                self._starts_at_risk[name] = start
             if missed := self.watch.check(view, start, row, is_new_read=name not in resumed):
                 # Accept the loss, so that it is reported only once.
                 self.watch.accept(missed)

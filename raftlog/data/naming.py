@@ -35,7 +35,7 @@ RESERVED: Final = frozenset({*(f"_{name}" for name in RECORD), ERROR, RAW_KEY})
 """The column names that never hold a field of the value."""
 PLAIN_COLUMNS: Final = tuple(name for name in SCHEMA.names if name != "value")
 """The record's columns that a read with a schema has by default."""
-_PLAIN: Final = frozenset(SCHEMA.names)
+_ATTRIBUTE_NAMES: Final = frozenset(SCHEMA.names)
 
 logger = logging.getLogger("raftlog.data")
 
@@ -73,7 +73,7 @@ class Naming:
         """
         record = {name: name for name in plain or ()} | {f"_{name}": name for name in marked}
         # A field whose name is in ``taken`` gets the prefix ``value_``.
-        taken = RESERVED if plain is None else {*_PLAIN, *record, ERROR, VALUE, RAW_KEY}
+        taken = RESERVED if plain is None else {*_ATTRIBUTE_NAMES, *record, ERROR, VALUE, RAW_KEY}
 
         columns: dict[str, str] = {}
         for field in fields:
@@ -89,7 +89,9 @@ class Naming:
         """The fields of the value that were renamed to ``value_<field>``, because a record attribute such as
         ``timestamp`` already has their column name.
         """
-        return [field for column, field in self.fields.items() if column != field and field in _PLAIN]
+        return [
+            field for column, field in self.fields.items() if column != field and field in _ATTRIBUTE_NAMES
+        ]
 
     def field_names(self, columns: Sequence[str]) -> list[str]:
         """Return the name under which each column is written as JSON. A field that was renamed gets its name
@@ -101,23 +103,25 @@ class Naming:
         ]
 
     def in_table(
-        self, columns: Sequence[str], table: Collection[str], kept: Collection[str] = ()
+        self, columns: Sequence[str], table: Collection[str], fixed_columns: Collection[str] = ()
     ) -> list[str]:
         """Return the name that each of ``columns`` gets in a table.
 
         Args:
             columns: The column names of the rows, which may have been transformed since they were read.
             table: The table's existing column names.
-            kept: The columns that must not be renamed.
+            fixed_columns: The columns that must not be renamed.
         """
         # A record attribute can have a plain column name (``timestamp``) or an underscore name
         # (``_timestamp``), and the table's existing columns decide which. A field of the value is *clashing*
         # if it is named like an attribute.
         attribute_columns = {
-            column: self.record[column] for column in columns if column in self.record and column not in kept
+            column: self.record[column]
+            for column in columns
+            if column in self.record and column not in fixed_columns
         }
         clashing_fields = {
-            column: self.fields[column] for column in columns if self.fields.get(column) in _PLAIN
+            column: self.fields[column] for column in columns if self.fields.get(column) in _ATTRIBUTE_NAMES
         }
         names = self._new_names(attribute_columns, clashing_fields, table)
 
@@ -186,7 +190,7 @@ class Naming:
         A table is assumed to do so only if it has a column for each of the usual attributes. For a read with
         plain names, those are its own ``attributes``.
         """
-        usual = {*attributes} if self.is_plain else _PLAIN - {"value"}
+        usual = {*attributes} if self.is_plain else _ATTRIBUTE_NAMES - {"value"}
         if not usual <= {*table}:
             return set()
         return {name for name in usual if f"_{name}" not in table}
@@ -216,7 +220,7 @@ def column_for(field: str, fields: Collection[str], columns: Collection[str]) ->
     ``value_<field>``.
     """
     prefixed = PREFIX + field
-    is_taken = field in _PLAIN or field in RESERVED
+    is_taken = field in _ATTRIBUTE_NAMES or field in RESERVED
     return prefixed if is_taken and prefixed in columns and prefixed not in fields else field
 
 

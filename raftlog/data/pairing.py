@@ -28,7 +28,7 @@ class Part(NamedTuple):
 
     columns: dict[str, Any]
     size: int
-    labels: list[Any] | None
+    frame_index: list[Any] | None
     """The index, if the batch is a DataFrame."""
 
     @classmethod
@@ -135,13 +135,16 @@ def _by_default_columns(parts: Sequence[Part], given: pa.Table) -> list[int] | N
     return None if has_record_with_two_rows else owners
 
 
-def _evidence_against_positions(parts: Sequence[Part], given: pa.Table, naming: Naming) -> Unclear | None:
+def _evidence_against_positions(
+    parts: Sequence[Part], input_rows: pa.Table, naming: Naming
+) -> Unclear | None:
     """Return a reason to doubt that returned row i belongs to input row i, or None if there is none.
 
     ``parts`` are the batches that the user's function has returned, with as many rows in total as its input
-    ``given``. The evidence is a DataFrame's index (``labels``), and the columns that the function has kept.
+    ``input_rows``. The evidence is a DataFrame's index (``labels``), and the columns that the function has
+    kept.
     """
-    index_evidence = _evidence_in_index(parts, len(given))
+    index_evidence = _evidence_in_index(parts, len(input_rows))
     if index_evidence is Unclear.REORDERED:
         return index_evidence
     has_repeated_records = index_evidence is Unclear.UNPAIRED
@@ -151,7 +154,7 @@ def _evidence_against_positions(parts: Sequence[Part], given: pa.Table, naming: 
     # also be the function's real result, as with ``np.clip`` (``has_repeated_values``).
     has_repeated_values = False
     is_confirmed = False
-    for name, before, after in _comparable_columns(parts, given):
+    for name, before, after in _comparable_columns(parts, input_rows):
         with suppress(pa.ArrowException):  # A few types cannot be sorted or counted.
             is_unique = len(before.unique()) == len(before)
             if after.equals(before):
@@ -184,7 +187,7 @@ def _identifies_record(name: str, kind: pa.DataType) -> bool:
 
 def _evidence_in_index(parts: Sequence[Part], row_count: int) -> Unclear | None:
     """Return whether a DataFrame's index shows reordered or repeated rows, or None if it shows neither."""
-    labels = parts[0].labels if len(parts) == 1 else None
+    labels = parts[0].frame_index if len(parts) == 1 else None
     if labels is None:
         return None
 

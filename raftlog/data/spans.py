@@ -307,18 +307,18 @@ def _check_partitions(views: Sequence[Place], *wheres: Where) -> None:
 async def _find_offsets(
     finder: Finder[P],
     views: Sequence[P],
-    wheres: Sequence[Where],
-    firsts: Sequence[int],
-    lasts: Sequence[int],
+    positions: Sequence[Where],
+    log_starts: Sequence[int],
+    log_ends: Sequence[int],
 ) -> list[int]:
     """Convert each partition's start or end position (such as "earliest" or a time) to an offset. Partitions
     with the same timestamp are looked up together.
     """
-    # ``firsts`` and ``lasts`` are the offsets at which the partitions begin and end.
-    offsets_by_time = await _find_offsets_of_times(finder, views, wheres)
+    # ``log_starts`` and ``log_ends`` are the offsets at which the partitions begin and end.
+    offsets_by_time = await _find_offsets_of_times(finder, views, positions)
 
     offsets = []
-    for view, where, first, last in zip(views, wheres, firsts, lasts, strict=True):
+    for view, where, first, last in zip(views, positions, log_starts, log_ends, strict=True):
         if where == "earliest":
             offsets.append(first)
         elif where == "latest":

@@ -267,7 +267,7 @@ class DatasetStream(Iterator[ray.data.Dataset]):
         if {name: progress.offset for name, progress in committed.items()} != positions:
             # If no table has received the batch, nothing of ours has moved the group's offsets, so they must
             # still be at the start of the batch.
-            if not batch.reached:
+            if not batch.offsets_by_table:
                 check_group_position(self._log, self._group, batch.offsets)
             # Change only the offsets, and keep the metadata that lists the group's tables. Where there is no
             # such metadata, ``with_notes`` stores the offset from which the group must see all tombstones.
@@ -307,7 +307,7 @@ class DatasetStream(Iterator[ray.data.Dataset]):
             now = monotonic()
             if rows:
                 first_seen_at = first_seen_at or now
-                sized = self._runtime.io.call(self._sized(spans))
+                sized = self._runtime.io.call(self._with_size_estimates(spans))
                 if self._is_batch_due(sized, rows, waited_s=now - first_seen_at):
                     return sized
                 self._stopped.wait(min(POLL_S, self._seconds_max / 4))
@@ -344,7 +344,7 @@ class DatasetStream(Iterator[ray.data.Dataset]):
         is_due = now - self._returned_at >= (TABLE_CHECK_INTERVAL_S if self._ends is None else inf)
         return is_due and any(progress.tables or progress.had_tables for progress in self._followed.values())
 
-    async def _sized(self, spans: Sequence[Span]) -> list[Span]:
+    async def _with_size_estimates(self, spans: Sequence[Span]) -> list[Span]:
         cluster = self._runtime.cluster
         return await estimate_sizes(cluster, await attach_archived_volumes(cluster, spans), self._isolation)
 

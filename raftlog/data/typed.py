@@ -364,7 +364,10 @@ def unfit_error(table: pa.Table, row: int, reason: str) -> DeserializationError:
 
 
 def values_of(
-    table: pa.Table, schema: ValueSchema | None, others: Sequence[str | None], infers_tombstones: bool = True
+    table: pa.Table,
+    schema: ValueSchema | None,
+    non_field_columns: Sequence[str | None],
+    infers_tombstones: bool = True,
 ) -> pa.LargeBinaryArray:
     """Encode the rows of a table as record values.
 
@@ -372,8 +375,8 @@ def values_of(
         table: The rows. They must have the schema's required columns, and may have more. A field's column has
             either the field's own name or the prefixed name that a read gives it.
         schema: The schema to encode with, or None to write JSON objects that contain all columns.
-        others: The columns that hold other parts of the record, such as the key. They are left out of JSON
-            objects.
+        non_field_columns: The columns that hold other parts of the record, such as the key. They are left out
+            of JSON objects.
         infers_tombstones: If true, a row whose fields are all null becomes a tombstone, provided that the
             schema has a required field.
 
@@ -382,7 +385,7 @@ def values_of(
         InvalidRecord: A row does not match the schema.
     """
     if schema is None:
-        schema = _json_schema_of_columns(table, left_out={*others, ERROR, VALUE, RAW_KEY})
+        schema = _json_schema_of_columns(table, left_out={*non_field_columns, ERROR, VALUE, RAW_KEY})
     columns, fields_from_table = _fields_of_rows(table, schema)
 
     is_tombstone = np.full(len(columns), bool(infers_tombstones and schema.required and fields_from_table))

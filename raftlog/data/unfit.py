@@ -49,15 +49,15 @@ def write_dead_letters(
     isolation: Isolation,
     typed: TypedValues,
     group: str,
-    done: TypedValues | None = None,
+    earlier_decoder: TypedValues | None = None,
     rejected: Mapping[RecordPlace, str] | None = None,
 ) -> int:
     """Write the records in ``spans`` that do not match the schema to the dead-letter topic of their topic.
     Return how many there were.
 
     Args:
-        done: A decoder that was used earlier. The records that it rejects already have dead letters, and are
-            skipped.
+        earlier_decoder: A decoder that was used earlier. The records that it rejects already have dead
+            letters, and are skipped.
         rejected: Further records to write although they match the schema, each with its reason.
 
     Raises:
@@ -75,7 +75,7 @@ def write_dead_letters(
             tuple(SCHEMA.names),
             "column",
             group,
-            done,
+            earlier_decoder,
             rejected or {},
             keys=typed.keys,
             seen=typed.seen,
@@ -145,7 +145,13 @@ def dead_letter_newly_invalid_records(source: TopicDatasource, rejected: Mapping
         assert bootstrap is not None, "only streams have dead letters"
         assert source.group is not None, "only streams have dead letters"
         write_dead_letters(
-            connect.log_of(bootstrap), spans, isolation, typed, source.group, done=done, rejected=rejected
+            connect.log_of(bootstrap),
+            spans,
+            isolation,
+            typed,
+            source.group,
+            earlier_decoder=done,
+            rejected=rejected,
         )
 
 

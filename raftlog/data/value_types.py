@@ -121,9 +121,12 @@ class SchemaResolver:
         self._is_stream = is_stream
         self._issued_warnings: set[str] = set()
 
-        # A schema of None must be inferred. ``_seen`` then collects a summary of the JSON objects for it.
+        # A schema of None must be inferred. ``_json_summaries`` then collects a summary of the JSON objects
+        # for it.
         self._schemas = {name: self._resolve_schema(name) for name in self._schema_arguments}
-        self._seen: Seen = {name: Objects() for name, resolved in self._schemas.items() if resolved is None}
+        self._json_summaries: Seen = {
+            name: Objects() for name, resolved in self._schemas.items() if resolved is None
+        }
         self._inferred_schemas: dict[str, ValueSchema] = {}
         self._scanned_offsets: dict[tuple[bytes, int], range] = {}
         """The offsets of the records that have already been scanned for JSON fields, by topic id and
@@ -151,16 +154,19 @@ class SchemaResolver:
         for name, given in self._schema_arguments.items():
             if isinstance(given, Registry):
                 self._schemas[name] = self._resolve_schema(name)
-        # ``_seen`` has a summary of the JSON objects for "value" and for "key", if that schema is inferred.
-        if self._seen:
+        # ``_json_summaries`` has a summary of the JSON objects for "value" and for "key", if that schema is
+        # inferred.
+        if self._json_summaries:
             self._survey(log, spans, isolation)
         if not self._is_stream:
-            for name, objects in self._seen.items():
+            for name, objects in self._json_summaries.items():
                 check_objects(objects, "schema" if name == "value" else "key_schema")
 
         typed = self._build_decoder()
         self._warn_of_other_topics(typed.schema)
-        if without_objects := tuple(name for name, objects in self._seen.items() if objects.is_empty):
+        if without_objects := tuple(
+            name for name, objects in self._json_summaries.items() if objects.is_empty
+        ):
             # The resolver does not remember these fields, because old records must not determine the types
             # of a stream's later batches. If retention has just deleted the records, there are no fields.
             with suppress(OffsetOutOfRange):
@@ -183,14 +189,14 @@ class SchemaResolver:
                 scanned_offsets[span.topic_id, span.partition] = range(known.start, span.end)
 
         # Note the offsets as scanned only once the scan has succeeded.
-        self._seen = survey(log, unseen, isolation, self._seen)
+        self._json_summaries = survey(log, unseen, isolation, self._json_summaries)
         self._scanned_offsets = scanned_offsets
 
     def _resolve_schema(self, name: str) -> ValueSchema | None:
         return schema_of(self._schema_arguments[name], self._topics[0], name == "key")
 
     def _build_decoder(self) -> TypedValues:
-        for name, objects in self._seen.items():
+        for name, objects in self._json_summaries.items():
             before = self._inferred_schemas.get(name)
             self._inferred_schemas[name] = schema_for(objects, before=None if before is None else before.kind)
             if before is not None and before.kind != self._inferred_schemas[name].kind:
@@ -199,7 +205,12 @@ class SchemaResolver:
         schemas = {name: resolved or self._inferred_schemas[name] for name, resolved in self._schemas.items()}
         keys = Keys(schemas["key"]) if "key" in schemas else None
         typed = TypedValues(
-            schemas["value"], self._columns, self._on_error, marked=self._marked, keys=keys, seen=self._seen
+            schemas["value"],
+            self._columns,
+            self._on_error,
+            marked=self._marked,
+            keys=keys,
+            seen=self._json_summaries,
         )
         for field in typed.naming.displaced:
             if self._is_first_warning(field):

@@ -84,9 +84,9 @@ class _ShownVersion(NamedTuple):
     version: Version
     runs: list[Run]
     jobs: list[Job]
-    running: set[int]
+    running_replicas: set[int]
     """The numbers of the replicas that count as running."""
-    stalled: list[Group]
+    stalled_groups: list[Group]
 
 
 def status_of(
@@ -106,7 +106,7 @@ def status_of(
     # The replica counts and loops describe the version that may take records now, or else the current one, or
     # else the newest one.
     shown = _shown_version(declaration, jobs, context.watch)
-    stalled_ids = {group.id for group in shown.stalled}
+    stalled_ids = {group.id for group in shown.stalled_groups}
     loops = tuple(_loop_statuses(declaration, shown.jobs, progress, stalled_ids))
     state, detail = _state_of(declaration, shown, loops, jobs, context)
 
@@ -118,7 +118,7 @@ def status_of(
         phase=None if rollout is None else rollout.phase,
         detail=obstacle or detail,
         replicas=shown.version.program.replicas,
-        running=len(shown.running),
+        running=len(shown.running_replicas),
         restarts=declaration.restarts,
         lag=_total_lag(loops),
         last_failure=declaration.last_failure,
@@ -159,7 +159,7 @@ def _shown_version(declaration: Declaration, jobs: Mapping[str, Job], watch: Wat
     own_jobs = [job for run in runs if (job := jobs.get(declaration.job_id(run))) is not None]
     running = {job.replica for job in own_jobs if _is_running(job, expects_loops=bool(version.loops))}
     stalled = watch.without_progress(stall_s(version)) if watch.version == number else []
-    return _ShownVersion(version, runs=runs, jobs=own_jobs, running=running, stalled=stalled)
+    return _ShownVersion(version, runs=runs, jobs=own_jobs, running_replicas=running, stalled_groups=stalled)
 
 
 def _state_of_active(
@@ -167,17 +167,17 @@ def _state_of_active(
 ) -> tuple[State, str]:
     """Return the state and its explanation, for a deployment that should be running."""
     # A new consumer group is kept from starting if it seems to replace one of the previous version's groups.
-    if blocked_group := verdict.replacement(shown.version, shown.jobs):
+    if blocked_group := verdict.find_blocked_group(shown.version, shown.jobs):
         return "stalled", blocked_group.why
 
     replicas = shown.version.program.replicas
-    if shown.stalled and sum(job.state == "running" for job in shown.jobs) == replicas:
+    if shown.stalled_groups and sum(job.state == "running" for job in shown.jobs) == replicas:
         # Progress is timed in seconds since the supervisor began to watch this version.
         now_s = context.watch.watched_s
         return "stalled", "; ".join(
-            group.why_no_progress(now_s - group.progress_at_s) for group in shown.stalled
+            group.why_no_progress(now_s - group.progress_at_s) for group in shown.stalled_groups
         )
-    if len(shown.running) < replicas:
+    if len(shown.running_replicas) < replicas:
         return _state_of_starting(shown, context.now_ms)
 
     if waits := _waits_for_failures(loops):
@@ -196,7 +196,7 @@ def _waits_for_failures(loops: Sequence[LoopStatus]) -> list[str]:
 
 def _state_of_starting(shown: _ShownVersion, now_ms: int) -> tuple[State, str]:
     """Return the state and its explanation, for a deployment that lacks some of its replicas."""
-    restarts = [run for run in shown.runs if run.backoff_s and run.replica not in shown.running]
+    restarts = [run for run in shown.runs if run.backoff_s and run.replica not in shown.running_replicas]
     state: State = "restarting" if restarts else "starting"
 
     wait_s = min((run.not_before_ms - now_ms for run in restarts), default=0) / 1000
@@ -261,7 +261,7 @@ def _is_running(job: Job, *, expects_loops: bool) -> bool:
 
 
 def _deploy_detail(
-    declaration: Declaration, own: Sequence[Job], jobs: Mapping[str, Job], context: decide.Context
+    declaration: Declaration, version_jobs: Sequence[Job], jobs: Mapping[str, Job], context: decide.Context
 ) -> str:
     rollout = declaration.rollout
     assert rollout is not None, "a deploy must be in progress"
@@ -273,7 +273,7 @@ def _deploy_detail(
         return f"version {rollout.version} is waiting for the old version to stop"
     if rollout.phase == "confirming":
         judged = verdict.after_gate(
-            declaration.version(rollout.version), own, context.watch, rollout.timeout_s
+            declaration.version(rollout.version), version_jobs, context.watch, rollout.timeout_s
         )
         return f"version {rollout.version} {judged.waits_for}" if judged.waits_for else ""
     return f"version {rollout.version} is being stopped: {rollout.error}"

@@ -72,7 +72,7 @@ def zip_folder(folder: Path, excludes: Sequence[str] = ()) -> bytes:
         raise ConfigError(f"cannot package {str(error.filename or folder)!r}: {error.strerror}") from error
 
     if buffer.tell() > ZIP_BYTES_MAX:
-        raise _too_large(f"at most {ZIP_BYTES_MAX >> 20} MiB as a zip file", _mib(buffer.tell()), files)
+        raise _too_large_error(f"at most {ZIP_BYTES_MAX >> 20} MiB as a zip file", _mib(buffer.tell()), files)
     return buffer.getvalue()
 
 
@@ -92,11 +92,11 @@ def _files_within_limit(folder: Path, excludes: Sequence[str]) -> list[_File]:
         size += file.size
         if size > UNPACKED_BYTES_MAX:  # stop early, because this could be the user's home folder
             limit = f"at most {UNPACKED_BYTES_MAX >> 20} MiB before compression"
-            raise _too_large(limit, f"at least {_mib(size)}", files)
+            raise _too_large_error(limit, f"at least {_mib(size)}", files)
     return files
 
 
-def _too_large(limit: str, actual: str, files: Sequence[_File]) -> ConfigError:
+def _too_large_error(limit: str, actual: str, files: Sequence[_File]) -> ConfigError:
     sizes: Counter[str] = Counter()
     for file in files:
         sizes[file.name.partition("/")[0]] += file.size
@@ -128,7 +128,7 @@ def _list_files(folder: Path, excludes: Sequence[str]) -> Iterator[_File]:
             if (
                 path.name in _EXCLUDED_NAMES
                 or _is_ignored(path, [*rules, caller_rules])
-                or _is_environment(path)
+                or _is_virtual_environment(path)
             ):
                 continue
 
@@ -167,7 +167,7 @@ def _target_of(path: Path, name: str, root: Path) -> Path:
     return target
 
 
-def _is_environment(path: Path) -> bool:
+def _is_virtual_environment(path: Path) -> bool:
     return any(os.path.exists(path / marker) for marker in _ENVIRONMENT_MARKERS)
 
 

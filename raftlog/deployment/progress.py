@@ -56,7 +56,7 @@ class Group(NamedTuple):
         return has_taken and not self.succeeded
 
     @property
-    def cause(self) -> str:
+    def error_suffix(self) -> str:
         """The group's latest error as ": <error>", for appending to a message, or an empty string."""
         return next((f": {storable(loop.error)}" for loop in self.loops if loop.error), "")
 
@@ -65,8 +65,8 @@ class Group(NamedTuple):
         processing loops are doing.
         """
         why = self._describe_loops()
-        # ``cause`` is the latest error with ": " in front, or "" if there is none.
-        error = self.cause and f" (last error{self.cause})"
+        # ``error_suffix`` is the latest error with ": " in front, or "" if there is none.
+        error = self.error_suffix and f" (last error{self.error_suffix})"
         return (
             f"group {self.id.group} has made no progress for {format_rounded_duration(for_s)}: {why}{error}"
         )
@@ -98,7 +98,7 @@ class Watch(NamedTuple):
     deployed program does not reset this.
     """
     groups: tuple[Group, ...] = ()
-    moving: str = ""
+    state_move: str = ""
     """While a stage of a pipeline is growing, a description of the progress."""
 
     def without_progress(self, for_s: float) -> list[Group]:
@@ -125,14 +125,14 @@ class Watcher:
     """Tracks the progress of one deployment's groups. Times are in seconds, from a monotonic clock."""
 
     watch: Watch = field(default_factory=Watch)
-    _began_at: float = 0.0
+    _watch_began_at: float = 0.0
     _first_attempt: int | None = None
     _counts: _Counts = field(default_factory=dict)
 
     def update(
         self,
         declaration: Declaration,
-        number: int | None,
+        working_version: int | None,
         jobs: Mapping[str, Job],
         lags: Mapping[LoopId, int | None],
         now: float,
@@ -140,13 +140,13 @@ class Watcher:
         """Update the groups' progress from the jobs' latest reports and the groups' lags.
 
         Args:
-            number: The version that is allowed to process records now.
+            working_version: The version that is allowed to process records now.
             lags: The lag of each loop, as the supervisor has measured it.
         """
-        job_ids = [declaration.job_id(run) for run in declaration.runs if run.version == number]
+        job_ids = [declaration.job_id(run) for run in declaration.runs if run.version == working_version]
         rollout = declaration.rollout
         is_confirming = rollout is not None and rollout.phase == "confirming"
-        if number is None or not job_ids:
+        if working_version is None or not job_ids:
             self.watch = Watch()
             return
 
@@ -155,24 +155,24 @@ class Watcher:
 
         live_jobs = [job for job_id in job_ids if (job := jobs.get(job_id)) is not None and job.is_live]
         state_move = _state_move_in(live_jobs)
-        if self._must_restart_timers(number, state_move, now):
-            self._began_at = now
+        if self._must_restart_timers(working_version, state_move, now):
+            self._watch_began_at = now
             self._counts = {}
             self.watch = Watch()
 
         # Normally, expect a report from each processing loop that is stored for this version. While a deploy
         # is still checking that the version works (the "confirming" phase), the stored loops may be outdated,
         # so watch only the loops that actually report.
-        expected = () if is_confirming else declaration.version(number).loops
+        expected = () if is_confirming else declaration.version(working_version).loops
         reports = _reports_by_group(expected, live_jobs)
 
-        watched_s = now - self._began_at
+        watched_s = now - self._watch_began_at
         # A group that is new to this watch starts with a clean record, unless a deploy is waiting for its
         # first progress.
         groups = self._update_groups(
             reports, live_jobs, lags, watched_s=watched_s, new_group_at_s=0.0 if is_confirming else watched_s
         )
-        self.watch = Watch(number, watched_s, groups, state_move)
+        self.watch = Watch(working_version, watched_s, groups, state_move)
 
     def _discard_progress_of_earlier_deploy(self, first_attempt: int) -> None:
         """Start afresh if a new deploy, identified by the attempt number of its first job, processes records.
@@ -183,7 +183,7 @@ class Watcher:
             self._first_attempt = first_attempt
             self.watch = Watch()
 
-    def _must_restart_timers(self, number: int, state_move: str, now: float) -> bool:
+    def _must_restart_timers(self, working_version: int, state_move: str, now: float) -> bool:
         """Return whether the time since the groups' last progress must not be held against them.
 
         ``state_move`` describes how far a pipeline stage has got with growing. No record is processed during
@@ -191,9 +191,11 @@ class Watcher:
         """
         # A long gap since the previous update is an outage of the supervisor, which must not be blamed on
         # the program.
-        since_last_update_s = now - self._began_at - self.watch.watched_s
+        since_last_update_s = now - self._watch_began_at - self.watch.watched_s
         return (
-            number != self.watch.version or since_last_update_s > _OUTAGE_S or state_move != self.watch.moving
+            working_version != self.watch.version
+            or since_last_update_s > _OUTAGE_S
+            or state_move != self.watch.state_move
         )
 
     def _update_groups(

@@ -93,8 +93,8 @@ class Reconciler:
         wall_ms: Callable[[], int],
     ) -> None:
         self.jobs: dict[str, dict[str, Job]] = {}
-        self.trouble: RaftlogError | None = None
-        self.obstacles: dict[str, str] = {}
+        self.last_pass_error: RaftlogError | None = None
+        self.submission_errors: dict[str, str] = {}
         self.lags: dict[LoopId, int | None] = {}
         self.is_shutting_down = False
 
@@ -111,15 +111,15 @@ class Reconciler:
         """For each deployment, the revision of its declaration and the jobs that may pass the gate."""
         # This is the time of the last successful pass. It starts in the past, so that ``is_current`` is false
         # until a pass has succeeded.
-        self._passed_at = self._loop.time() - SILENCE_S
-        self._unlisted: dict[str, Job] = {}
+        self._last_successful_pass_at = self._loop.time() - SILENCE_S
+        self._unlisted_jobs: dict[str, Job] = {}
         """The jobs that Ray does not list, because they are being submitted or could not be submitted."""
-        self._busy: set[str] = set()
+        self._jobs_with_pending_call: set[str] = set()
         """The ids of the jobs that Ray is being asked to stop or to delete."""
-        self._submissions = asyncio.Semaphore(_CONCURRENT_SUBMISSIONS)
+        self._submission_slots = asyncio.Semaphore(_CONCURRENT_SUBMISSIONS)
         self._tasks = asyncio.TaskGroup()
         self._wakeup = asyncio.Event()
-        self._waiters: list[asyncio.Future[None]] = []
+        self._pass_waiters: list[asyncio.Future[None]] = []
 
     def context_of(self, uid: str) -> decide.Context:
         """Return the inputs, such as the current time and progress, that ``decide`` needs for a
@@ -141,18 +141,18 @@ class Reconciler:
                 self._wakeup.clear()
                 # Callers of ``next_pass`` need a pass that began after their call. Release only those that
                 # are waiting already, and leave later ones to the next pass.
-                waiters = self._waiters
-                self._waiters = []
+                waiters = self._pass_waiters
+                self._pass_waiters = []
 
                 listing_s = 0.0
                 is_handing_over = False
                 try:
                     listing_s, is_handing_over = await self._reconcile()
-                    self.trouble = None
+                    self.last_pass_error = None
                 except RaftlogError as error:
-                    if str(error) != str(self.trouble) and not self.is_shutting_down:
+                    if str(error) != str(self.last_pass_error) and not self.is_shutting_down:
                         logger.warning("deployments are not being supervised: %s", error)
-                    self.trouble = error
+                    self.last_pass_error = error
 
                 for waiter in waiters:
                     if not waiter.done():
@@ -169,12 +169,12 @@ class Reconciler:
     async def next_pass(self, *, at_once: bool = True) -> None:
         """Wait for a whole pass, and raise its error if it fails."""
         waiter = self._loop.create_future()
-        self._waiters.append(waiter)
+        self._pass_waiters.append(waiter)
         if at_once:
             self._wakeup.set()
         await waiter
-        if self.trouble is not None:
-            raise unavailable(self.trouble)
+        if self.last_pass_error is not None:
+            raise unavailable(self.last_pass_error)
 
     def wake(self) -> None:
         """Begin the next pass without the usual pause."""
@@ -183,7 +183,7 @@ class Reconciler:
     @property
     def is_current(self) -> bool:
         """Whether the latest pass has succeeded, and was recent."""
-        return self.trouble is None and self._loop.time() - self._passed_at < SILENCE_S
+        return self.last_pass_error is None and self._loop.time() - self._last_successful_pass_at < SILENCE_S
 
     def instruct(self, report: ProgramReport) -> Instruction:
         """Take a program's report, and tell the program to wait, run or stop, and when to report again.
@@ -240,7 +240,7 @@ class Reconciler:
         stored_before_listing = self._store.known
         # Copy the jobs that are still being submitted before the listing. Otherwise, a job whose submission
         # ends during the listing could be in neither collection.
-        unlisted = dict(self._unlisted)
+        unlisted = dict(self._unlisted_jobs)
         started_at = self._loop.time()
         listed = await self._ray_jobs.list()
         listing_s = self._loop.time() - started_at
@@ -259,7 +259,7 @@ class Reconciler:
 
         self._remove_orphaned_jobs(stored)
         self._open_gates = {name: gates for name, gates in self._open_gates.items() if name in stored}
-        self._passed_at = self._loop.time()
+        self._last_successful_pass_at = self._loop.time()
         rollouts = (entry.declaration.rollout for entry in self._store.known.values())
         return listing_s, any(rollout is not None and rollout.phase == "handing_over" for rollout in rollouts)
 
@@ -268,7 +268,7 @@ class Reconciler:
         uids = {entry.declaration.uid for entry in stored.values()}
         for uid in self.jobs.keys() - uids:  # the deployment was deleted, or resumed after a restore
             for job in self.jobs[uid].values():
-                self._request(self._ray_jobs.stop if job.is_live else self._delete, job)
+                self._call_in_background(self._ray_jobs.stop if job.is_live else self._delete, job)
 
     def _observe(self, jobs: Sequence[Job], stored: dict[str, Stored]) -> None:
         """Rebuild ``self.jobs`` from these jobs and the programs' reports, and update each deployment's
@@ -284,7 +284,7 @@ class Reconciler:
 
         self.jobs = {}
         for job in by_id.values():
-            self.jobs.setdefault(job.uid, {})[job.id] = self._observations.complete(job, now)
+            self.jobs.setdefault(job.uid, {})[job.id] = self._observations.with_observations(job, now)
 
         self._watchers = {
             declaration.uid: self._watchers.get(declaration.uid) or Watcher()
@@ -319,9 +319,9 @@ class Reconciler:
         for number in {run.version for run in actions.submit}:
             self._submit(declaration, [run for run in actions.submit if run.version == number])
         for job_id in actions.stop:
-            self._request(self._ray_jobs.stop, jobs[job_id])
-        for job_id in actions.forget:
-            self._request(self._delete, jobs[job_id])
+            self._call_in_background(self._ray_jobs.stop, jobs[job_id])
+        for job_id in actions.delete:
+            self._call_in_background(self._delete, jobs[job_id])
 
     # -- calls to Ray, which run in the background so that a slow one delays nothing else --------------------
 
@@ -341,32 +341,36 @@ class Reconciler:
             )
             for run in runs
         ]
-        # ``_unlisted`` stands in for Ray's list until a submission has ended, so that the next pass does not
-        # submit the same job again.
-        jobs = [replace(job, timeout_s=version.timeout_s) for job in jobs if job.id not in self._unlisted]
-        self._unlisted |= {job.id: job for job in jobs}
+        # ``_unlisted_jobs`` stands in for Ray's list until a submission has ended, so that the next pass does
+        # not submit the same job again.
+        jobs = [
+            replace(job, timeout_s=version.timeout_s) for job in jobs if job.id not in self._unlisted_jobs
+        ]
+        self._unlisted_jobs |= {job.id: job for job in jobs}
 
         async def submit() -> None:
             try:
-                async with self._submissions:
+                async with self._submission_slots:
                     package = await self._load_package(version.package)
                     # Remove each job once it is done, so that the error handlers see only the remaining ones.
                     while jobs:
                         if self._is_wanted(jobs[0]):
                             await self._ray_jobs.submit(jobs[0], version.program, package)
-                        self._unlisted.pop(jobs.pop(0).id, None)
-                self.obstacles.pop(uid, None)
+                        self._unlisted_jobs.pop(jobs.pop(0).id, None)
+                self.submission_errors.pop(uid, None)
             except (PackageUnreadable, ConfigError) as error:  # this counts as a failed run
-                self.obstacles.pop(uid, None)
-                self._unlisted |= {job.id: replace(job, state="failed", error=str(error)) for job in jobs}
+                self.submission_errors.pop(uid, None)
+                self._unlisted_jobs |= {
+                    job.id: replace(job, state="failed", error=str(error)) for job in jobs
+                }
             except RaftlogError as error:
                 # The error may be temporary. Show it in the status, and forget the jobs after a backoff, so
                 # that a later pass submits them again.
-                self.obstacles[uid] = f"its job cannot be submitted yet: {error}"
-                logger.warning("deployment %s: %s", name, self.obstacles[uid])
+                self.submission_errors[uid] = f"its job cannot be submitted yet: {error}"
+                logger.warning("deployment %s: %s", name, self.submission_errors[uid])
                 await asyncio.sleep(_RETRY_S)
                 for job in jobs:
-                    self._unlisted.pop(job.id, None)
+                    self._unlisted_jobs.pop(job.id, None)
             self._wakeup.set()
 
         if jobs:
@@ -379,10 +383,10 @@ class Reconciler:
         return job.id in map(stored.declaration.job_id, stored.declaration.runs)
 
     async def _delete(self, job: Job) -> None:
-        if self._unlisted.pop(job.id, None) is None:
+        if self._unlisted_jobs.pop(job.id, None) is None:
             await self._ray_jobs.delete(job)
 
-    def _request(self, call: Callable[[Job], Awaitable[None]], job: Job) -> None:
+    def _call_in_background(self, call: Callable[[Job], Awaitable[None]], job: Job) -> None:
         async def request() -> None:
             try:
                 await call(job)
@@ -390,11 +394,11 @@ class Reconciler:
                 logger.warning("deployment %s: job %s: %s", job.deployment, job.id, error)
             self._wakeup.set()
             await asyncio.sleep(_RETRY_S)
-            self._busy.discard(job.id)
+            self._jobs_with_pending_call.discard(job.id)
 
-        is_being_submitted = job.is_live and job.id in self._unlisted
-        if job.id not in self._busy and not is_being_submitted:
-            self._busy.add(job.id)
+        is_being_submitted = job.is_live and job.id in self._unlisted_jobs
+        if job.id not in self._jobs_with_pending_call and not is_being_submitted:
+            self._jobs_with_pending_call.add(job.id)
             self._spawn(request())
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> None:

@@ -37,7 +37,7 @@ class DeclarationStore:
         self._client = client
         self._observer = Observer(client)
         self._lock = asyncio.Lock()
-        self._index: int | None = None
+        self._newest_seen_index: int | None = None
         """The newest log index that is known to be committed, or None if a write may have been missed."""
 
     async def read(self) -> dict[str, Stored]:
@@ -47,16 +47,16 @@ class DeclarationStore:
             RaftlogError: The brokers did not respond, or the cluster's feature level is too low.
         """
         async with self._lock:
-            if self._index is None:
+            if self._newest_seen_index is None:
                 # A new metadata leader may not have applied all committed entries yet. Deleting a deployment
                 # that cannot exist changes nothing, but yields an index that a current response must reach.
-                self._index = await self._send(SetDeployment("", 0, None))
+                self._newest_seen_index = await self._send(SetDeployment("", 0, None))
 
             image, _ = await self._observer.fetch_metadata()
             # An image from before the newest index that this store has seen could lack a write.
-            if image.applied_index < self._index:
+            if image.applied_index < self._newest_seen_index:
                 raise Busy("the leader of the metadata is still catching up")
-            self._index = image.applied_index
+            self._newest_seen_index = image.applied_index
 
             known = {}
             for name, (revision, value) in image.deployments.items():
@@ -79,10 +79,10 @@ class DeclarationStore:
         command = SetDeployment(name, revision, None if declaration is None else encode(declaration))
         async with self._lock:
             # If the response is lost, the write may have been committed at an index that is unknown here.
-            was_current = self._index is not None
-            self._index = None
+            was_current = self._newest_seen_index is not None
+            self._newest_seen_index = None
             revision = await self._send(command)
-            self._index = revision if was_current else None
+            self._newest_seen_index = revision if was_current else None
 
             self.known = {other: stored for other, stored in self.known.items() if other != name}
             if declaration is not None:

@@ -81,13 +81,13 @@ class Supervisor:
         self._reconciler = Reconciler(
             self._store, ray_jobs, load_package=load, cluster_id=log.cluster_id, wall_ms=self._wall_ms
         )
-        self._changing = asyncio.Lock()
+        self._change_lock = asyncio.Lock()
         self._progress: dict[LoopId, describe.Progress] = {}
         self._restarts_before: dict[str, int] = {}
         """The restarts of each deployment, by uid, when this supervisor first exported its metrics."""
-        self._own_packages: set[str] = set()
+        self._deletion_candidates: set[str] = set()
         """The packages that this supervisor has seen in use, and deletes as soon as they no longer are."""
-        self._deleting_packages = asyncio.Lock()
+        self._package_deletion_lock = asyncio.Lock()
 
     async def run(self) -> None:
         """Supervise until cancelled."""
@@ -177,11 +177,11 @@ class Supervisor:
             declaration, number = changes.add_version(declaration, program, ref, self._wall_ms())
             declaration = changes.with_options(declaration, number, timeout_s, replaces_groups)
             ticket = DeployTicket(number, is_changed=True)
-            return self._begin(
+            return self._begin_rollout(
                 declaration, number, timeout_s=timeout_s, stop_first=stop_first, request=request
             )
 
-        await self._change(name, change, creates=True)
+        await self._change_declaration(name, change, creates=True)
         return replace(ticket, point=point and (point.name, point.groups, point.warning))
 
     async def rollback(
@@ -218,15 +218,17 @@ class Supervisor:
             # (PREPARE_TIMEOUT_S), respect that. Otherwise allow at least the timeout with which the version
             # was originally deployed.
             wait_s = timeout_s if timeout_s < PREPARE_TIMEOUT_S else longest_s
-            return self._begin(declaration, number, timeout_s=wait_s, stop_first=stop_first, request=request)
+            return self._begin_rollout(
+                declaration, number, timeout_s=wait_s, stop_first=stop_first, request=request
+            )
 
-        await self._change(name, change)
+        await self._change_declaration(name, change)
         return ticket
 
     async def pause(self, name: str) -> None:
         """Pause a deployment, and wait until its programs have stopped."""
         await self._reconciler.next_pass()
-        await self._change(name, changes.pause)
+        await self._change_declaration(name, changes.pause)
         while True:
             await self._reconciler.next_pass(at_once=False)
             declaration = self._declaration(name)
@@ -238,7 +240,7 @@ class Supervisor:
     async def resume(self, name: str) -> None:
         """Start a deployment that is paused, held or failed."""
         await self._reconciler.next_pass()
-        await self._change(
+        await self._change_declaration(
             name, lambda declaration: changes.resume(declaration, self._log.cluster_id, self._new_uid())
         )
 
@@ -251,7 +253,7 @@ class Supervisor:
             name for name, entry in known.items() if changes.is_held(entry.declaration, cluster_id)
         )
         for name in names:
-            await self._change(
+            await self._change_declaration(
                 name, lambda declaration: changes.release(declaration, cluster_id, self._new_uid())
             )
         return names
@@ -260,7 +262,7 @@ class Supervisor:
         """Stop a deployment's programs, and delete its declaration and its code."""
         await self._reconciler.next_pass()
         uid = self._declaration(name).uid
-        await self._change(name, lambda declaration: replace(declaration, mode="deleting"))
+        await self._change_declaration(name, lambda declaration: replace(declaration, mode="deleting"))
         while (stored := self._store.known.get(name)) is not None and stored.declaration.uid == uid:
             await self._reconciler.next_pass(at_once=False)
         await self._delete_unused_packages()
@@ -333,11 +335,11 @@ class Supervisor:
 
     # -- changing declarations -------------------------------------------------------------------------------
 
-    async def _change(
+    async def _change_declaration(
         self, name: str, change: Callable[[Declaration], Declaration], *, creates: bool = False
     ) -> None:
         """Apply a change to a declaration, and repeat that if the declaration has changed meanwhile."""
-        async with self._changing:
+        async with self._change_lock:
             while True:
                 if self._reconciler.is_shutting_down:
                     raise DeploymentsUnavailable("the cluster is shutting down")
@@ -345,7 +347,7 @@ class Supervisor:
                 before = self._declaration_or_new(name) if creates else self._declaration(name)
                 after = change(before)
                 # The change may drop old versions. Remember their packages, so that the sweep deletes them.
-                self._own_packages |= {version.package.id for version in before.versions}
+                self._deletion_candidates |= {version.package.id for version in before.versions}
                 if after == before:
                     break
 
@@ -360,7 +362,7 @@ class Supervisor:
                     raise unavailable(error) from error
         self._reconciler.wake()
 
-    def _begin(
+    def _begin_rollout(
         self, declaration: Declaration, number: int, timeout_s: float, stop_first: bool, request: str
     ) -> Declaration:
         wanted = Rollout(
@@ -395,7 +397,7 @@ class Supervisor:
         reconciler = self._reconciler
         uid = declaration.uid
         jobs = reconciler.jobs.get(uid, {})
-        obstacle = reconciler.obstacles.get(uid, "")
+        obstacle = reconciler.submission_errors.get(uid, "")
         return describe.status_of(
             declaration,
             jobs,
@@ -435,16 +437,16 @@ class Supervisor:
         }
 
     async def _delete_unused_packages(self) -> None:
-        async with self._deleting_packages:
-            if unused := self._own_packages - self._packages_in_use():
+        async with self._package_deletion_lock:
+            if unused := self._deletion_candidates - self._packages_in_use():
                 await packages.delete_packages(self._log, unused)
-                self._own_packages -= unused
+                self._deletion_candidates -= unused
 
     async def _sweep_packages(self) -> None:
         """Keep deleting the code packages that no stored version uses, until cancelled.
 
-        Only the packages in ``_own_packages`` are candidates. Once an hour, all old packages in the topic are
-        added to that set, to catch those that an earlier supervisor has left behind.
+        Only the packages in ``_deletion_candidates`` are candidates. Once an hour, all old packages in the
+        topic are added to that set, to catch those that an earlier supervisor has left behind.
         """
         loop = asyncio.get_running_loop()
         next_scan_at = loop.time()
@@ -457,7 +459,7 @@ class Supervisor:
                     before_ms = self._wall_ms() - _SWEEP_INTERVAL_S * 1000
                     stored = await packages.list_packages(self._log)
                     await self._store.read()
-                    self._own_packages |= {
+                    self._deletion_candidates |= {
                         package_id for package_id, at_ms in stored.items() if at_ms < before_ms
                     }
                     next_scan_at = loop.time() + _SWEEP_INTERVAL_S

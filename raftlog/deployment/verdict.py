@@ -82,14 +82,14 @@ def _owners_and_topics_read(version: Version, jobs: Iterable[Job]) -> set[tuple[
     return owners_and_topics_read
 
 
-def replacement(version: Version, jobs: Sequence[Job]) -> BlockedGroup | None:
+def find_blocked_group(version: Version, jobs: Sequence[Job]) -> BlockedGroup | None:
     """Return a new consumer group that is blocked by the version's guard, or None if there is none."""
     guard = guard_of(version, jobs)
     for loop in (loop for job in jobs for loop in job.loops if loop.state == "at_gate"):
         if (old := guard.replaced_by(loop.id)) is not None:
             why = (
-                f"the new group {loop.id.group} would replace {_reader(old)}, and process its records again; "
-                "keep the old name, or pass --replace-groups if this is intended"
+                f"the new group {loop.id.group} would replace {_describe_loop(old)}, and process its "
+                "records again; keep the old name, or pass --replace-groups if this is intended"
             )
             return BlockedGroup(storable(why), loop.for_s)
     return None
@@ -101,7 +101,7 @@ def before_gate(version: Version, jobs: Sequence[Job], timeout_s: float) -> Verd
     If it has, the verdict is at first to wait, because the program may still start the old group, which would
     make the new group a harmless addition. After a timeout, the verdict is an error.
     """
-    if (blocked_group := replacement(version, jobs)) is None:
+    if (blocked_group := find_blocked_group(version, jobs)) is None:
         return None
     why, for_s = blocked_group
     if for_s >= (limit_s := min(MISSING_S, timeout_s)):
@@ -128,7 +128,7 @@ def _verdict_on_working_version(
 ) -> Verdict:
     """Wait a while for the previous version's loops that are missing, and then succeed with any warnings."""
     warnings = list(dict.fromkeys(warning for job in jobs for loop in job.loops for warning in loop.warnings))
-    if missing_loops := ", ".join(map(_reader, guard_of(version, jobs).missing)):
+    if missing_loops := ", ".join(map(_describe_loop, guard_of(version, jobs).missing)):
         if watch.watched_s < (limit_s := min(MISSING_S, timeout_s)):
             return Verdict(
                 waits_for=f"has {format_rounded_duration(limit_s)} to create a loop for {missing_loops}"
@@ -140,8 +140,8 @@ def _verdict_on_working_version(
 def _until_progress_is_proven(watch: Watch, timeout_s: float) -> Verdict | None:
     """Return the verdict on a version whose groups have yet to show progress, or None once all have."""
     is_overdue = watch.watched_s >= CONFIRM_S + timeout_s
-    if watch.moving and not is_overdue:
-        return Verdict(waits_for=f"is {watch.moving}")
+    if watch.state_move and not is_overdue:
+        return Verdict(waits_for=f"is {watch.state_move}")
     if watch.watched_s < CONFIRM_S:
         return Verdict(waits_for=f"has to keep working for {CONFIRM_S:g} s")
 
@@ -165,16 +165,16 @@ def _early_failure(group: Group) -> str | None:
     name = f"group {group.id.group}"
     loops = group.loops
     if (dead_letters := sum(loop.dead_letters for loop in loops)) >= DEAD_LETTERS_MAX:
-        return f"{name} wrote {dead_letters} dead letters, and no record succeeded{group.cause}"
+        return f"{name} wrote {dead_letters} dead letters, and no record succeeded{group.error_suffix}"
 
     if not any(loop.state in ("running", "ended") and loop.for_s >= CONFIRM_S for loop in loops):
         return None
     if (late := sum(loop.late for loop in loops)) >= DEAD_LETTERS_MAX:
         return f"{late} records of {name} were late, and none succeeded within {CONFIRM_S:g} s"
     if any(loop.failed_calls for loop in loops):
-        return f"calls of {name} failed, and none succeeded within {CONFIRM_S:g} s{group.cause}"
+        return f"calls of {name} failed, and none succeeded within {CONFIRM_S:g} s{group.error_suffix}"
     return None
 
 
-def _reader(loop: LoopId) -> str:
+def _describe_loop(loop: LoopId) -> str:
     return f"group {loop.group} on topic {', '.join(loop.topics)}"

@@ -65,14 +65,14 @@ class FetchedBatches:
         "_at_least_one",
         "_leader_epoch",
         "_markers",
+        "batches",
         "bytes_left",
-        "found",
         "has_room",
         "next_offset",
     )
 
     def __init__(self, offset: int, bytes_max: int, *, at_least_one: bool) -> None:
-        self.found: list[Buffer] = []
+        self.batches: list[Buffer] = []
         self.bytes_left = bytes_max
         self.has_room = at_least_one or bytes_max >= BATCH_HEADER_BYTES
         self.next_offset = offset
@@ -91,7 +91,7 @@ class FetchedBatches:
         Returns:
             Whether ``next_offset`` has advanced.
         """
-        found = self.found
+        found = self.batches
         bytes_left = self.bytes_left
         last_batch = None
         # A Kafka client skips a producer's records until it sees an abort marker. If there is no marker, it
@@ -145,8 +145,8 @@ class FetchedBatches:
         Empty batches are never sent. Without the marker, the client's position would never reach the end
         offset, and many programs wait until it does.
         """
-        if not self.found and (self._at_least_one or self.bytes_left >= CONTROL_BATCH_BYTES):
-            self.found.append(stamped(_NO_OP_MARKER, self.next_offset - 1, self._leader_epoch))
+        if not self.batches and (self._at_least_one or self.bytes_left >= CONTROL_BATCH_BYTES):
+            self.batches.append(stamped(_NO_OP_MARKER, self.next_offset - 1, self._leader_epoch))
             self.bytes_left -= CONTROL_BATCH_BYTES
 
     def aborted(self) -> list[tuple[int, int]]:
@@ -178,7 +178,7 @@ class FetchedBatches:
             return list(aborted)
 
         first_batch_offsets: dict[int, int] = {}
-        for batch in self.found:
+        for batch in self.batches:
             offset, producer_id = _OFFSET_AND_PRODUCER_ID.unpack_from(batch)
             first_batch_offsets.setdefault(producer_id, offset)
 

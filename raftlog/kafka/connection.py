@@ -112,7 +112,7 @@ class KafkaConnection(asyncio.BufferedProtocol):
     """An accepted connection from a Kafka client.
 
     Args:
-        port: the listener that accepted the connection.
+        listener: the listener that accepted the connection.
         serial: the connection's sequence number within the listener.
 
     Attributes:
@@ -121,36 +121,36 @@ class KafkaConnection(asyncio.BufferedProtocol):
         last_active_s: the loop time at which the client last sent data.
     """
 
-    def __init__(self, port: KafkaListener, serial: int) -> None:
-        self._listener = port
+    def __init__(self, listener: KafkaListener, serial: int) -> None:
+        self._listener = listener
         self._serial = serial
-        self._limits = port.limits
-        self._budget = port.budget
-        self._quotas = port.quotas
+        self._limits = listener.limits
+        self._budget = listener.budget
+        self._quotas = listener.quotas
         self._loop = asyncio.get_running_loop()
 
         self._transport: asyncio.Transport | None = None
-        self._partial: PartialFrame | None = None
+        self._partial_frame: PartialFrame | None = None
         self._is_reading_in_place = False
         """True if the socket is being read directly into the buffer of a partly received request, instead of
         into the shared read buffer.
         """
 
         # A request waits in the first queue until it may start, and stays in the second until its response is
-        # sent. ``_held_bytes`` is the size of the unfinished requests, which counts towards the memory
-        # limits.
+        # sent. ``_unfinished_request_bytes`` is the size of the unfinished requests, which counts towards the
+        # memory limits.
         self._waiting_calls: deque[_Call] = deque()
         self._started_calls: deque[_Call] = deque()
-        self._held_bytes = 0
+        self._unfinished_request_bytes = 0
         self._pauses: ReadPauses
         self._closed = False
         # The client counts as active until this loop time. Producing or consuming moves it forward.
         self._active_until_s = 0.0
-        self._accepted_before_ready = not port.is_open
+        self._accepted_before_ready = not listener.is_open
 
         self._session: Session
         self._permits: WritePermits
-        self._is_blocked = False
+        self._has_blocked_produce = False
         """True while a Produce request has a batch that cannot be appended yet."""
         self._timer: asyncio.TimerHandle | None = None
         """A single timer that enforces the deadlines of all Produce requests on this connection. The timer
@@ -158,7 +158,7 @@ class KafkaConnection(asyncio.BufferedProtocol):
         """
         self._timer_at = math.inf
 
-        self._inbox = thread_inbox()
+        self._shared_read_buffer = thread_inbox()
         self.buffered_bytes = 0
         self.is_encrypted = False
         self.last_active_s = self._loop.time()
@@ -223,9 +223,9 @@ class KafkaConnection(asyncio.BufferedProtocol):
         certificate = client_certificate(transport)
         if certificate is not None:
             try:
-                self._session.present(certificate)
+                self._session.log_in_with_certificate(certificate)
             except AuthenticationFailed as error:
-                self._session.refuse(error)
+                self._session.reject_login(error)
                 self.close(error)
 
     def _check_first_request_timeout(self) -> None:
@@ -243,16 +243,16 @@ class KafkaConnection(asyncio.BufferedProtocol):
     # -- reading ---------------------------------------------------------------------------------------------
 
     def get_buffer(self, sizehint: int) -> memoryview:
-        room = None if self._partial is None else self._partial.room()
+        room = None if self._partial_frame is None else self._partial_frame.room()
         self._is_reading_in_place = room is not None
-        return self._inbox if room is None else room
+        return self._shared_read_buffer if room is None else room
 
     def buffer_updated(self, nbytes: int) -> None:
         """Handle newly received bytes: start the requests that are complete, and pause reading if the client
         is over a memory limit or its quota.
         """
-        # ``is_over`` means that the connection is about to close, for example after a failed login.
-        if self._closed or self._session.is_over:
+        # ``is_closing`` means that the connection is about to close, for example after a failed login.
+        if self._closed or self._session.is_closing:
             return
         self.last_active_s = self._loop.time()
 
@@ -260,36 +260,36 @@ class KafkaConnection(asyncio.BufferedProtocol):
         # The bytes went either straight into the buffer of a partly received request, or into the shared read
         # buffer, from which they must be copied.
         if self._is_reading_in_place:
-            assert self._partial is not None
-            self._partial.received_bytes += nbytes
+            assert self._partial_frame is not None
+            self._partial_frame.received_bytes += nbytes
         else:
-            data = self._inbox[:nbytes].tobytes()
+            data = self._shared_read_buffer[:nbytes].tobytes()
         try:
             self._split_frames(data)
         except ProtocolError as error:
             self.close(error)
             return
 
-        self._start_ready()
-        if self._session.gone.done():  # A request was invalid, and has closed the connection.
+        self._start_ready_calls()
+        if self._session.disconnected.done():  # A request was invalid, and has closed the connection.
             return
 
-        if self._held_bytes > self._limits.connection_bytes:
+        if self._unfinished_request_bytes > self._limits.connection_bytes:
             self._pauses.pause(OVER_CONNECTION_BUDGET)
         # If all connections together hold too much, pause only those that have unfinished requests.
-        if self._budget.used > self._budget.limit and self._held_bytes:
+        if self._budget.used > self._budget.limit and self._unfinished_request_bytes:
             self._budget.wait(self)
             self._pauses.pause(OVER_BROKER_BUDGET)
         if self._quotas.is_set:
             self._pause_for_quota()
         # A partly received request takes memory too. Update this connection's share, and close the largest
         # connections if all of them together buffer too much.
-        if self._partial is not None or self.buffered_bytes:
-            self._check_buffered()
+        if self._partial_frame is not None or self.buffered_bytes:
+            self._enforce_buffer_limit()
 
     def _split_frames(self, data: bytes) -> None:
         """Split received bytes into frames, queue the complete ones, and keep the start of the next one."""
-        partial = self._partial
+        partial = self._partial_frame
         position = 0
         end = len(data)
         view = memoryview(data)
@@ -314,7 +314,7 @@ class KafkaConnection(asyncio.BufferedProtocol):
             position = partial.fill(partial.size, data, position)
             if partial.received_bytes < partial.size:
                 return
-            self._partial = None
+            self._partial_frame = None
             self._accept_frame(partial.view()[_LENGTH.size :])
 
         while end - position >= prefix.size:
@@ -352,7 +352,7 @@ class KafkaConnection(asyncio.BufferedProtocol):
         """Buffer the start of an incomplete frame. ``size`` is the frame's total size, or 0 if that is not
         known yet.
         """
-        partial = self._partial = PartialFrame()
+        partial = self._partial_frame = PartialFrame()
         partial.fill(size or _LENGTH_AND_API_KEY.size, data, position)
         partial.size = size
 
@@ -417,15 +417,15 @@ class KafkaConnection(asyncio.BufferedProtocol):
         if call.api.name in _WORK_APIS:
             self._active_until_s = self.last_active_s + ACTIVE_S
         self._waiting_calls.append(call)
-        self._held_bytes += call.size
+        self._unfinished_request_bytes += call.size
         self._budget.used += call.size
 
     # -- serving ---------------------------------------------------------------------------------------------
 
-    def _start_ready(self) -> None:
+    def _start_ready_calls(self) -> None:
         started = self._started_calls
         waiting = self._waiting_calls
-        while waiting and not self._is_blocked and not self._pauses.reasons & RESPONSES_UNREAD:
+        while waiting and not self._has_blocked_produce and not self._pauses.reasons & RESPONSES_UNREAD:
             is_produce = waiting[0].api.key == _PRODUCE
             # Only a Produce request may start before the earlier requests have been answered, and only if
             # those are Produce requests too.
@@ -470,15 +470,15 @@ class KafkaConnection(asyncio.BufferedProtocol):
                 response = self._with_throttle(response)
             if not call.is_raw_token:
                 call.answer = _encode(call.correlation, schema, response)
-            # The response to a raw SASL token has no header. After a failed login (``is_over``), none is
+            # The response to a raw SASL token has no header. After a failed login (``is_closing``), none is
             # sent.
-            elif not self._session.is_over:
+            elif not self._session.is_closing:
                 call.answer = [_LENGTH.pack(len(response.auth_bytes)), response.auth_bytes]
         except Exception as error:  # noqa: BLE001 - it must not take the other connections down
             self._fail(call, error)
         finally:
             self._finish(call)
-        self._send_ready()
+        self._send_finished_responses()
 
     def _start_produce(self, call: _Call) -> None:
         """Decode a Produce request and append its batches. For speed, this uses no task unless a batch has to
@@ -499,25 +499,25 @@ class KafkaConnection(asyncio.BufferedProtocol):
             call.produce = PendingProduce(session, self._permits, request, deadline, self._answer_produces)
             # If a batch has to wait, start no later request meanwhile, so that batches stay in order.
             if not call.produce.append_batches():
-                self._is_blocked = True
+                self._has_blocked_produce = True
                 self._spawn(functools.partial(self._append_blocked, call.produce))
             elif deadline < self._timer_at:
                 self._set_timer(deadline)
         except Exception as error:  # noqa: BLE001 - it must not take the other connections down
             self._fail(call, error)
             self._finish(call)
-            self._send_ready()
+            self._send_finished_responses()
 
         if is_timed:
             self._end_step()
 
     async def _append_blocked(self, produce: PendingProduce) -> None:
         await produce.append_remaining_batches()
-        self._is_blocked = False
+        self._has_blocked_produce = False
         if produce.deadline < self._timer_at:
             self._set_timer(produce.deadline)
-        self._start_ready()
-        if self._closed and not self._is_blocked:
+        self._start_ready_calls()
+        if self._closed and not self._has_blocked_produce:
             self._drop_waiting_calls()
 
     def _answer_produces(self) -> None:
@@ -555,7 +555,7 @@ class KafkaConnection(asyncio.BufferedProtocol):
                 self._fail(call, error)
             self._finish(call)
 
-        self._send_ready()
+        self._send_finished_responses()
         if is_timed:
             self._end_step()
 
@@ -616,7 +616,7 @@ class KafkaConnection(asyncio.BufferedProtocol):
                 raise invalid from bug
             raise
 
-    def _send_ready(self) -> None:
+    def _send_finished_responses(self) -> None:
         """Send the finished responses in request order, and start the requests that were waiting for them."""
         started = self._started_calls
         buffers: list[Buffer] = []
@@ -638,23 +638,23 @@ class KafkaConnection(asyncio.BufferedProtocol):
             self._transport.write(b"".join(buffers))
 
         if self.buffered_bytes or self._transport.get_write_buffer_size():
-            self._check_buffered()
+            self._enforce_buffer_limit()
         # A login has failed. Close after a delay, so that the client can read the error first.
-        if self._session.is_over:
+        if self._session.is_closing:
             self._drop_waiting_calls()
             self._loop.call_later(CLOSE_AFTER_FAILED_LOGIN_S, self.close)
         elif self._waiting_calls:
-            self._start_ready()
+            self._start_ready_calls()
 
     # -- limits ----------------------------------------------------------------------------------------------
 
     def _finish(self, call: _Call) -> None:
         """Mark a request as done, and release its share of the memory limits."""
         call.is_done = True
-        self._held_bytes -= call.size
+        self._unfinished_request_bytes -= call.size
         self._budget.release(call.size)
         # Resume only at half of the limit, so that reading does not pause again after the next request.
-        if self._pauses.reasons and 2 * self._held_bytes <= self._limits.connection_bytes:
+        if self._pauses.reasons and 2 * self._unfinished_request_bytes <= self._limits.connection_bytes:
             self._pauses.resume(OVER_CONNECTION_BUDGET)
 
     def _pause_for_quota(self) -> None:
@@ -666,13 +666,13 @@ class KafkaConnection(asyncio.BufferedProtocol):
 
     def count_buffered(self) -> None:
         """Update ``buffered_bytes`` of this connection, and the total in the listener."""
-        size = 0 if self._partial is None else self._partial.held_bytes
+        size = 0 if self._partial_frame is None else self._partial_frame.held_bytes
         if self._transport is not None and not self._transport.is_closing():
             size += self._transport.get_write_buffer_size()
         self._listener.buffered_bytes += size - self.buffered_bytes
         self.buffered_bytes = size
 
-    def _check_buffered(self) -> None:
+    def _enforce_buffer_limit(self) -> None:
         self.count_buffered()
         if self._listener.buffered_bytes > self._limits.broker_bytes:
             self._listener.enforce_buffer_limit()
@@ -685,7 +685,7 @@ class KafkaConnection(asyncio.BufferedProtocol):
 
     def resume_writing(self) -> None:
         self._pauses.resume(RESPONSES_UNREAD)
-        self._start_ready()
+        self._start_ready_calls()
 
     # -- the end ---------------------------------------------------------------------------------------------
 
@@ -707,13 +707,13 @@ class KafkaConnection(asyncio.BufferedProtocol):
     def _end(self) -> None:
         self._closed = True
         self._cancel_first_request_timer()
-        self._partial = None
+        self._partial_frame = None
         self.count_buffered()
         self._budget.forget(self)
         # Drop the requests that have not started yet, unless they are waiting behind a blocked Produce
         # request. Those must still run, because a producer with acks=0 may disconnect right after sending,
         # and expects its records to be appended.
-        if not self._is_blocked:
+        if not self._has_blocked_produce:
             self._drop_waiting_calls()
         self._session.end()
         # Keep the timeout timer running if any requests are still in progress. They count against the

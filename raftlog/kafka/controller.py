@@ -37,7 +37,7 @@ async def change_metadata(
     session: Session,
     request: Request[R],
     timeout: float,
-    done_before: type[RaftlogError] | None = None,
+    error_if_already_done: type[RaftlogError] | None = None,
 ) -> R | None:
     """Send a request to the metadata group's leader, and wait until this broker has applied the result.
 
@@ -45,7 +45,8 @@ async def change_metadata(
         session: the client's session.
         request: the change to make.
         timeout: the client's timeout, in seconds.
-        done_before: the error class which, when raised by a retry, means that an earlier attempt succeeded.
+        error_if_already_done: the error class which, when raised by a retry, means that an earlier attempt
+            succeeded.
 
     Returns:
         The response, or None if the request succeeded but its response was lost.
@@ -81,7 +82,7 @@ async def change_metadata(
                 backoff_s=_RETRY_S,
             )
         except RaftlogError as refusal:
-            if done_before is not None and isinstance(refusal, done_before):
+            if error_if_already_done is not None and isinstance(refusal, error_if_already_done):
                 return None
             raise
 

@@ -49,13 +49,13 @@ async def find_coordinator(session: Session, request: Any) -> Any:
     kind = getattr(request, "key_type", 0)
     names = getattr(request, "coordinator_keys", None)
     if names is None:
-        return response_to(request, **await _find(session, kind, request.key))
-    coordinators = await asyncio.gather(*(_find(session, kind, name) for name in names))
+        return response_to(request, **await _find_coordinator(session, kind, request.key))
+    coordinators = await asyncio.gather(*(_find_coordinator(session, kind, name) for name in names))
     rows = [{"key": name, **row} for name, row in zip(names, coordinators, strict=True)]
     return response_to(request, coordinators=rows)
 
 
-async def _find(session: Session, kind: int, name: str) -> dict[str, Any]:
+async def _find_coordinator(session: Session, kind: int, name: str) -> dict[str, Any]:
     """Return the response fields with the coordinator of a group or transactional id. ``kind`` is the
     request's key type.
 
@@ -143,8 +143,8 @@ def cancel_on_disconnect(session: Session) -> Iterator[None]:
     def cancel(_: object) -> None:
         task.cancel()
 
-    session.gone.add_done_callback(cancel)
+    session.disconnected.add_done_callback(cancel)
     try:
         yield
     finally:
-        session.gone.remove_done_callback(cancel)
+        session.disconnected.remove_done_callback(cancel)

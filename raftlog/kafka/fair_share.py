@@ -61,7 +61,7 @@ class FairShare:
                 # The member gets the error later, when it acquires records from this partition.
                 with suppress(RaftlogError):
                     await partition.scan(to_scan)
-                to_scan -= partition.free
+                to_scan -= partition.free_count
 
         total = sum(partition.available + partition.held for partition in partitions)
         share = _equal_share(total, workers)
@@ -74,7 +74,8 @@ class FairShare:
         """
         locks_per_member = _equal_share(locks_max, self._members)
         free_locks = min(
-            locks_max - partition.counted, locks_per_member - _count_held(partition, self._member_id)
+            locks_max - partition.share_consumer_task_count,
+            locks_per_member - _count_held(partition, self._member_id),
         )
         hard_limit = self.left if self._members == 1 else min(self.left, locks_per_member)
         return Allowance(min(wanted, free_locks, hard_limit), hard_limit)

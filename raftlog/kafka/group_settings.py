@@ -85,7 +85,7 @@ class GroupSettings:
     """The effective settings of one share group.
 
     Args:
-        given: the settings that were set explicitly.
+        explicit_settings: the settings that were set explicitly.
 
     Attributes:
         lock_ms: how long a member holds the lock on a record.
@@ -116,8 +116,8 @@ class GroupSettings:
         "topic_setter",
     )
 
-    def __init__(self, given: Mapping[str, str]) -> None:
-        values = {**DEFAULTS, **given}
+    def __init__(self, explicit_settings: Mapping[str, str]) -> None:
+        values = {**DEFAULTS, **explicit_settings}
         self.lock_ms: Final = int(values[_LOCK_DURATION])
         self.session_ms: Final = int(values[_SESSION])
         self.heartbeat_ms: Final = int(values[_HEARTBEAT])
@@ -132,8 +132,8 @@ class GroupSettings:
         # written with the permissions of those users.
         setters: dict[str, Client] = {}
         for name, key in _SET_BY.items():
-            if key in given:
-                host, _, principal = given[key].partition(" ")
+            if key in explicit_settings:
+                host, _, principal = explicit_settings[key].partition(" ")
                 setters[name] = Client(principal, host)
         self.setters: Final = list(setters.values())
         self.topic_setter: Final = setters.get(_DEAD_LETTERS)

@@ -59,7 +59,7 @@ async def metadata(session: Session, request: Any) -> list[Buffer]:
     requested = request.topics
     # A request for all topics has a null list, or an empty one in version 0.
     if requested is not None and (requested or request.__version__ > 0):
-        topics_found, rejected_topics = await _find(
+        topics_found, rejected_topics = await _find_requested_topics(
             session, requested, getattr(request, "allow_auto_topic_creation", True)
         )
         # Some clients retry a missing or denied topic in a tight loop, so slow those responses down.
@@ -121,8 +121,8 @@ class _Rejected(NamedTuple):
     topic_id: bytes = bytes(16)
 
 
-async def _find(
-    session: Session, asked: Collection[Any], may_create: bool
+async def _find_requested_topics(
+    session: Session, requested: Collection[Any], may_create: bool
 ) -> tuple[Collection[Topic], list[_Rejected]]:
     """Look up the requested topics, auto-creating them if allowed. Return the distinct topics found, and
     errors for the rest.
@@ -132,7 +132,7 @@ async def _find(
     # Topics that are missing by name may still be created, so their errors are not final yet.
     missing_errors: dict[str, ErrorCode] = {}
     rejected: list[_Rejected] = []
-    for entry, refusal in zip(asked, topic_denials(session, Operation.DESCRIBE, asked), strict=True):
+    for entry, refusal in zip(requested, topic_denials(session, Operation.DESCRIBE, requested), strict=True):
         topic_id = _requested_id(entry)
         if refusal is not None:
             rejected.append(_Rejected(ErrorCode.topic_authorization_failed, entry.name, topic_id))
@@ -211,10 +211,10 @@ class _Writer:
         self._is_flexible = self._version >= 9
         self._tags = NO_TAGS if self._is_flexible else b""
         self.alive = session.alive_brokers()
-        # ``_leaders`` collects the brokers that lead the encoded partitions, and ``_replicas`` caches the
-        # encoded replica lists.
-        self._leaders: set[int] = set()
-        self._replicas: dict[tuple[int, ...], bytes] = {}
+        # ``_leader_broker_ids`` collects the brokers that lead the encoded partitions, and
+        # ``_encoded_replica_lists`` caches the encoded replica lists.
+        self._leader_broker_ids: set[int] = set()
+        self._encoded_replica_lists: dict[tuple[int, ...], bytes] = {}
         self.wants_operations: bool = getattr(request, "include_topic_authorized_operations", False)
         wants_cluster = getattr(request, "include_cluster_authorized_operations", False)
         software_name = session.software.partition(" ")[0]
@@ -258,7 +258,7 @@ class _Writer:
 
     def _brokers(self) -> Iterator[bytes]:
         flexible = self._is_flexible
-        wanted = self.alive | self._leaders
+        wanted = self.alive | self._leader_broker_ids
         if self._lists_dead_brokers:
             wanted |= self._session.leaders.kafka_addresses.keys()
         rows = list(_broker_addresses(self._session, wanted))
@@ -293,8 +293,8 @@ class _Writer:
     def _partitions(self, topic: Topic) -> list[bytes]:
         """Encode the entries for a topic's partitions. This is the hot loop for large responses."""
         session = self._session
-        replicas = self._replicas
-        leaders = self._leaders
+        replicas = self._encoded_replica_lists
+        leaders = self._leader_broker_ids
         rows = []
         pack = struct.Struct(">hiii").pack if self._version >= 7 else _pack_without_epoch
         for index, partition in enumerate(topic.partitions):

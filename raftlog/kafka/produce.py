@@ -95,15 +95,15 @@ class PendingProduce:
     """
 
     __slots__ = (
-        "_bug",
-        "_next",
+        "_next_batch_index",
         "_permits",
         "_record_errors_left",
         "_request",
         "_respond",
         "_session",
         "_slow_check",
-        "_unresolved",
+        "_unexpected_error",
+        "_unresolved_count",
         "deadline",
         "is_appended",
         "is_finished",
@@ -124,10 +124,11 @@ class PendingProduce:
         self.deadline = deadline
         self.is_appended = self.is_finished = False
 
-        self._next = 0
+        self._next_batch_index = 0
         """The index of the first batch that has been neither appended nor rejected."""
-        # ``_unresolved`` counts the batches that have no outcome yet, such as those that await replication.
-        self._unresolved = len(request.batches)
+        # ``_unresolved_count`` counts the batches that have no outcome yet, such as those that await
+        # replication.
+        self._unresolved_count = len(request.batches)
         self._slow_check: Callable[[], Buffer] | None = None
         """The validation of the next batch, if that has to run in a thread."""
         self._record_errors_left = _RECORD_ERRORS_MAX
@@ -135,7 +136,7 @@ class PendingProduce:
         listing them.
         """
         # An unexpected exception is kept here, and is raised when the response is built.
-        self._bug: Exception | None = None
+        self._unexpected_error: Exception | None = None
 
         # ``permits`` caches the permissions that this connection has passed. Check a transactional id only if
         # it is new.
@@ -152,21 +153,21 @@ class PendingProduce:
         :meth:`append_remaining_batches`.
         """
         batches = self._request.batches
-        while self._next < len(batches) and self._bug is None:
-            batch = batches[self._next]
+        while self._next_batch_index < len(batches) and self._unexpected_error is None:
+            batch = batches[self._next_batch_index]
             try:
                 if not self._try_append(batch):
                     return False
             except RaftlogError as error:
                 self._resolve(batch, None, error)
             except Exception as bug:  # noqa: BLE001 - response() raises it
-                self._bug = bug
-            self._next += 1
+                self._unexpected_error = bug
+            self._next_batch_index += 1
 
         self.is_appended = True
         # Respond now unless some batch still waits for replication. With acks=0, there is nothing to wait
         # for.
-        if not self._unresolved or self._request.acks == 0 or self._bug is not None:
+        if not self._unresolved_count or self._request.acks == 0 or self._unexpected_error is not None:
             self.finish()
         return True
 
@@ -185,13 +186,13 @@ class PendingProduce:
         if check is None:
             await asyncio.sleep(_BUSY_BACKOFF_S)
             return
-        batch = self._request.batches[self._next]
+        batch = self._request.batches[self._next_batch_index]
         try:
             batch.checked = await self._session.runtime.compute(check)
         except RaftlogError as error:
             batch.rejection = error
         except Exception as bug:  # noqa: BLE001 - response() raises it
-            self._bug = bug
+            self._unexpected_error = bug
 
     def response(self) -> bytes | None:
         """Return the body of the Produce response, or None if the request has ``acks=0``.
@@ -202,8 +203,8 @@ class PendingProduce:
             RaftlogError: a batch was rejected, but with ``acks=0`` there is no response to report the error
                 in.
         """
-        if self._bug is not None:
-            raise self._bug
+        if self._unexpected_error is not None:
+            raise self._unexpected_error
         if self._request.acks != 0:
             return _encode(self._session, self._request)
         for batch in self._request.batches:
@@ -269,7 +270,9 @@ class PendingProduce:
             if header.attributes & TRANSACTIONAL:
                 replica.produce_in_transaction(batch.checked, done, _transaction_of(request), batch.has_keys)
             else:
-                replica.produce(batch.checked, done, None, counted=True, keyed=batch.has_keys)
+                replica.produce(
+                    batch.checked, done, None, is_count_verified=True, are_keys_verified=batch.has_keys
+                )
         # The partition has no room for more uncommitted records. Wait if possible, because a client that is
         # not idempotent would retry this batch after later ones.
         except Busy:
@@ -279,7 +282,7 @@ class PendingProduce:
         return True
 
     def _may_wait(self) -> bool:
-        return asyncio.get_running_loop().time() < self.deadline and not self._session.gone.done()
+        return asyncio.get_running_loop().time() < self.deadline and not self._session.disconnected.done()
 
     def _check_records(
         self, replica: PartitionReplica, batch: Buffer, header: BatchHeader, needs_keys: bool
@@ -308,8 +311,8 @@ class PendingProduce:
         if self.is_finished:
             return  # The request has timed out, or has acks=0.
         batch.outcome = error if produced is None else produced
-        self._unresolved -= 1
-        if self.is_appended and not self._unresolved:
+        self._unresolved_count -= 1
+        if self.is_appended and not self._unresolved_count:
             self.finish()
 
     def finish(self) -> None:

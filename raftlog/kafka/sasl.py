@@ -23,12 +23,12 @@ async def sasl_handshake(session: Session, request: Any) -> Any:
     mechanisms = logins.mechanisms(is_encrypted=session.is_encrypted)
     error = ErrorCode.none
     try:
-        session.attempt = logins.begin(
+        session.login_attempt = logins.begin(
             request.mechanism, host=session.host, is_encrypted=session.is_encrypted
         )
         session.expects_raw_sasl_tokens = request.__version__ == 0
     except AuthenticationFailed as refusal:
-        session.refuse(refusal)
+        session.reject_login(refusal)
         error = ErrorCode.unsupported_sasl_mechanism
     return response_to(request, error_code=error, mechanisms=mechanisms)
 
@@ -37,10 +37,10 @@ async def sasl_authenticate(session: Session, request: Any) -> Any:
     """Pass one message of the client to the login that SaslHandshake has begun, and return the server's
     reply.
     """
-    attempt = session.attempt
+    attempt = session.login_attempt
     if attempt is None:
         refusal = AuthenticationFailed("SaslHandshake must be sent before SaslAuthenticate")
-        session.refuse(refusal)
+        session.reject_login(refusal)
         return response_to(request, error_code=ErrorCode.illegal_sasl_state, error_message=str(refusal))
 
     try:
@@ -49,7 +49,7 @@ async def sasl_authenticate(session: Session, request: Any) -> Any:
         if attempt.login is not None:
             session.logged_in(attempt.login)
     except AuthenticationFailed as error:
-        session.refuse(error)
+        session.reject_login(error)
         return response_to(request, error_code=ErrorCode.sasl_authentication_failed, error_message=str(error))
 
     # The client must log in again before its token expires (KIP-368). The lifetime is 0 if there is no token.

@@ -259,13 +259,18 @@ def _value(kind: type[E], number: int, what: str) -> E:
         raise ProtocolError(f"{what} type {number} is not valid in an ACL") from None
 
 
-def _parse_filter(given: Any) -> AclFilter | None:
+def _parse_filter(kafka_filter: Any) -> AclFilter | None:
     """Convert a Kafka ACL filter, or return None if no raftlog ACL can match it.
 
     Raises:
         ProtocolError: the filter has a value that Kafka does not define either.
     """
-    numbers = given.resource_type_filter, given.pattern_type_filter, given.operation, given.permission_type
+    numbers = (
+        kafka_filter.resource_type_filter,
+        kafka_filter.pattern_type_filter,
+        kafka_filter.operation,
+        kafka_filter.permission_type,
+    )
     valid_numbers = _RESOURCES, {_MATCH, *Pattern}, _OPERATIONS, frozenset(Permission)
     for number, possible in zip(numbers, valid_numbers, strict=True):
         if number != _ANY and number not in possible:
@@ -280,10 +285,10 @@ def _parse_filter(given: Any) -> AclFilter | None:
         return None
     return AclFilter(
         resource=None if resource == _ANY else Resource(resource),
-        name=given.resource_name_filter,
+        name=kafka_filter.resource_name_filter,
         pattern=None if pattern in (_ANY, _MATCH) else Pattern(pattern),
-        principal=given.principal_filter,
-        host=given.host_filter,
+        principal=kafka_filter.principal_filter,
+        host=kafka_filter.host_filter,
         operation=None if operation == _ANY else Operation(operation),
         permission=None if permission == _ANY else Permission(permission),
         match=pattern == _MATCH,

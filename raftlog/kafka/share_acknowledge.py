@@ -188,7 +188,7 @@ async def acknowledge(session: Session, share: ShareSession, request: Any) -> Ou
     }
     # Wait while a cluster snapshot is being taken for the archive, as every request that finishes tasks must.
     if batches_by_partition and session.cut_participant.is_held:
-        await session.cut_participant.released()
+        await session.cut_participant.wait_until_resumed()
 
     # Start all partitions before waiting for any, so that they are replicated concurrently.
     pending: dict[PartitionKey, asyncio.Future[Any]] = {}
@@ -241,12 +241,16 @@ async def _dead_letter_rejected(
 
 
 def _settle(
-    session: Session, share: ShareSession, place: PartitionKey, acknowledged: Acknowledgements, limit_ms: int
+    session: Session,
+    share: ShareSession,
+    partition_key: PartitionKey,
+    acknowledged: Acknowledgements,
+    limit_ms: int,
 ) -> asyncio.Future[Any]:
     """Apply a member's acknowledgements to the group's queue in one partition, and return a future for the
     outcome. ``limit_ms`` is the duration of a renewed lock.
     """
-    queue = find_leader(session, place).queues.get(share.group_id)
+    queue = find_leader(session, partition_key).queues.get(share.group_id)
     if queue is None:
         raise UnknownPartition(
             "cannot acknowledge records: this broker has not delivered any records of this partition to "

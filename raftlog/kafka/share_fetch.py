@@ -95,7 +95,7 @@ async def share_fetch(session: Session, request: Any) -> Any:
         code = session_error(error)
         if code == ErrorCode.share_session_limit_reached:
             # Delay the error, so that the client does not retry in a tight loop.
-            await asyncio.wait([session.gone], timeout=request.max_wait.total_seconds())
+            await asyncio.wait([session.disconnected], timeout=request.max_wait.total_seconds())
         return response_to(request, error_code=code, error_message=error.message)
 
     _update_partitions(share, request)
@@ -134,10 +134,10 @@ def _update_partitions(share: ShareSession, request: Any) -> None:
     """Add and forget the partitions that a request lists. The share session remembers all the others."""
     epoch = request.share_session_epoch
     if epoch != CLOSE_EPOCH:
-        share.places.update(dict.fromkeys(requested_partitions(request.topics)))
+        share.partitions.update(dict.fromkeys(requested_partitions(request.topics)))
     if epoch != OPEN_EPOCH:
         for place in requested_partitions(request.forgotten_topics_data):
-            share.places.pop(place, None)
+            share.partitions.pop(place, None)
 
 
 class _Acquisition:
@@ -158,7 +158,7 @@ class _Acquisition:
         """True while the response has no records."""
 
         self._loop = asyncio.get_running_loop()
-        self._end = self._loop.time() + min(request.max_wait.total_seconds(), WAIT_MS_MAX / 1000)
+        self._deadline = self._loop.time() + min(request.max_wait.total_seconds(), WAIT_MS_MAX / 1000)
         self._wake_future: asyncio.Future[None] = self._loop.create_future()
         self._must_scan = True
         self._queues: set[TaskQueue] = set()
@@ -183,9 +183,9 @@ class _Acquisition:
         interrupted = self._session.interrupted
         interrupted.add_done_callback(self._wake_on_interrupt)
         try:
-            while not self._share.is_over:
+            while not self._share.is_closed:
                 self._wake_future = self._loop.create_future()
-                must_respond = interrupted.done() or self._loop.time() >= self._end
+                must_respond = interrupted.done() or self._loop.time() >= self._deadline
                 # Scan at first, after a partition has moved, and when one of the queues may have records to
                 # deliver.
                 if must_respond or self._must_scan or any(queue.may_have_tasks for queue in self._queues):
@@ -193,7 +193,7 @@ class _Acquisition:
                     rows = await self._scan(must_respond=must_respond)
                     has_records = any(row.acquired for row in rows.values())
                     # A row without records is an error.
-                    have_all_failed = not has_records and len(rows) == len(self._share.places)
+                    have_all_failed = not has_records and len(rows) == len(self._share.partitions)
                     if must_respond or has_records or have_all_failed:
                         return rows
                     # Back off after errors. A failed read releases its records, which wakes all waiters, so
@@ -206,18 +206,18 @@ class _Acquisition:
         finally:
             interrupted.remove_done_callback(self._wake_on_interrupt)
             for queue in self._queues:
-                queue.waiters.pop(self, None)
+                queue.waiting_share_fetches.pop(self, None)
 
     async def _sleep_until_woken(self) -> None:
         """Wait until records may be available, another request arrives, or the wait time is over."""
-        timer = self._loop.call_at(self._end, self.wake)
+        timer = self._loop.call_at(self._deadline, self.wake)
         try:
             await self._wake_future
         finally:
             timer.cancel()
 
     def _find_errors(self) -> Iterator[tuple[PartitionKey, _Row]]:
-        for place in self._share.places:
+        for place in self._share.partitions:
             try:
                 find_leader(self._session, place)
             except RaftlogError as error:
@@ -261,9 +261,9 @@ class _Acquisition:
                 continue
             rows[place] = row
             # Move this partition to the end, so that the others go first next time.
-            if place in self._share.places:
-                del self._share.places[place]
-                self._share.places[place] = None
+            if place in self._share.partitions:
+                del self._share.partitions[place]
+                self._share.partitions[place] = None
         return rows
 
     async def _open_queues(
@@ -272,7 +272,7 @@ class _Acquisition:
         """Return the group's queue in each of the session's partitions, and error rows where that fails."""
         rows: dict[PartitionKey, _Row] = {}
         opened: list[tuple[PartitionKey, PartitionReplica, Deliveries]] = []
-        for place in list(self._share.places):
+        for place in list(self._share.partitions):
             try:
                 replica = find_leader(self._session, place)
                 queue = await self._open(replica, place)
@@ -282,17 +282,17 @@ class _Acquisition:
                 opened.append((place, replica, queue))
         return opened, rows
 
-    async def _open(self, replica: PartitionReplica, place: PartitionKey) -> Deliveries:
+    async def _open(self, replica: PartitionReplica, partition_key: PartitionKey) -> Deliveries:
         """Return the group's queue in this partition, creating it at the offset given by the group's settings
         if it does not exist.
         """
         group_id = self._share.group_id
         session = self._session
-        topic_id, _ = place
+        topic_id, _ = partition_key
         queue = self._share.queue(topic_id, self._session.client_id)
         # Register this request with the queue, so that it is woken when records become available.
         self._queues.add(queue)
-        queue.waiters[self] = None
+        queue.waiting_share_fetches[self] = None
 
         if group_id not in replica.machine.queues.by_group:
             start = await self._find_start(replica)
@@ -325,28 +325,35 @@ class _Acquisition:
                 return record.offset
         return machine.next_offset
 
-    async def _acquire(self, replica: PartitionReplica, queue: Deliveries, part: FairShare) -> _Row | None:
+    async def _acquire(
+        self, replica: PartitionReplica, queue: Deliveries, fair_share: FairShare
+    ) -> _Row | None:
         """Lock records of one partition for the member, and return them. Return None if it gets none.
 
-        ``part`` is the member's fair share of the topic's records. The queue calls each record a task.
+        ``fair_share`` is the member's fair share of the topic's records. The queue calls each record a task.
         """
         member_id = self._share.member_id
         settings = self._settings
         # The member should get ``allowance.wanted`` records. Rounding up to a whole batch may give it more,
         # but it may keep only ``allowance.hard_limit``.
-        allowance = part.allowance(queue, self._records_left, settings.locks_max)
+        allowance = fair_share.allowance(queue, self._records_left, settings.locks_max)
         if allowance.wanted <= 0:
             return None
 
         writer = dead_letter_writer(self._session, self._share.group_id, replica, queue)
-        # ``exceeds`` lets the first batch of a response exceed the byte limit.
+        # ``first_batch_may_exceed`` lets the first batch of a response exceed the byte limit.
         rules = DeliveryRules(
-            settings.attempts_max, self._rounds_up_to_batch, exceeds=self._is_empty, write_dead_letters=writer
+            settings.attempts_max,
+            self._rounds_up_to_batch,
+            first_batch_may_exceed=self._is_empty,
+            write_dead_letters=writer,
         )
-        delivery = await queue.give(member_id, allowance.wanted, self._bytes_left, settings.lock_ms, rules)
+        delivery = await queue.lease_and_read(
+            member_id, allowance.wanted, self._bytes_left, settings.lock_ms, rules
+        )
         if delivery is None:
             return None
-        if self._share.is_over:  # The share session ended during the read.
+        if self._share.is_closed:  # The share session ended during the read.
             queue.take_back(member_id, delivery.tasks)
             return None
 
@@ -356,7 +363,7 @@ class _Acquisition:
             queue.take_back(member_id, delivery.tasks.without(within_limit))
             delivery = delivery._replace(tasks=within_limit)
 
-        part.left -= delivery.tasks.size
+        fair_share.left -= delivery.tasks.size
         self._is_empty = False
         records = list(batches_in(delivery.frames))
         size = sum(map(len, records))
@@ -364,15 +371,17 @@ class _Acquisition:
         self._bytes_left -= size
         self._session.use_quota(FETCHED, size)
         replica.traffic.bytes_out += size
-        return _Row(ErrorCode.none, records, list(self._ranges(delivery, records)))
+        return _Row(ErrorCode.none, records, list(self._acquired_ranges(delivery, records)))
 
-    def _ranges(self, given: DeliveredTasks, records: Sequence[Buffer]) -> Iterator[tuple[int, int, int]]:
+    def _acquired_ranges(
+        self, delivery: DeliveredTasks, records: Sequence[Buffer]
+    ) -> Iterator[tuple[int, int, int]]:
         """Yield the acquired offsets as ranges with the same delivery count.
 
         Clients acknowledge a range as a whole, so a range is split at a batch boundary once it reaches the
         client's ``batch_size``.
         """
-        failed_attempts = dict(given.failed)
+        failed_attempts = dict(delivery.failed)
         batch_ends = (
             {BatchHeader.parse(batch).next_offset for batch in records} if self._rounds_up_to_batch else set()
         )
@@ -381,7 +390,7 @@ class _Acquisition:
 
         # Each range is yielded as (first offset, last offset, delivery count). This delivery follows the
         # failed ones.
-        for start, end in given.tasks:
+        for start, end in delivery.tasks:
             first = start
             attempts = failed_attempts.get(start, 0)
             for offset in boundaries[bisect_right(boundaries, start) : bisect_left(boundaries, end)]:

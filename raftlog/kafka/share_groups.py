@@ -190,14 +190,16 @@ def _all_partitions(session: Session, names: Iterable[str]) -> list[tuple[str, S
 
 
 def _describe_topics(
-    session: Session, wanted: Iterable[tuple[str, Sequence[int]]], queues: dict[tuple[bytes, int], QueueRow]
+    session: Session,
+    requested: Iterable[tuple[str, Sequence[int]]],
+    queues: dict[tuple[bytes, int], QueueRow],
 ) -> list[dict[str, Any]]:
-    """Return the DescribeShareGroupOffsets entries for the ``wanted`` (topic name, partitions) pairs.
+    """Return the DescribeShareGroupOffsets entries for the ``requested`` (topic name, partitions) pairs.
     ``queues`` has the group's state by topic id and partition.
     """
     image = session.image
     rows = []
-    for name, partitions in wanted:
+    for name, partitions in requested:
         topic = image.topics.get(name)
         denied = session.refusal(Operation.DESCRIBE, Resource.TOPIC, name)
         if denied is not None:

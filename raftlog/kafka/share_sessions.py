@@ -65,8 +65,8 @@ class ShareSession:
 
     def __init__(self, queues: TaskQueues, principal: str, group_id: str, member_id: str) -> None:
         self.epoch = OPEN_EPOCH + 1
-        self.places: dict[PartitionKey, None] = {}
-        self.is_over = False
+        self.partitions: dict[PartitionKey, None] = {}
+        self.is_closed = False
         self.principal: Final = principal
         self.group_id: Final = group_id
         self.member_id: Final = member_id
@@ -77,7 +77,7 @@ class ShareSession:
     def queue(self, topic_id: bytes, client_id: str) -> TaskQueue:
         """Return the group's queue for a topic, and register the member as one of its workers."""
         queue = self._queues.queue(topic_id, self.group_id)
-        if not self.is_over:
+        if not self.is_closed:
             queue.members[self.member_id] = client_id
             self._joined_queues[topic_id] = queue
         return queue
@@ -89,11 +89,11 @@ class ShareSession:
         records would never reach the member.
         """
         self._joined_queues = before._joined_queues
-        before.is_over = True
+        before.is_closed = True
 
     def end(self) -> None:
         """End the session, and release the member's records to other workers."""
-        self.is_over = True
+        self.is_closed = True
         for queue in self._joined_queues.values():
             queue.leave(self.member_id)
 
@@ -145,7 +145,7 @@ class ShareSessions:
             if self._sessions.get(key) is opened:
                 self.close(opened)
 
-        session.gone.add_done_callback(gone)
+        session.disconnected.add_done_callback(gone)
         return opened
 
     def _check_room(self, session: Session) -> None:

@@ -197,7 +197,7 @@ async def delete_topics(session: Session, request: Any) -> Any:
         change = DeleteTopicRequest(known_topic.name, known_topic.topic_id)
         # If the first response is lost, a retry that does not find the topic means that the deletion has
         # succeeded.
-        await change_metadata(session, change, time_left(), done_before=UnknownTopic)
+        await change_metadata(session, change, time_left(), error_if_already_done=UnknownTopic)
         return {"name": known_topic.name, "topic_id": UUID(bytes=known_topic.topic_id)}
 
     if request.__version__ < 6:

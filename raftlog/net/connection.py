@@ -63,16 +63,16 @@ class RpcConnection(FrameStream):
 
     __slots__ = (
         "_address",
-        "_compute",
-        "_correlation",
+        "_callbacks_by_correlation_id",
         "_credentials",
         "_handshake",
+        "_handshake_result",
         "_is_open",
+        "_last_correlation_id",
         "_login",
         "_on_close",
-        "_pending",
         "_proof_task",
-        "_ready",
+        "_run_off_loop",
         "cluster_name",
         "has_sent_work",
         "peer",
@@ -91,7 +91,7 @@ class RpcConnection(FrameStream):
         super().__init__(limits)
         self._credentials = credentials
         # ``compute`` runs slow work, such as hashing a password, off the event loop.
-        self._compute = compute
+        self._run_off_loop = compute
         self._login: ClientLogin
         self._proof_task: asyncio.Task[None]
         self._handshake = handshake
@@ -100,12 +100,12 @@ class RpcConnection(FrameStream):
         # ``_on_frame`` is the handler for the next frame, and so is the state of the handshake.
         self._on_frame = self._on_challenge
         self._is_open = False
-        self._ready: asyncio.Future[None] = self._loop.create_future()
+        self._handshake_result: asyncio.Future[None] = self._loop.create_future()
         # The connecting task may be cancelled before it awaits this future.
-        self._ready.add_done_callback(ignore_exception)
+        self._handshake_result.add_done_callback(ignore_exception)
         # The callback of each request in flight, by correlation id.
-        self._pending: dict[int, Answered[Any]] = {}
-        self._correlation = 0
+        self._callbacks_by_correlation_id: dict[int, Answered[Any]] = {}
+        self._last_correlation_id = 0
         self.rpc_version = 0
         self.cluster_name = UNKNOWN_CLUSTER
         # This is set whenever a request that produces or consumes is sent. The client resets it, to find out
@@ -176,7 +176,7 @@ class RpcConnection(FrameStream):
 
         try:
             async with asyncio.timeout_at(deadline):
-                await connection._ready
+                await connection._handshake_result
         # This includes cancellation, because nothing else would close the connection.
         except BaseException as error:
             # The handshake may have completed just now, but the caller will never see this connection.
@@ -195,7 +195,7 @@ class RpcConnection(FrameStream):
     @property
     def has_requests_in_flight(self) -> bool:
         """Whether any request is waiting for its response."""
-        return bool(self._pending)
+        return bool(self._callbacks_by_correlation_id)
 
     def __repr__(self) -> str:
         return f"<RpcConnection to {getattr(self, 'peer', None) or '?'} at {self._address}>"
@@ -228,7 +228,7 @@ class RpcConnection(FrameStream):
             return
 
         self._on_frame = self._on_welcome
-        proof = self._handshake.proof(dialer=True)
+        proof = self._handshake.proof(of_dialer=True)
         self._write(encode_handshake_frame(Kind.PROOF, proof), (), 0)
 
     def _log_in(self, credentials: Credentials, mechanism: str) -> None:
@@ -258,7 +258,7 @@ class RpcConnection(FrameStream):
 
     async def _answer_login_challenge(self, challenge: bytes) -> None:
         try:
-            proof = await self._compute(partial(self._login.prove, challenge))
+            proof = await self._run_off_loop(partial(self._login.prove, challenge))
         except RaftlogError as error:
             self._fail_open(error)
             return
@@ -284,7 +284,7 @@ class RpcConnection(FrameStream):
             else:
                 self._login.check(decode_proof(header))
             # Check that both sides belong to the same cluster, and choose the RPC version.
-            handshake.agree()
+            handshake.check_peer_and_choose_version()
         except ProtocolError:
             # The caller reports a violation of the protocol, and closes the connection.
             raise
@@ -298,8 +298,8 @@ class RpcConnection(FrameStream):
         self._is_open = True
         self._on_frame = self._on_message
         self._handshake_done()
-        if not self._ready.done():
-            self._ready.set_result(None)
+        if not self._handshake_result.done():
+            self._handshake_result.set_result(None)
 
     def _check_frame_kind(self, frame: Frame, kind: Kind) -> bool:
         """Return whether the handshake continues. If the server has rejected it, fail the connection
@@ -317,8 +317,8 @@ class RpcConnection(FrameStream):
         return True
 
     def _fail_open(self, error: RaftlogError) -> None:
-        if not self._ready.done():
-            self._ready.set_exception(error)
+        if not self._handshake_result.done():
+            self._handshake_result.set_exception(error)
         self._shut(error, flush=False)
 
     # -- requests --------------------------------------------------------------------------------------------
@@ -351,13 +351,13 @@ class RpcConnection(FrameStream):
             self._loop.call_soon(answered, None, None, self._lost_error(sent=False))
             return
 
-        correlation = self._correlation = (self._correlation + 1) & _CORRELATION_MAX
-        ensure(correlation not in self._pending, "more than 2^32 requests in flight")
+        correlation = self._last_correlation_id = (self._last_correlation_id + 1) & _CORRELATION_MAX
+        ensure(correlation not in self._callbacks_by_correlation_id, "more than 2^32 requests in flight")
         size = sum(map(len, payload)) if payload else 0
         head = encode_head(_REQUEST, request.api, self.rpc_version, correlation, request, size)
         # With no other request in flight, another frame is unlikely to follow in this loop iteration.
-        skip_batching = not self._pending
-        self._pending[correlation] = answered
+        skip_batching = not self._callbacks_by_correlation_id
+        self._callbacks_by_correlation_id[correlation] = answered
         if request.api in WORK_APIS:
             self.has_sent_work = True
         self._write(head, payload, size, skip_batching=skip_batching)
@@ -423,7 +423,7 @@ class RpcConnection(FrameStream):
     def _on_message(self, frame: Frame) -> None:
         """Pass a response or an error from the server to the callback of its request."""
         kind, api, _, correlation, header, payload = frame
-        callback = self._pending.get(correlation)
+        callback = self._callbacks_by_correlation_id.get(correlation)
         if callback is None:
             raise ProtocolError(f"received a response to an unknown request (correlation id {correlation})")
 
@@ -437,11 +437,11 @@ class RpcConnection(FrameStream):
                 ) from cause
             # A partial response is followed by further frames, so its request stays pending.
             if kind == _RESPONSE:
-                del self._pending[correlation]
+                del self._callbacks_by_correlation_id[correlation]
             callback(response, payload, None)
         elif kind == Kind.ERROR:
             error = for_cluster(decode_error(header), self.cluster_name)
-            del self._pending[correlation]
+            del self._callbacks_by_correlation_id[correlation]
             callback(None, None, error)
         else:
             raise ProtocolError(f"expected a response from the server, got a frame of kind {kind}")
@@ -458,8 +458,8 @@ class RpcConnection(FrameStream):
         return ConnectionLost(f"connection to {self._address} is closed{reason}", indeterminate=sent)
 
     def _fail_pending(self) -> None:
-        pending = self._pending
-        self._pending = {}
+        pending = self._callbacks_by_correlation_id
+        self._callbacks_by_correlation_id = {}
         for answered in pending.values():
             self._loop.call_soon(answered, None, None, self._lost_error(sent=True))
 
@@ -474,8 +474,8 @@ class RpcConnection(FrameStream):
         self._reason = error
         self._fail_pending()
         if not self._is_open:
-            if not self._ready.done():
-                self._ready.set_exception(
+            if not self._handshake_result.done():
+                self._handshake_result.set_exception(
                     ConnectionLost(f"{self._address} closed the connection during the handshake")
                 )
             return

@@ -50,7 +50,7 @@ class Dialer:
         else:
             self._tls = ClientTls(lambda: credentials.authority, credentials.server_name)
             self.uses_tls = uses_tls or credentials.needs_tls or credentials.authority is not None
-        self._last_accepted = self._tls
+        self._last_accepted_tls = self._tls
         """The settings with which a certificate was last accepted. The next connection tries them first."""
 
     def over(self, network: Network) -> Dialer:
@@ -78,7 +78,7 @@ class Dialer:
         """Connect with TLS, trying each name that the broker's certificate may have been issued for."""
         # ``_tls`` expects the dialed host's name in the certificate. Its alternatives expect the other names
         # that the user gave, or the cluster's internal name. Start with whichever was accepted last.
-        first_choice = self._last_accepted
+        first_choice = self._last_accepted_tls
         try:
             return await attempt(tls=first_choice)
         except UntrustedCertificate as error:
@@ -97,6 +97,6 @@ class Dialer:
                 if tls is self._tls:  # Report the error for the dialed host, whichever name came first.
                     rejection = error
             else:
-                self._last_accepted = tls
+                self._last_accepted_tls = tls
                 return connection
         raise rejection

@@ -109,14 +109,14 @@ class FirstByteListener:
             first_byte = accepted.recv(1, socket.MSG_PEEK)
         except (BlockingIOError, InterruptedError):
             if accepted not in self._sockets_awaiting_first_byte:
-                self._wait(accepted)
+                self._wait_for_first_byte(accepted)
             return
         except OSError:
             # Treat an error like a client that has closed the connection.
             first_byte = b""
 
         if accepted in self._sockets_awaiting_first_byte:
-            self._forget(accepted)
+            self._stop_waiting_for_first_byte(accepted)
         if not first_byte:
             accepted.close()
             return
@@ -130,7 +130,7 @@ class FirstByteListener:
         self._sockets_being_opened[task] = accepted
         task.add_done_callback(partial(self._on_open_done, accepted))
 
-    def _wait(self, accepted: socket.socket) -> None:
+    def _wait_for_first_byte(self, accepted: socket.socket) -> None:
         if len(self._sockets_awaiting_first_byte) >= WAITING_MAX:
             self._drop(next(iter(self._sockets_awaiting_first_byte)))
         self._sockets_awaiting_first_byte[accepted] = self._loop.call_later(
@@ -138,12 +138,12 @@ class FirstByteListener:
         )
         self._loop.add_reader(accepted, self._peek, accepted)
 
-    def _forget(self, accepted: socket.socket) -> None:
+    def _stop_waiting_for_first_byte(self, accepted: socket.socket) -> None:
         self._sockets_awaiting_first_byte.pop(accepted).cancel()
         self._loop.remove_reader(accepted)
 
     def _drop(self, accepted: socket.socket) -> None:
-        self._forget(accepted)
+        self._stop_waiting_for_first_byte(accepted)
         accepted.close()
 
     async def _open(self, accepted: socket.socket, uses_tls: bool) -> None:

@@ -139,7 +139,7 @@ class FrameParser:
         "_chunk",
         "_inbox",
         "_is_direct",
-        "_partial",
+        "_partial_frame",
         "_position",
         "frame_bytes_max",
     )
@@ -150,7 +150,7 @@ class FrameParser:
         self._position = 0
         self._inbox = thread_inbox()
         self._is_direct = False  # Whether bytes are being received directly into the frame's own buffer.
-        self._partial: bytearray | None = None  # The start of an incomplete frame.
+        self._partial_frame: bytearray | None = None  # The start of an incomplete frame.
         self._bytes_received = 0  # How many bytes of the incomplete frame have arrived.
         self._bytes_needed = 0  # The length of the incomplete frame, or PREFIX_BYTES while that is unknown.
 
@@ -159,7 +159,7 @@ class FrameParser:
         """Whether all bytes received so far have been returned as frames, so that the stream may end cleanly
         here.
         """
-        return self._partial is None and self._position == len(self._chunk)
+        return self._partial_frame is None and self._position == len(self._chunk)
 
     def buffer(self) -> memoryview:
         """Return the buffer into which the next bytes of the stream must be received.
@@ -167,7 +167,7 @@ class FrameParser:
         The buffer is valid until anything else is received in this thread, and must be released before the
         next call.
         """
-        partial = self._partial
+        partial = self._partial_frame
         have = self._bytes_received
         self._is_direct = partial is not None and self._bytes_needed - have > INBOX_BYTES
         if partial is None or not self._is_direct:
@@ -175,9 +175,9 @@ class FrameParser:
 
         if have == len(partial):
             capacity = min(self._bytes_needed, have + max(have, GROWTH_BYTES))
-            self._partial = uninitialized_buffer(capacity)
-            self._partial[:have] = partial
-            partial = self._partial
+            self._partial_frame = uninitialized_buffer(capacity)
+            self._partial_frame[:have] = partial
+            partial = self._partial_frame
         return memoryview(partial)[have:]
 
     def filled(self, count: int) -> None:
@@ -198,10 +198,10 @@ class FrameParser:
         Raises:
             ProtocolError: The bytes are not a valid frame. The parser cannot be used afterwards.
         """
-        # ``_partial`` holds the beginning of a frame that an earlier chunk of received bytes did not
+        # ``_partial_frame`` holds the beginning of a frame that an earlier chunk of received bytes did not
         # complete.
-        if self._partial is not None:
-            return self._next_partial(self._partial)
+        if self._partial_frame is not None:
+            return self._next_partial(self._partial_frame)
         chunk = self._chunk
         position = self._position
         available = len(chunk) - position
@@ -240,8 +240,8 @@ class FrameParser:
 
     def _start_partial_frame(self, needed: int) -> None:
         """Start buffering an incomplete frame, beginning with the rest of the chunk."""
-        self._partial = bytearray(memoryview(self._chunk)[self._position :])
-        self._bytes_received = len(self._partial)
+        self._partial_frame = bytearray(memoryview(self._chunk)[self._position :])
+        self._bytes_received = len(self._partial_frame)
         self._bytes_needed = needed
         self._release_chunk()
 
@@ -260,7 +260,7 @@ class FrameParser:
             if not self._fill_partial_frame(partial):
                 return None
 
-        self._partial = None
+        self._partial_frame = None
         _, kind, api, version, _, correlation, header_size = PREFIX.unpack_from(partial)
         view = memoryview(partial).toreadonly()
         header_end = PREFIX_BYTES + header_size

@@ -179,7 +179,7 @@ class Handshake:
         version: The RPC version for this connection, once the handshake is complete.
     """
 
-    __slots__ = ("_own_hello", "_secret", "_theirs", "hello", "peer", "version")
+    __slots__ = ("_own_hello", "_peer_hello", "_secret", "hello", "peer", "version")
 
     def __init__(
         self,
@@ -207,7 +207,7 @@ class Handshake:
         )
         # The proofs cover the exact bytes of both hellos, so keep them in encoded form.
         self._own_hello = _encoder.encode(self.hello)
-        self._theirs = b""
+        self._peer_hello = b""
         self.peer: Hello | None = None
         self.version = 0
 
@@ -237,13 +237,13 @@ class Handshake:
                 f"({peer.purpose!r}) is unknown, or its nonce has the wrong length"
             )
 
-        self._theirs = bytes(header)
+        self._peer_hello = bytes(header)
         self.peer = peer
         return peer
 
-    def proof(self, *, dialer: bool) -> Proof:
-        """Return this side's proof. ``dialer`` says whether this side opened the connection."""
-        return Proof(self._mac(dialer=dialer, ours=True))
+    def proof(self, *, of_dialer: bool) -> Proof:
+        """Return this side's proof. ``of_dialer`` says whether this side opened the connection."""
+        return Proof(self._mac(dialer=of_dialer, ours=True))
 
     def verify(self, header: Buffer, *, dialer: bool) -> None:
         """Verify the other side's proof. ``dialer`` says whether the other side opened the connection.
@@ -263,15 +263,15 @@ class Handshake:
         """
         # The transcript always begins with the dialer's hello.
         is_dialer_here = dialer == ours
-        first = self._own_hello if is_dialer_here else self._theirs
-        second = self._theirs if is_dialer_here else self._own_hello
+        first = self._own_hello if is_dialer_here else self._peer_hello
+        second = self._peer_hello if is_dialer_here else self._own_hello
 
         label = b"raftlog dialer" if dialer else b"raftlog acceptor"
         # The length prefix ensures that no other pair of hellos has the same transcript.
         size = len(first).to_bytes(4, "big")
         return hmac.digest(self._secret, label + size + first + second, hashlib.sha256)
 
-    def agree(self) -> None:
+    def check_peer_and_choose_version(self) -> None:
         """Check that both sides belong to the same cluster, and choose the RPC version.
 
         Raises:

@@ -186,12 +186,12 @@ class ServerConnection(FrameStream):
 
     __slots__ = (
         "_active_until_s",
-        "_attempt",
         "_handler",
         "_handshake",
         "_is_open",
-        "_logging_in",
-        "_pauses",
+        "_login_attempt",
+        "_login_task",
+        "_read_pauses",
         "_read_permits",
         "_serial",
         "_server",
@@ -215,11 +215,11 @@ class ServerConnection(FrameStream):
         # The peer counts as producing or consuming until this time.
         self._active_until_s = 0.0
         # These two belong to a user's login, and stay unused if the peer knows the cluster's secret.
-        self._attempt: Attempt | None = None
-        self._logging_in: asyncio.Task[None]
-        # ``_pauses`` stops reading from the socket while any reason applies. ``_read_permits`` is unrelated:
-        # it limits how many of this connection's requests may read records at once.
-        self._pauses: ReadPauses
+        self._login_attempt: Attempt | None = None
+        self._login_task: asyncio.Task[None]
+        # ``_read_pauses`` stops reading from the socket while any reason applies. ``_read_permits`` is
+        # unrelated: it limits how many of this connection's requests may read records at once.
+        self._read_pauses: ReadPauses
         self._read_permits = ReadPermits()
         self.host = self.remote = "?"
         # ``_on_frame`` is the handler for the next frame, and so is the state of the handshake.
@@ -275,7 +275,7 @@ class ServerConnection(FrameStream):
     @property
     def is_reading(self) -> bool:
         """Whether the server is currently reading from this connection, rather than having paused it."""
-        return not self._pauses.reasons
+        return not self._read_pauses.reasons
 
     @property
     def is_reachable(self) -> bool:
@@ -288,7 +288,7 @@ class ServerConnection(FrameStream):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
-        self._pauses = ReadPauses(cast(asyncio.Transport, transport))
+        self._read_pauses = ReadPauses(cast(asyncio.Transport, transport))
         self.is_private = is_private(transport)
         if is_encrypted(transport):
             self._handshake.note_tls()
@@ -314,7 +314,7 @@ class ServerConnection(FrameStream):
                 f"expected a hello message to begin the handshake, got a frame of kind {kind}"
             )
         if version != HANDSHAKE_VERSION:
-            self._refuse(
+            self._reject_handshake(
                 IncompatibleVersion(f"unsupported handshake version {version}, expected {HANDSHAKE_VERSION}")
             )
             return
@@ -325,7 +325,7 @@ class ServerConnection(FrameStream):
         tls = self._server.tls
         # A connection is private if it uses TLS, or is tunnelled through Ray.
         if tls is not None and tls.is_required and not self.is_private:
-            self._refuse(TlsRequired("this cluster does not accept connections without TLS"))
+            self._reject_handshake(TlsRequired("this cluster does not accept connections without TLS"))
             return
 
         self._on_frame = self._on_proof
@@ -333,7 +333,7 @@ class ServerConnection(FrameStream):
             try:
                 self._begin_login(peer.role, peer.user)
             except RaftlogError as error:
-                self._refuse(error)
+                self._reject_handshake(error)
                 return
         self._write(encode_handshake_frame(Kind.CHALLENGE, self._handshake.hello), (), 0)
 
@@ -355,16 +355,16 @@ class ServerConnection(FrameStream):
             # own.
             handshake.verify(header, dialer=True)
             # Check that both sides belong to the same cluster, and choose the RPC version.
-            handshake.agree()
+            handshake.check_peer_and_choose_version()
             # An incarnation counts a broker's starts. This rejects an old process, or fences the older ones.
             if peer.role == "broker":
                 self._server.note_incarnation(peer.broker_id, peer.incarnation)
-            self._open(Client(TRUSTED, self.host, is_trusted=True), handshake.proof(dialer=False))
+            self._open(Client(TRUSTED, self.host, is_trusted=True), handshake.proof(of_dialer=False))
         except ProtocolError:
             # The caller reports a violation of the protocol, and closes the connection.
             raise
         except RaftlogError as error:
-            self._refuse(error)
+            self._reject_handshake(error)
 
     def _open(self, client: Client, proof: Proof) -> None:
         """Complete the handshake after the peer has authenticated.
@@ -404,7 +404,7 @@ class ServerConnection(FrameStream):
             mechanism, _ = logins.find(user)
         else:  # A token identifies the user.
             mechanism = OAUTHBEARER
-        self._attempt = logins.begin(mechanism, host=self.host, is_encrypted=self.is_private)
+        self._login_attempt = logins.begin(mechanism, host=self.host, is_encrypted=self.is_private)
         self._handshake.ask_for_login(mechanism)
         # Raise the limit on bytes from an unauthenticated peer, because a token can be long.
         self._allow_handshake(LOGIN_BYTES_MAX)
@@ -415,7 +415,7 @@ class ServerConnection(FrameStream):
         if kind != Kind.LOGIN:
             raise ProtocolError(f"expected a login message, got a frame of kind {kind}")
         self._on_frame = self._on_unexpected_frame
-        self._logging_in = self._loop.create_task(self._answer_login(decode_proof(header)))
+        self._login_task = self._loop.create_task(self._process_login_message(decode_proof(header)))
 
     def _on_unexpected_frame(self, frame: Frame) -> None:
         kind, *_ = frame
@@ -424,11 +424,11 @@ class ServerConnection(FrameStream):
             "to its previous login message"
         )
 
-    async def _answer_login(self, message: bytes) -> None:
+    async def _process_login_message(self, message: bytes) -> None:
         """Process one message of a user's login, and send the next challenge, or open or reject the
         connection.
         """
-        attempt = self._attempt
+        attempt = self._login_attempt
         logins = self._server.logins
         assert attempt is not None, "received LOGIN before HELLO"
         assert logins is not None, "a login began without an authenticator"
@@ -441,19 +441,19 @@ class ServerConnection(FrameStream):
                 self._on_frame = self._on_login
                 self._write(encode_handshake_frame(Kind.LOGIN, Proof(response)), (), 0)
                 return
-            self._handshake.agree()
+            self._handshake.check_peer_and_choose_version()
             self._open(Client(attempt.login.principal, self.host), Proof(response))
             # Register the connection, so that it can be closed if its login stops being valid.
             logins.watch(self, attempt.login)
         except RaftlogError as error:
             if not self._closing:
-                self._refuse(error)
+                self._reject_handshake(error)
 
-    def _refuse(self, error: RaftlogError) -> None:
+    def _reject_handshake(self, error: RaftlogError) -> None:
         peer = self._handshake.peer
         logins = self._server.logins
-        if logins is not None and self._attempt is not None and isinstance(error, AuthenticationFailed):
-            logins.failed(self.host, self._attempt, error)
+        if logins is not None and self._login_attempt is not None and isinstance(error, AuthenticationFailed):
+            logins.failed(self.host, self._login_attempt, error)
         else:
             logger.warning("refused %s from %s: %s", peer or "a peer", self.remote, error)
         self._write(encode_handshake_frame(Kind.REFUSED, encode_error(error)), (), 0)
@@ -507,7 +507,7 @@ class ServerConnection(FrameStream):
         quotas = self._server.quotas
         peer = self.peer
         if peer.role == "client" and (pause_s := quotas.use(self.client, peer.client_id, limit, amount)):
-            quotas.throttled_s += self._pauses.pause_for_quota(pause_s)
+            quotas.throttled_s += self._read_pauses.pause_for_quota(pause_s)
 
     def _on_request(self, api: int, correlation: int, header: memoryview, payload: memoryview) -> None:
         """Decode a request, and pass it to the handler together with the object through which it responds."""
@@ -537,11 +537,11 @@ class ServerConnection(FrameStream):
         except RaftlogError as refusal:
             # If the handler has already responded, the error cannot reach the client, and indicates a bug.
             if reply.is_done:
-                self._report("on_request", refusal)
+                self._log_handler_bug("on_request", refusal)
             else:
                 reply.fail(refusal)
         except Exception as bug:  # noqa: BLE001 - a bug must not take the connection down
-            self._report("on_request", bug)
+            self._log_handler_bug("on_request", bug)
             if not reply.is_done:
                 reply.fail(RaftlogError(f"internal error in the broker: {bug!r}"))
 
@@ -555,9 +555,9 @@ class ServerConnection(FrameStream):
         try:
             self._handler.on_one_way(self, message, payload)
         except Exception as bug:  # noqa: BLE001 - one message must not take the connection down
-            self._report("on_one_way", bug)
+            self._log_handler_bug("on_one_way", bug)
 
-    def _report(self, where: str, error: Exception) -> None:
+    def _log_handler_bug(self, where: str, error: Exception) -> None:
         """Report an exception from the handler through the event loop, so that the simulator sees it too."""
         message = f"error in the handler's {where} for {self!r}"
         self._loop.call_exception_handler({"message": message, "exception": error, "protocol": self})
@@ -599,12 +599,12 @@ class ServerConnection(FrameStream):
         """
         self.in_flight_bytes -= size
         # Reading resumes only at half the limit, so that it does not pause again with the next request.
-        if self._pauses.reasons and 2 * self.in_flight_bytes <= self._limits.connection_bytes:
-            self._pauses.resume(OVER_CONNECTION_BUDGET)
+        if self._read_pauses.reasons and 2 * self.in_flight_bytes <= self._limits.connection_bytes:
+            self._read_pauses.resume(OVER_CONNECTION_BUDGET)
         self._server.budget.release(size)
 
     def resume_within_budget(self) -> None:
-        self._pauses.resume(OVER_BROKER_BUDGET)
+        self._read_pauses.resume(OVER_BROKER_BUDGET)
 
     def pause_writing(self) -> None:
         super().pause_writing()
@@ -613,13 +613,13 @@ class ServerConnection(FrameStream):
 
     def resume_writing(self) -> None:
         super().resume_writing()
-        self._pauses.resume(RESPONSES_UNREAD)
+        self._read_pauses.resume(RESPONSES_UNREAD)
         self._read_permits.block(is_blocked=False)
 
     def _pause_reading(self, reason: int) -> None:
         # Never pause another broker. It sends the Raft acknowledgements that pending requests wait for.
         if self._is_open and self.peer.role != "broker":
-            self._pauses.pause(reason)
+            self._read_pauses.pause(reason)
 
     # -- closing ---------------------------------------------------------------------------------------------
 
@@ -629,7 +629,7 @@ class ServerConnection(FrameStream):
 
     def _on_lost(self, error: Exception | None) -> None:
         self._server._on_connection_lost(self)
-        if self._attempt is not None and self._server.logins is not None:
+        if self._login_attempt is not None and self._server.logins is not None:
             self._server.logins.forget(self)
         if self._is_open:
             self._is_open = False
@@ -687,7 +687,7 @@ class RpcServer:
         # The handshakes that were closed since the last warning about them, and the earliest time for the
         # next warning.
         self._evicted_handshakes = 0
-        self._next_report_s = 0.0
+        self._next_eviction_warning_s = 0.0
         self._incarnations: dict[int, int] = {}
         self._all_connections_closed: asyncio.Future[None] | None = None
 
@@ -765,14 +765,14 @@ class RpcServer:
         self._evicted_handshakes += 1
 
         now = self.runtime.clock_s()
-        if now >= self._next_report_s:
+        if now >= self._next_eviction_warning_s:
             logger.warning(
                 "closed %d connections, the last one from %s: too many handshakes are in progress",
                 self._evicted_handshakes,
                 silent.remote,
             )
             self._evicted_handshakes = 0
-            self._next_report_s = now + _EVICTION_LOG_INTERVAL_S
+            self._next_eviction_warning_s = now + _EVICTION_LOG_INTERVAL_S
         silent.close(
             ProtocolError("too many handshakes are in progress, and this one had been silent the longest")
         )

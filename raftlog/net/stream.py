@@ -71,7 +71,7 @@ class FrameStream(asyncio.BufferedProtocol):
         "_collected_bytes",
         "_corked",
         "_drain_waiters",
-        "_handshake_left",
+        "_handshake_bytes_left",
         "_limits",
         "_loop",
         "_on_frame",
@@ -86,7 +86,7 @@ class FrameStream(asyncio.BufferedProtocol):
         self._loop = asyncio.get_running_loop()
         self._limits = limits
         self._parser = FrameParser(limits.handshake_bytes)
-        self._handshake_left = limits.handshake_bytes
+        self._handshake_bytes_left = limits.handshake_bytes
         self._transport: asyncio.Transport | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._closing = False
@@ -129,8 +129,8 @@ class FrameStream(asyncio.BufferedProtocol):
         self._corked = True
         try:
             # Before the peer has authenticated, it may send only a limited number of bytes.
-            if self._handshake_left >= 0:  # The value is -1 once the handshake is complete.
-                self._count_handshake(nbytes)
+            if self._handshake_bytes_left >= 0:  # The value is -1 once the handshake is complete.
+                self._count_handshake_bytes(nbytes)
             parser = self._parser
             parser.filled(nbytes)
             while not self._closing and (frame := parser.next()) is not None:
@@ -145,21 +145,21 @@ class FrameStream(asyncio.BufferedProtocol):
         if self._collected_buffers:
             self._flush()
 
-    def _count_handshake(self, size: int) -> None:
-        self._handshake_left -= size
-        if self._handshake_left < 0:
+    def _count_handshake_bytes(self, size: int) -> None:
+        self._handshake_bytes_left -= size
+        if self._handshake_bytes_left < 0:
             raise ProtocolError(
                 f"received more than {self._limits.handshake_bytes} bytes before the handshake ended"
             )
 
     def _allow_handshake(self, more: int) -> None:
         """Allow ``more`` additional bytes to be read before the handshake completes."""
-        self._handshake_left += more
+        self._handshake_bytes_left += more
         self._parser.frame_bytes_max = more
 
     def _handshake_done(self) -> None:
         """Lift the handshake's size limits and cancel its timer, now that it is complete."""
-        self._handshake_left = -1
+        self._handshake_bytes_left = -1
         self._parser.frame_bytes_max = self._limits.frame_bytes_max
         self._cancel_timer()
 

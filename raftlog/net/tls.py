@@ -136,9 +136,9 @@ class ServerTls:
         self._context_inputs: tuple[object, ...] = ()
         self._context_built_s = 0.0
         self._last_error = ""
-        # ``_own`` presents the certificate from the cluster's own authority. ``_context`` is what a new
-        # connection starts with: the same context, or one for the configured certificate file.
-        self._own: ssl.SSLContext
+        # ``_own_authority_context`` presents the certificate from the cluster's own authority. ``_context``
+        # is what a new connection starts with: the same context, or one for the configured certificate file.
+        self._own_authority_context: ssl.SSLContext
         self._context: ssl.SSLContext | None = None
         self._last_check_s = 0.0
         self._checked_policy = ""
@@ -252,7 +252,7 @@ class ServerTls:
 
         if self._context_inputs and self._files != CertificateFiles():
             logger.info("%s: reloaded for new connections", self._files)
-        self._own = own_context
+        self._own_authority_context = own_context
         self._context = context
         self._context_inputs = context_inputs
         self._context_built_s = time.time()
@@ -262,7 +262,7 @@ class ServerTls:
         (SNI).
         """
         if name == CLUSTER_NAME:
-            connection.context = self._own
+            connection.context = self._own_authority_context
 
 
 def _load_certificate(context: ssl.SSLContext, pem: bytes) -> None:

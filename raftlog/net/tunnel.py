@@ -121,9 +121,9 @@ class TunnelEnd(asyncio.Transport):
         self._next_number = 0
 
         # The state of the incoming stream. Calls can overtake each other, so a message waits here until its
-        # number is the ``_expected`` one.
+        # number is the ``_expected_number`` one.
         self._out_of_order_messages: dict[int, Message] = {}
-        self._expected = 0
+        self._expected_number = 0
         self._unread_chunks: deque[bytes] = deque()
         self._unread_bytes = 0
         self._bytes_read = 0
@@ -270,22 +270,22 @@ class TunnelEnd(asyncio.Transport):
             ProtocolError: The peer has violated the protocol.
         """
         number = message.number
-        is_in_range = self._expected <= number < self._expected + 2 * CALLS_MAX
+        is_in_range = self._expected_number <= number < self._expected_number + 2 * CALLS_MAX
         if not is_in_range or number in self._out_of_order_messages:
             raise ProtocolError(
                 f"received a duplicate or out-of-sequence tunnel message: its number is {number}, but "
-                f"the next expected number is {self._expected}"
+                f"the next expected number is {self._expected_number}"
             )
 
         self._out_of_order_messages[number] = message
         while (
             not self._ended
-            and (following := self._out_of_order_messages.pop(self._expected, None)) is not None
+            and (following := self._out_of_order_messages.pop(self._expected_number, None)) is not None
         ):
-            self._expected += 1
-            self._accept(following)
+            self._expected_number += 1
+            self._process_message(following)
 
-    def _accept(self, message: Message) -> None:
+    def _process_message(self, message: Message) -> None:
         """Process the peer's next message in sequence: its report of how much it has read, its data, and its
         end flag.
         """

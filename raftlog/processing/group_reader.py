@@ -46,14 +46,14 @@ class GroupReader:
 
     def __init__(self, consumer: Consumer, work: Work, calls: Calls) -> None:
         self._work = work
-        self._may_warn = work.config.state is not None
+        self._may_warn_of_no_partition = work.config.state is not None
         self._consumer = consumer
         self._calls = calls
         self._wake = calls.changed.set
-        self._stop_watching: Callable[[], object] = lambda: None
+        self._cancel_arrival_wakeup: Callable[[], object] = lambda: None
         self._skipped_to: dict[TopicPartition, int] = {}
         """Where the last skip in each partition ended. A batch that is tried again skips the same offsets."""
-        self._skipped_to_store = 0
+        self._unreported_skipped = 0
         self._read = BoundedRead(consumer._core) if work.until_end else None
         consumer._core.in_group.member.after_joining = calls.after_joining
         consumer._core.on_skipped = self._count_skipped
@@ -76,70 +76,71 @@ class GroupReader:
         if start < end:
             self._skipped_to[place] = end
             self._calls.note_skipped(offsets_between(start, end))
-            self._skipped_to_store += offsets_between(start, end)
+            self._unreported_skipped += offsets_between(start, end)
 
-    async def _store_skipped(self) -> None:
+    async def _report_skipped_to_cluster(self) -> None:
         core = self._consumer._core
         report = self._calls.report
-        count = self._skipped_to_store
+        count = self._unreported_skipped
         if await store_loss(core._cluster, core.in_group.member.group, SKIPPED, count):
             report.skipped_stored = report.skipped_stored.plus(count, asyncio.get_running_loop().time())
         # More records may have been skipped during the request, so subtract only those that it reported.
-        self._skipped_to_store -= count
+        self._unreported_skipped -= count
 
     async def poll(self, room: int) -> list[Record]:
         """Return up to ``room`` buffered records. Even without room, follow the group's rebalances."""
         consumer = self._consumer
         # Cancel the wake-up that the previous poll has registered for the arrival of records.
-        self._stop_watching()
+        self._cancel_arrival_wakeup()
         # The user's function runs on another thread, where a call that holds the interpreter's lock delays
         # the heartbeats. Lengthen the group session if that has happened.
         if not self._calls.caller.is_on_worker_loop:
-            self._outlast_stalls()
+            self._lengthen_session_after_stall()
 
         # Read the count of arrivals before the poll, so that records which arrive during the poll also wake
         # the worker's loop.
-        arrivals_before = consumer._core.arrivals
+        arrivals_before = consumer._core.arrival_count
         if room > 0:
             records = await consumer.poll(0.0, room)
         else:
             # This poll takes no records, because it collects them with ``list[Record]``, which returns an
             # empty list.
             records = await consumer._poll(0.0, list[Record])
-        self._stop_watching = consumer._core.when_arrived(arrivals_before, self._wake)
+        self._cancel_arrival_wakeup = consumer._core.when_arrived(arrivals_before, self._wake)
 
         # A rebalance may have changed the worker's share of the partitions, and so its share of the rate
         # limit.
         self._share_rate_limit()
-        if self._may_warn:
-            self._warn_if_unused()
+        if self._may_warn_of_no_partition:
+            self._warn_if_no_partition_assigned()
 
         # If the consumer has skipped records that were deleted before it read them, report the loss to the
         # cluster now. If the worker committed past the gap first and then crashed, the loss would go
         # unnoticed.
-        if self._skipped_to_store:
-            await self._store_skipped()
+        if self._unreported_skipped:
+            await self._report_skipped_to_cluster()
         return records
 
     def poll_buffered(self, room: int) -> list[Record]:
         """Return up to ``room`` buffered records, or none if the group is rebalancing."""
         core = self._consumer._core
         records = []
-        if room > 0 and not core.needs_update and not self._skipped_to_store:
+        if room > 0 and not core.needs_update and not self._unreported_skipped:
             with suppress(RaftlogError):  # the next regular poll meets the same error, and raises it
                 records = core.take(room)
-            core.assignment.undo = None  # the records are handed over, so they must not be put back
+            # The records are handed over, so they must not be put back.
+            core.assignment.positions_before_take = None
         return records
 
     def may_end(self, *, has_read_share: bool) -> bool:
         """Return whether a run with ``until="end"`` is over. See :meth:`BoundedRead.may_end`."""
-        return self._read is not None and self._read.may_end(has_read_share=has_read_share)
+        return self._read is not None and self._read.may_end(has_read_own_partitions=has_read_share)
 
-    def _warn_if_unused(self) -> None:
+    def _warn_if_no_partition_assigned(self) -> None:
         """Warn once if the group has no partition for this worker, which may not belong to a pool."""
         core = self._consumer._core
         if core.in_group.member.has_full_assignment and not core.in_group.member.target:
-            self._may_warn = False
+            self._may_warn_of_no_partition = False
             log.warning(
                 "group %s: this worker is idle, because the group has more workers than partitions. Run "
                 "fewer workers, %s",
@@ -156,7 +157,7 @@ class GroupReader:
             total_count = sum(len(topics[name].partitions) for name in core.topics if name in topics)
             rate.share = owned_count / max(total_count, owned_count)
 
-    def _outlast_stalls(self) -> None:
+    def _lengthen_session_after_stall(self) -> None:
         """Lengthen the session if a call has held the interpreter's lock for most of it.
 
         No heartbeat is sent during such a call. The worker would lose its partitions before it could commit

@@ -187,25 +187,26 @@ class _StateBuilder(RowBuilder):
     def __init__(self, state_format: StateFormat) -> None:
         """Start with an empty table.
 
-        A *move* transfers entries to new partitions when the stage grows. The attributes from ``_unfinished``
-        on keep the table right while the partitions are read at different points of a move.
+        A *move* transfers entries to new partitions when the stage grows. The attributes from
+        ``_partitions_still_moving`` on keep the table right while the partitions are read at different points
+        of a move.
         """
         super().__init__()
         self._format = state_format
-        self._pending: dict[int, dict[bytes, bytes | int | None]] = {}
+        self._pending_changes: dict[int, dict[bytes, bytes | int | None]] = {}
         """For each partition, the entries that have changed since its latest progress record. An entry that
         has moved away has its new partition as its value.
         """
 
-        self._latest: dict[int, _Owner] = {}
+        self._latest_progress: dict[int, _Owner] = {}
         """The latest progress record of each partition that has had one."""
-        self._unfinished: set[int] = set()
+        self._partitions_still_moving: set[int] = set()
         """The partitions that have not been read up to the end of the latest move."""
         # This is the number of partitions after the latest move that has been seen.
-        self._partitions = 0
+        self._partition_count = 0
         self._homes: dict[bytes, int] = {}
         """The partition that has last written each entry. It is kept only while a move is unfinished."""
-        self._leaving: dict[int, list[bytes]] = {}
+        self._moved_entries_by_target: dict[int, list[bytes]] = {}
         """For each new partition that has not been read up to the end of its move, the entries moved to it.
         """
 
@@ -214,7 +215,7 @@ class _StateBuilder(RowBuilder):
         """Whether each partition with entries has had a progress record. Compaction may remove that record
         while the table loads, in favour of one beyond the end that the table has looked up.
         """
-        return self._pending.keys() <= self._latest.keys()
+        return self._pending_changes.keys() <= self._latest_progress.keys()
 
     def apply(self, records: list[Record]) -> None:
         """Apply the next records.
@@ -228,9 +229,9 @@ class _StateBuilder(RowBuilder):
             # together.
             if address == layout.PROGRESS_KEY:
                 progress = self._checked_progress(record)
-                self._latest[record.partition] = progress
-                changes = self._pending.pop(record.partition, {})
-                self._format.apply(self.rows, self._in_order(record.partition, progress, changes))
+                self._latest_progress[record.partition] = progress
+                changes = self._pending_changes.pop(record.partition, {})
+                self._format.apply(self.rows, self._changes_to_apply(record.partition, progress, changes))
             elif address.startswith(layout.KEY_PREFIX):
                 entry: bytes | int | None = record.value or None
                 # The stage has gained partitions, and this entry has moved to one of them. Keep the index of
@@ -238,16 +239,16 @@ class _StateBuilder(RowBuilder):
                 if record.headers and record.headers[0][0] == layout.MOVED_HEADER:
                     _, new_partition = record.headers[0]
                     entry = int(new_partition or 0)
-                self._pending.setdefault(record.partition, {})[address] = entry
+                self._pending_changes.setdefault(record.partition, {})[address] = entry
             else:
-                raise _foreign(record)
+                raise _foreign_record_error(record)
 
-    def _in_order(
-        self, index: int, owner: _Owner, changes: dict[bytes, bytes | int | None]
+    def _changes_to_apply(
+        self, index: int, progress: _Owner, changes: dict[bytes, bytes | int | None]
     ) -> list[tuple[bytes, bytes | None]]:
         """Return the changes to apply for one transaction of partition ``index``.
 
-        ``owner`` is the progress record that ends the transaction. A *move* transfers entries to the new
+        ``progress`` is the progress record that ends the transaction. A *move* transfers entries to the new
         partitions of a stage that has grown.
 
         When a stage has grown, a moved entry is in two partitions, which are read in any order. The new
@@ -256,30 +257,30 @@ class _StateBuilder(RowBuilder):
         applied = []
         for address, entry in changes.items():
             if isinstance(entry, int):  # the entry has moved to the partition with this index
-                self._leaving.setdefault(entry, []).append(address)
+                self._moved_entries_by_target.setdefault(entry, []).append(address)
             elif not self._homes or self._homes.get(address, index) <= index:
                 # No partition with a higher index has written this entry.
                 applied.append((address, entry))
 
         # The progress record mentions no move, so there is none to keep track of.
-        if owner.growth is None:
+        if progress.growth is None:
             return applied
 
-        self._note_move_progress(index, owner.partitions, is_finished=owner.growth.is_finished)
+        self._note_move_progress(index, progress.partitions, is_finished=progress.growth.is_finished)
         self._homes.update((address, index) for address, _ in applied)
         applied += self._pop_entries_deleted_after_move()
-        if not self._unfinished:
+        if not self._partitions_still_moving:
             self._homes.clear()
         return applied
 
     def _note_move_progress(self, index: int, partition_count: int, *, is_finished: bool) -> None:
         """Note whether partition ``index`` has finished the move to ``partition_count`` partitions."""
-        if partition_count > self._partitions:
+        if partition_count > self._partition_count:
             # This is the first progress record of a newer move, which no partition has finished yet.
-            self._partitions = partition_count
-            self._unfinished = set(range(partition_count))
-        if partition_count == self._partitions and is_finished:
-            self._unfinished.discard(index)
+            self._partition_count = partition_count
+            self._partitions_still_moving = set(range(partition_count))
+        if partition_count == self._partition_count and is_finished:
+            self._partitions_still_moving.discard(index)
 
     def _pop_entries_deleted_after_move(self) -> list[tuple[bytes, bytes | None]]:
         """Return a deletion for each moved entry that its new partition has turned out not to have.
@@ -288,24 +289,26 @@ class _StateBuilder(RowBuilder):
         them, it was deleted there, and compaction has removed both the copy and the tombstone.
         """
         deletions: list[tuple[bytes, bytes | None]] = []
-        complete = [partition for partition in self._leaving if self._has_all_copies(partition)]
+        complete = [
+            partition for partition in self._moved_entries_by_target if self._has_all_copies(partition)
+        ]
         for new_partition in complete:
             deletions += [
                 (address, None)
-                for address in self._leaving.pop(new_partition)
+                for address in self._moved_entries_by_target.pop(new_partition)
                 if self._homes.get(address, 0) < new_partition
             ]
         return deletions
 
     def _has_all_copies(self, index: int) -> bool:
-        growth = self._latest[index].growth if index in self._latest else None
+        growth = self._latest_progress[index].growth if index in self._latest_progress else None
         return growth is not None and (growth.is_finished or index < growth.former)
 
     def _checked_progress(self, record: Record) -> _Owner:
         try:
             owner = msgspec.json.decode(record.value or b"", type=_Owner)
         except msgspec.DecodeError:
-            raise _foreign(record) from None
+            raise _foreign_record_error(record) from None
         if owner.version > layout.PANES_AND_GROWTH_FORMAT:
             raise StateMismatch(
                 f"{record.topic!r} has format version {owner.version}, but this release reads "
@@ -318,7 +321,7 @@ class _StateBuilder(RowBuilder):
         return owner
 
 
-def _foreign(record: Record) -> StateMismatch:
+def _foreign_record_error(record: Record) -> StateMismatch:
     return StateMismatch(
         f"{record.topic}[{record.partition}] has a record at offset {record.offset} that no pipeline wrote",
         hint="use log.table for a topic that is not the state of a pipeline",

@@ -207,7 +207,7 @@ class AioWork:
                 # A worker whose tasks keep failing takes new ones slowly. A success or a stop ends the pause
                 # early.
                 if pause_s := running.pause_s():
-                    await self._wait(running.may_hurry, pause_s)
+                    await self._wait(running.may_end_pause, pause_s)
         return False
 
     async def _run_task(self, task: Task) -> None:

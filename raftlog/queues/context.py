@@ -95,23 +95,23 @@ class QueueContext:
         """The program's settings. In a worker, the stored settings take their place whenever those change."""
         self.settings = StoredSettings.of(config)
         """The part of ``config`` that is stored with the queue, and its revision."""
-        # ``names_group`` says whether the program has chosen its group, and never changes. ``has_group`` also
-        # becomes true once the default group is known to be in use.
-        self.names_group: Final = "group" in config.model_fields_set
-        self.has_group = self.names_group
+        # ``is_group_named`` says whether the program has chosen its group, and never changes.
+        # ``is_group_established`` also becomes true once the default group is known to be in use.
+        self.is_group_named: Final = "group" in config.model_fields_set
+        self.is_group_established = self.is_group_named
         """False while it is unknown whether the default group will have workers. The queue is then opened
         only as a *placeholder*, which disappears when the workers of another group arrive.
         """
 
-        self._given: Final = config
-        self._names_settings: Final = not config.model_fields_set.isdisjoint(STORED_NAMES)
+        self._program_config: Final = config
+        self._has_explicit_settings: Final = not config.model_fields_set.isdisjoint(STORED_NAMES)
         self._adopted_topics: Final[set[str]] = set()
         """The dead-letter topics that this worker has used only because another program named them."""
-        self._found: StoredSettings | None = None
+        self._settings_found_at_open: StoredSettings | None = None
         """The settings that were stored when the queue was opened, until they were compared with ours."""
 
         self.call_soon: Final = call_soon
-        self.dead_letter: Callable[[Record, str, str, BaseException, int], Output] = plain_dead_letter
+        self.build_dead_letter: Callable[[Record, str, str, BaseException, int], Output] = plain_dead_letter
         """Builds the dead letter of a task. ``log.process`` replaces it, because its dead letters differ."""
         self.counts: Final = TaskCounts()
         self.judge: TaskJudge | None = None
@@ -140,9 +140,9 @@ class QueueContext:
     def counts_every_failure(self) -> bool:
         """Return whether this program has passed ``retries``, or the stored value is not the default."""
         default = QueueConfig.model_fields["retries"].default
-        return "retries" in self._given.model_fields_set or self.config.retries != default
+        return "retries" in self._program_config.model_fields_set or self.config.retries != default
 
-    def limit_ms(self) -> int:
+    def time_limit_ms(self) -> int:
         """Return the time limit of a task in milliseconds, or 0 if there is none."""
         limit = self.settings.time_limit
         return 0 if limit is None else max(int(limit * 1000), 1)
@@ -212,13 +212,13 @@ class QueueContext:
     async def _open_partitions(self, view: TopicView, *, first_unopened: int) -> None:
         """Create the queue in the topic's partitions from ``first_unopened`` on."""
         responses = []
-        if not self.has_group:
+        if not self.is_group_established:
             # The program has named no group, so its queue may be only a *placeholder*, which disappears
             # when the workers of another group arrive. Partition 0 tells whether the default group is
             # established. If it is, it needs a permanent queue in every partition, even where another
             # group has arrived first.
             responses = await self.open_in(view.partitions[:1])
-            self.has_group |= not responses[0].is_placeholder
+            self.is_group_established |= not responses[0].is_placeholder
             first_unopened = max(first_unopened, 1)
         self._note_opened(responses + await self.open_in(view.partitions[first_unopened:]))
 
@@ -229,7 +229,7 @@ class QueueContext:
         request.
         """
         group = group or self.config.group
-        fields["is_placeholder"] = not self.has_group and group == self.config.group
+        fields["is_placeholder"] = not self.is_group_established and group == self.config.group
         requests = [
             self.cluster.call_leader(
                 view,
@@ -242,8 +242,8 @@ class QueueContext:
 
     def _note_opened(self, responses: Sequence[AlterQueueResponse]) -> None:
         if responses and responses[0].settings is not None:
-            self._found = responses[0].settings
-            self.has_group = True
+            self._settings_found_at_open = responses[0].settings
+            self.is_group_established = True
         if not all(response.keeps for response in responses):
             log.warning(
                 "retention can delete unfinished tasks of queue %s of topic %s, because this user may "
@@ -254,7 +254,7 @@ class QueueContext:
 
     async def create(self) -> None:
         """Create the queue, its settings, and its result and dead-letter topics, unless they exist."""
-        self.has_group = True
+        self.is_group_established = True
         responses = await self._store(await self.open(), replaces=False)
         self._note_opened(responses)
         settings = responses[0].settings or self.settings
@@ -279,13 +279,15 @@ class QueueContext:
 
     def _own_settings(self, *, replaces: bool) -> StoredSettings:
         """Return the program's settings, either to replace the stored ones or to apply if there are none."""
-        return replace(StoredSettings.of(self._given), revision=0 if replaces else PROVISIONAL_REVISION)
+        return replace(
+            StoredSettings.of(self._program_config), revision=0 if replaces else PROVISIONAL_REVISION
+        )
 
     async def _store(self, view: TopicView, *, replaces: bool) -> list[AlterQueueResponse]:
         """Open the queue with the program's settings, and return the response of each partition."""
         # Partition 0 goes first and assigns the revision, so that workers which start at the same time agree.
         own = self._own_settings(replaces=replaces)
-        keeps_order = replaces and "order" not in self._given.model_fields_set
+        keeps_order = replaces and "order" not in self._program_config.model_fields_set
         # The broker keeps the order in the same step as it stores the rest, because another worker may be
         # storing one right now. A broker of release 1.4 does not, so the request also repeats the order.
         if keeps_order:
@@ -308,12 +310,12 @@ class QueueContext:
         """
         view = await self.open()
         try:
-            response, *_ = await self._store(view, replaces=self._names_settings)
+            response, *_ = await self._store(view, replaces=self._has_explicit_settings)
         except UnknownTopic:  # the metadata cache held a topic that has since been deleted
             await self.open_as_worker()
             return
-        self._found = None
-        self._use(response.settings or self._own_settings(replaces=self._names_settings))
+        self._settings_found_at_open = None
+        self._use(response.settings or self._own_settings(replaces=self._has_explicit_settings))
         if response.replaced is not None:
             changes = self.settings.changes_from(response.replaced)
             log.warning("this worker has changed the settings of %s: %s", self._name, changes)
@@ -326,24 +328,30 @@ class QueueContext:
             self._use(settings)
 
     def _use(self, settings: StoredSettings) -> None:
-        self.config = self._given.model_copy(update=settings.values())
+        self.config = self._program_config.model_copy(update=settings.values())
         self.settings = settings
         named = settings.dead_letters
-        if named is not None and named not in (self._given.dead_letters, dead_letter_topic_for(self.topic)):
+        if named is not None and named not in (
+            self._program_config.dead_letters,
+            dead_letter_topic_for(self.topic),
+        ):
             self._adopted_topics.add(named)
 
     def warn_of_unused_settings(self) -> None:
         """Warn, once, if the program has passed settings that differ from the stored ones."""
-        stored_settings, self._found = self._found, None
+        stored_settings, self._settings_found_at_open = self._settings_found_at_open, None
         if stored_settings is None:
             return
 
         for name, stored in stored_settings.values().items():
-            if name in self._given.model_fields_set and getattr(self._given, name) != stored:
+            if (
+                name in self._program_config.model_fields_set
+                and getattr(self._program_config, name) != stored
+            ):
                 log.warning(
                     "%s=%r has no effect until this process takes tasks, because %s has stored %s=%r",
                     name,
-                    getattr(self._given, name),
+                    getattr(self._program_config, name),
                     self._name,
                     name,
                     stored,

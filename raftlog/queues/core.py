@@ -61,7 +61,7 @@ class QueueCore:
         assert self._settler is not None, "a task cannot exist without a worker"
         return self._settler
 
-    def own(self, producer: ProducerCore) -> None:
+    def adopt_producer(self, producer: ProducerCore) -> None:
         """Take ownership of a producer that writes tasks, so that it is closed with the queue.
         Thread-safe.
         """
@@ -69,7 +69,7 @@ class QueueCore:
         self._producers.append(producer)
         self.context.warn_of_unused_settings()
 
-    def issue(self, ids: list[str]) -> list[str]:
+    def remember_issued_ids(self, ids: list[str]) -> list[str]:
         """Return the ids of tasks that were just put, and remember that they are valid. Thread-safe."""
         self.context.ids.remember(ids)
         return ids
@@ -90,7 +90,7 @@ class QueueCore:
         Raises:
             UnknownTopic, InvalidTopic, NeedsUpgrade, Closed.
         """
-        self.context.has_group = True
+        self.context.is_group_established = True
         with no_deadline():
             return await self._start_worker()
 

@@ -42,7 +42,7 @@ def is_valid_custom_id(given: Any) -> bool:
 
 async def find_by_custom_id(cluster: ClusterClient, topic: TopicView, task_id: str) -> TaskId | None:
     """Return the location of the task with this caller-supplied id, or None if no partition has it."""
-    _, responses = await _ask_all(cluster, topic, task_id, None)
+    _, responses = await _find_in_all_partitions(cluster, topic, task_id, None)
     for partition, response in enumerate(responses):
         if response.offset >= 0:
             return TaskId(partition, response.offset, response.time_ms, None)
@@ -99,7 +99,7 @@ async def _reserve_id(
     clock = asyncio.get_running_loop().time
     began = clock()
     while True:
-        target, responses = await _ask_all(cluster, topic, task_id, partitioning_key)
+        target, responses = await _find_in_all_partitions(cluster, topic, task_id, partitioning_key)
         # A partition that already has the task responds with its offset.
         if any(response.offset >= 0 for response in responses):
             return None
@@ -116,7 +116,7 @@ async def _reserve_id(
         await asyncio.sleep(max(_RESERVED_POLL_S, (clock() - began) / 10))
 
 
-async def _ask_all(
+async def _find_in_all_partitions(
     cluster: ClusterClient, topic: TopicView, task_id: str, key: bytes | None
 ) -> tuple[int, list[FindTaskResponse]]:
     """Ask every partition for a task, including partitions that were added since the metadata was cached.

@@ -158,8 +158,8 @@ class DeadLetterAdmin:
         self._has_chosen_source = False
         # The dead-letter topic is read as a queue of this group. A dead letter is listed until it is finished
         # there.
-        self._group = dead_letter_admin_group(topic)
-        self._only_group = group
+        self._tracking_group = dead_letter_admin_group(topic)
+        self._group_filter = group
         self._routes = DeadLetterRoutes(cluster, topic)
         self._links = SuccessorLinks(cluster, topic)
         # The group may also have committed offsets in the dead-letter topic. Dead letters below them count as
@@ -168,7 +168,7 @@ class DeadLetterAdmin:
 
     # -- listing ---------------------------------------------------------------------------------------------
 
-    async def some(self, limit: int, after: str | None) -> list[DeadLetter]:
+    async def list_dead_letters(self, limit: int, after: str | None) -> list[DeadLetter]:
         """Return up to ``limit`` dead letters. See :meth:`raftlog.Log.dead_letters`."""
         check_count(limit, "limit")
         letters: list[DeadLetter] = []
@@ -179,7 +179,7 @@ class DeadLetterAdmin:
                     break
         return letters
 
-    async def one(self, letter_id: str) -> DeadLetter:
+    async def describe(self, letter_id: str) -> DeadLetter:
         """Return the dead letter with this id. See :meth:`raftlog.Log.describe_dead_letter`."""
         letter = await self._find(await self._partitions(), _parse(letter_id))
         if letter is None:
@@ -214,8 +214,12 @@ class DeadLetterAdmin:
     async def _why_excluded(self, letter: Record) -> str | None:
         """Return why a dead letter does not match the caller's filters, or None if it matches."""
         headers = dead_letter_headers(letter)
-        if self._only_group not in (None, headers.get("group"), pipeline_of_stage(headers.get("group", ""))):
-            return f"the dead letter belongs to group {headers.get('group')!r}, not to {self._only_group!r}"
+        if self._group_filter not in (
+            None,
+            headers.get("group"),
+            pipeline_of_stage(headers.get("group", "")),
+        ):
+            return f"the dead letter belongs to group {headers.get('group')!r}, not to {self._group_filter!r}"
 
         # Several queues may share a custom topic. Only a caller who names it may move tasks between them.
         is_shared = not self._has_explicit_source and self.source != dead_letter_topic_for(self._topic)
@@ -236,9 +240,9 @@ class DeadLetterAdmin:
 
         views = (await current_topic(self._cluster, self.source)).partitions
         places = [(self.source, view.index) for view in views]
-        offsets = await GroupAdmin(self._cluster).committed(self._group, places, CALL_TIMEOUT_S)
+        offsets = await GroupAdmin(self._cluster).committed(self._tracking_group, places, CALL_TIMEOUT_S)
         self._legacy_committed_offsets = {index: offset for (_, index), offset in offsets.items()}
-        return [QueuePartition(self._cluster, view, self._group) for view in views]
+        return [QueuePartition(self._cluster, view, self._tracking_group) for view in views]
 
     async def _choose_source(self, topic: TopicView) -> None:
         """Use the dead-letter topic that the topic's queues have stored, if it is the only one that exists.
@@ -357,7 +361,7 @@ class DeadLetterAdmin:
 
     @asynccontextmanager
     async def _producer(self) -> AsyncIterator[Producer]:
-        name = transactional_id_of(self._group, self._cluster.runtime.random.randbytes(16).hex())
+        name = transactional_id_of(self._tracking_group, self._cluster.runtime.random.randbytes(16).hex())
         config = ProducerConfig(transactional_id=name, transaction_timeout_ms=TRANSACTION_TIMEOUT_MS)
         producer = Producer(self._cluster, config)
         try:
@@ -447,7 +451,7 @@ class DeadLetterAdmin:
         # The dead-letter topic is itself a queue, in which the transaction finishes these dead letters. No
         # worker holds them, and the term -1 skips the leader's check of their Raft term.
         view = partition.view
-        owner = TaskOwner(view.topic, view.topic_id, self._group, NO_WORKER)
+        owner = TaskOwner(view.topic, view.topic_id, self._tracking_group, NO_WORKER)
         tasks = {view.index: FinishedTasks(Runs.of(letter.offset for letter in letters).packed(), -1)}
         deliveries: dict[int, tuple[Delivery, Headers]] = {}
         refused: list[LetterOutcome] = []
@@ -471,7 +475,7 @@ class DeadLetterAdmin:
                 for offset, link in links.items():
                     await _send(txn, link(new_ids[offset]))
         except CommitInDoubt:
-            await wait_for_outcome(txn, self._group)
+            await wait_for_outcome(txn, self._tracking_group)
 
         if routes is None:
             return [LetterOutcome(_id_of_letter(letter)) for letter in letters]

@@ -139,7 +139,7 @@ class DeadLetterRoutes:
         # Anyone who writes dead letters can name any group. A position shows that the group was allowed to
         # read the topic. The default group of queues needs none, and neither do the dead letters of
         # ``raftlog.data``.
-        if is_of_processor or (group != WORKERS and not _is_unfit(letter)):
+        if is_of_processor or (group != WORKERS and not _is_from_raftlog_data(letter)):
             raise UnknownTask(
                 f"cannot retry the record, because group {group!r} has no position in topic {self._topic!r}: "
                 "it was deleted, or its offsets have expired. Start the group's workers again, and then "
@@ -152,7 +152,9 @@ class DeadLetterRoutes:
         """Make sure that the group's retry topic has this partition, or raise UnknownTask."""
         # The group's position may be hidden from this user. Otherwise create its retry topic, which returns
         # the number of partitions, or the error if that is denied.
-        prepared = positions if isinstance(positions, PermissionDenied) else await self._prepare(group)
+        prepared = (
+            positions if isinstance(positions, PermissionDenied) else await self._prepare_retry_topic(group)
+        )
         if isinstance(prepared, PermissionDenied):
             raise UnknownTask(f"cannot retry the record in group {group!r}: {prepared.message}")
         partition_count = prepared
@@ -185,7 +187,7 @@ class DeadLetterRoutes:
 
         # Release 1.1 wrote the same headers for processors and queues, so the group has to tell them apart.
         group = dead_letter_headers(letter).get("group")
-        if not group or _is_unfit(letter):
+        if not group or _is_from_raftlog_data(letter):
             return False
         positions = await self._positions_of(topic, group)
         if isinstance(positions, PermissionDenied):  # retrying a queue's tasks needs no access to its group
@@ -213,7 +215,7 @@ class DeadLetterRoutes:
                 self._positions[topic, group] = error
         return self._positions[topic, group]
 
-    async def _prepare(self, group: str) -> int | PermissionDenied:
+    async def _prepare_retry_topic(self, group: str) -> int | PermissionDenied:
         if group not in self._prepared:
             try:
                 self._prepared[group] = await self._create_retry_topic(group)
@@ -269,6 +271,6 @@ def _origin_of(letter: Record) -> tuple[str | None, str | None]:
     return headers.get("topic") or None, headers.get("group") or None
 
 
-def _is_unfit(letter: Record) -> bool:
+def _is_from_raftlog_data(letter: Record) -> bool:
     """Return whether ``raftlog.data`` wrote this. Its groups have offsets, but they read no retry topic."""
     return dead_letter_headers(letter).get("error", "").startswith("Unfit: ")

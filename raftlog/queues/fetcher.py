@@ -81,13 +81,13 @@ class _BrokerLink:
     __slots__ = (
         "claimed_partitions",
         "connection",
-        "empty_at",
+        "expects_no_prompt_response",
         "has_more",
-        "number",
+        "open_request_number",
         "partitions",
-        "room",
+        "ran_out_of_tasks_at",
+        "tasks_requested",
         "timer",
-        "waits",
     )
 
     def __init__(self, connection: RpcConnection) -> None:
@@ -97,12 +97,12 @@ class _BrokerLink:
         # Whether the broker may have more tasks, and when it last said that it had none. Such a broker is
         # skipped for a while.
         self.has_more = True
-        self.empty_at = 0.0
-        self.number = 0
+        self.ran_out_of_tasks_at = 0.0
+        self.open_request_number = 0
         """The sequence number of the latest request, or 0 once its response has arrived."""
-        self.room = 0
+        self.tasks_requested = 0
         """The number of tasks that the latest request asked for."""
-        self.waits = False
+        self.expects_no_prompt_response = False
         """True if no prompt response is expected from this broker, because the latest request is a long poll
         or is overdue. The worker may then ask other brokers for tasks in the meantime.
         """
@@ -114,7 +114,7 @@ class _BrokerLink:
     @property
     def is_asking_for_tasks(self) -> bool:
         """Whether a request is in flight that asks for tasks, unlike a heartbeat."""
-        return bool(self.number and self.room)
+        return bool(self.open_request_number and self.tasks_requested)
 
 
 class TaskFetcher:
@@ -132,7 +132,7 @@ class TaskFetcher:
         self._partitions_awaiting_leader: set[PartitionView] = set()
         self._last_request_number = 0
         self._round_robin_index = 0
-        self._failures = 0
+        self._consecutive_failures = 0
         self._is_closed = False
         self._backoff_timer: asyncio.TimerHandle | None = None
         """Backoff timer after an error. No tasks are requested until it fires."""
@@ -140,7 +140,7 @@ class TaskFetcher:
         """Timer that delays the next request for tasks (:meth:`update`) briefly, so that the threads that
         have just received tasks can start them first.
         """
-        context.cluster.leaders_changed[self._leaders_changed] = None
+        context.cluster.leader_change_callbacks[self._leaders_changed] = None
 
     @property
     def has_more(self) -> bool:
@@ -214,7 +214,7 @@ class TaskFetcher:
         """Arrange to show that the worker is alive, if it holds tasks from a broker but has no request
         open.
         """
-        if not link.number and link.timer is None and self._has_tasks_of(link):
+        if not link.open_request_number and link.timer is None and self._has_tasks_of(link):
             link.timer = self._loop.call_later(_HEARTBEAT_DELAY_S, self._send_heartbeat, link)
 
     def _find_links(self) -> None:
@@ -255,13 +255,14 @@ class TaskFetcher:
         links = list(self._links.values())
         if not self.has_more:
             return links
-        if any(link.is_asking_for_tasks and not link.waits for link in links):
+        if any(link.is_asking_for_tasks and not link.expects_no_prompt_response for link in links):
             return []  # ask only one broker at a time
 
         candidates = [
             link
             for link in links
-            if not link.is_asking_for_tasks and (link.has_more or now - link.empty_at > _EMPTY_LEADER_SKIP_S)
+            if not link.is_asking_for_tasks
+            and (link.has_more or now - link.ran_out_of_tasks_at > _EMPTY_LEADER_SKIP_S)
         ]
         self._round_robin_index += 1
         return [candidates[self._round_robin_index % len(candidates)]] if candidates else []
@@ -291,23 +292,27 @@ class TaskFetcher:
 
     def _send_heartbeat(self, link: _BrokerLink) -> None:
         link.timer = None
-        if not link.number and self._links.get(link.connection) is link and self._has_tasks_of(link):
+        if (
+            not link.open_request_number
+            and self._links.get(link.connection) is link
+            and self._has_tasks_of(link)
+        ):
             self._send(link, 0, LONG_POLL_MS, [])
 
-    def _send(self, link: _BrokerLink, room: int, wait_ms: int, unclaimed: list[int]) -> None:
+    def _send(self, link: _BrokerLink, room: int, wait_ms: int, unclaimed_partitions: list[int]) -> None:
         """Ask a broker for up to ``room`` tasks, and let it wait up to ``wait_ms`` for them.
 
         A request with a room of 0 is a heartbeat. The request also tells the broker which tasks this worker
-        holds in the partitions ``unclaimed``.
+        holds in the partitions ``unclaimed_partitions``.
         """
         if link.timer is not None:
             link.timer.cancel()
 
         self._last_request_number += 1
-        link.number = self._last_request_number
-        link.room = room
-        link.waits = wait_ms > 0
-        link.claimed_partitions.update(unclaimed)
+        link.open_request_number = self._last_request_number
+        link.tasks_requested = room
+        link.expects_no_prompt_response = wait_ms > 0
+        link.claimed_partitions.update(unclaimed_partitions)
         config = self._context.config
         judge = self._context.judge
 
@@ -318,8 +323,8 @@ class TaskFetcher:
             room=room,
             bytes_max=_RESPONSE_BYTES_MAX,
             wait_ms=wait_ms,
-            limit_ms=self._context.limit_ms(),
-            held=[self._leases.describe(partition) for partition in unclaimed],
+            limit_ms=self._context.time_limit_ms(),
+            held=[self._leases.describe(partition) for partition in unclaimed_partitions],
             by_key=config.order == "key",
             by_priority=config.order == "priority",
             rate=config.rate_limit or 0.0,
@@ -344,7 +349,7 @@ class TaskFetcher:
             partial(self._on_response, link, self._last_request_number, self._cluster.runtime.clock_s()),
         )
 
-        for partition in unclaimed:
+        for partition in unclaimed_partitions:
             self._resend_progress(partition)
 
     def _resend_progress(self, partition: int) -> None:
@@ -363,7 +368,7 @@ class TaskFetcher:
             link.connection.close()
             return
         link.timer = self._loop.call_later(OVERDUE_RESPONSE_S, self._on_response_overdue, link, ends_at)
-        link.waits = True
+        link.expects_no_prompt_response = True
         self._cluster.refresh_soon([self._topic.name])
         self.update()
 
@@ -378,8 +383,8 @@ class TaskFetcher:
     ) -> None:
         """Handle the response to the request with this ``number``, or the error that has ended it."""
         # Only the response to the latest request leaves the link without an open one (number 0).
-        if link.number == number:
-            link.number = 0
+        if link.open_request_number == number:
+            link.open_request_number = 0
             if link.timer is not None:
                 link.timer.cancel()
                 link.timer = None
@@ -407,7 +412,7 @@ class TaskFetcher:
         self, link: _BrokerLink, asked_at: float, response: TakeTasksResponse, payload: memoryview
     ) -> None:
         """Pass the tasks of a response to the worker, and arrange for the next request."""
-        self._failures = 0
+        self._consecutive_failures = 0
         if response.settings is not None:
             self._context.adopt(response.settings)
 
@@ -466,7 +471,7 @@ class TaskFetcher:
             if row.error is not None:
                 self._on_partition_error(link, row.partition, self._cluster.error_from(row.error))
             if row.lost:
-                self._lose(row.partition, Runs.unpack(row.lost))
+                self._give_up_revoked_tasks(row.partition, Runs.unpack(row.lost))
             if row.tasks:
                 has_tasks = True
                 if self._topic.partitions[row.partition].leader != link.connection.peer.broker_id:
@@ -478,12 +483,12 @@ class TaskFetcher:
 
         # Update whether the broker has more tasks, unless this is the empty response to a heartbeat, which
         # asks for none.
-        if has_tasks or link.room:
+        if has_tasks or link.tasks_requested:
             link.has_more = response.more
             if not response.more:
-                link.empty_at = self._loop.time()
+                link.ran_out_of_tasks_at = self._loop.time()
 
-    def _lose(self, partition: int, tasks: Runs) -> None:
+    def _give_up_revoked_tasks(self, partition: int, tasks: Runs) -> None:
         """Give up the tasks that a leader has taken back, and log that if a time limit may be the cause."""
         held = self._leases.held.get(partition, {})
         limit = self._context.config.time_limit
@@ -519,9 +524,9 @@ class TaskFetcher:
 
     def _back_off(self) -> None:
         """Back off before sending further requests."""
-        self._failures += 1
+        self._consecutive_failures += 1
         if self._backoff_timer is None:
-            delay = BACKOFF.delay(self._failures, self._cluster.runtime.random)
+            delay = BACKOFF.delay(self._consecutive_failures, self._cluster.runtime.random)
             self._backoff_timer = self._loop.call_later(delay, self._end_backoff)
 
     def _end_backoff(self) -> None:
@@ -531,7 +536,7 @@ class TaskFetcher:
     async def close(self) -> None:
         """Tell all brokers that this worker is leaving, which releases the tasks that it still holds."""
         self._is_closed = True
-        self._cluster.leaders_changed.pop(self._leaders_changed, None)
+        self._cluster.leader_change_callbacks.pop(self._leaders_changed, None)
         for timer in (self._backoff_timer, self._update_timer):
             if timer is not None:
                 timer.cancel()

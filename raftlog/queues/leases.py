@@ -37,11 +37,11 @@ class Leases:
         Maps (partition, offset) to the task's entry in ``held``. The worker must not tell a new leader that
         it holds these tasks, because it would never release them again.
         """
-        self.failed_count = 0
+        self.held_failed_count = 0
         """The number of tasks that this worker holds and that have failed before. While there are any,
         nothing is prefetched.
         """
-        self.lives: dict[int, int] = {}
+        self.queue_lives: dict[int, int] = {}
         """The life of the queue in each partition, as of the latest delivery. A *life* is a number that
         changes when the queue is reset or deleted, and keeps its results apart from earlier ones.
         """
@@ -49,7 +49,7 @@ class Leases:
         # Both tell the leaders which tasks have started. The event loop sends *reports*, whereas a thread
         # sends a *mark* itself, just before it starts the task.
         self.reports: Final = TaskReporter(
-            context.cluster, topic, group=config.group, worker=worker, limit_ms=context.limit_ms
+            context.cluster, topic, group=config.group, worker=worker, limit_ms=context.time_limit_ms
         )
         self.marks: Final = MarkSender(
             context.cluster, topic, group=config.group, worker=worker, report=report, is_held=self._is_held
@@ -96,7 +96,7 @@ class Leases:
         else:
             removed = [held.pop(offset) for offset in [offset for offset in held if offset in tasks]]
 
-        self.failed_count -= sum(failed > 0 for _, failed, _ in removed)
+        self.held_failed_count -= sum(failed > 0 for _, failed, _ in removed)
         if self.marks.is_used and not held and not any(self.held.values()):
             self.marks.reset()
         return removed

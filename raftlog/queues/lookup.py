@@ -79,11 +79,11 @@ class TaskLookup:
         self._state_queries: dict[str, TaskStateQueries] = {}
         self._chosen_group = context.config.group
         """The group whose tasks the program is asking about."""
-        self._choose_group_at = math.inf if context.names_group else -math.inf
+        self._group_choice_valid_until = math.inf if context.is_group_named else -math.inf
         self._choosing_group = asyncio.Lock()
-        self._queues: dict[int, tuple[QueueRow, float]] = {}
+        self._cached_queue_rows: dict[int, tuple[QueueRow, float]] = {}
         """The latest description of the queue in each partition, and the time until which it is trusted."""
-        self._priorities_until = -math.inf
+        self._priority_check_valid_until = -math.inf
         self._view: TopicView | None = None
         self._results: Results | None = None
         self._cancel_finisher: TransactionalFinisher | None = None
@@ -99,7 +99,7 @@ class TaskLookup:
             finisher, self._cancel_finisher = self._cancel_finisher, None
             if finisher is not None:
                 self._cluster.spawn(finisher.finish())
-            self._queues.clear()
+            self._cached_queue_rows.clear()
         return view
 
     # -- the queue -------------------------------------------------------------------------------------------
@@ -125,11 +125,11 @@ class TaskLookup:
         default = self.context.config.group
         # Infinity means that the choice is final: the program has named its group, or the default group has
         # stored settings.
-        if self._choose_group_at == math.inf:
+        if self._group_choice_valid_until == math.inf:
             return default
 
         async with self._choosing_group:
-            if refresh or _now() >= self._choose_group_at:
+            if refresh or _now() >= self._group_choice_valid_until:
                 queues = await self._describe_queues()
                 group = choose_group(context.topic, default, queues)
                 if group not in (default, self._chosen_group):
@@ -143,7 +143,7 @@ class TaskLookup:
 
                 is_final = any(row.group_id == default and row.settings for row in queues)
                 self._chosen_group = group
-                self._choose_group_at = math.inf if is_final else _now() + LIFE_CACHE_S
+                self._group_choice_valid_until = math.inf if is_final else _now() + LIFE_CACHE_S
         return self._chosen_group
 
     async def _open_missing(self, partitions: Iterable[PartitionView], group: str) -> bool:
@@ -162,7 +162,7 @@ class TaskLookup:
     async def check_priority(self, priority: int) -> None:
         """Raise ConfigError unless the stored settings let workers obey a task's priority."""
         # A successful check stays valid for a few seconds.
-        if _now() < self._priorities_until:
+        if _now() < self._priority_check_valid_until:
             return
 
         context = self.context
@@ -172,7 +172,7 @@ class TaskLookup:
         # Every group gets the task, so a caller that names no group may be putting it for any of them.
         if context.config.group in orders_by_group:
             orders = {orders_by_group[context.config.group]}
-        elif context.names_group:
+        elif context.is_group_named:
             orders = set()
         else:
             orders = set(orders_by_group.values())
@@ -183,7 +183,7 @@ class TaskLookup:
                 f"order={min(orders, default=context.config.order)!r}",
                 hint='start its workers with order="priority", and pass that here if they may start later',
             )
-        self._priorities_until = _now() + _PRIORITIES_CACHE_S
+        self._priority_check_valid_until = _now() + _PRIORITIES_CACHE_S
 
     async def size(self) -> int:
         """Return the number of unfinished tasks."""
@@ -252,7 +252,7 @@ class TaskLookup:
         await self.context.ids.check(task, needs_permission=is_private and not is_for_result)
         return task
 
-    async def _report(self, task: TaskId) -> TaskReport:
+    async def _query_leader(self, task: TaskId) -> TaskReport:
         """Ask the leader for a task's state. If the queue is missing, wait a while for it to appear."""
         deadline = _now() + CALL_TIMEOUT_S
         while _now() < deadline:
@@ -265,17 +265,17 @@ class TaskLookup:
             if report is not None:
                 # Cache the description of the queue in this partition, with the time until which it is
                 # trusted.
-                self._queues[task.partition] = report.queue, asked_at + LIFE_CACHE_S
+                self._cached_queue_rows[task.partition] = report.queue, asked_at + LIFE_CACHE_S
                 return report
             await asyncio.sleep(_MISSING_QUEUE_POLL_S)
             # The queue may be missing because it belongs to a group that the program has not named. Try to
             # create it.
-            if not self.context.has_group or group != self.context.config.group:
+            if not self.context.is_group_established or group != self.context.config.group:
                 await self._open_missing([view.partitions[task.partition]], group)
         raise unknown_task(task, self.context.topic)
 
     async def _state_of(self, task: TaskId) -> tuple[TaskRow, QueueScope]:
-        row, queue = await self._report(task)
+        row, queue = await self._query_leader(task)
         if row.state != FINISHED and not self._keeps_results(queue):
             raise self._no_results_error()
         return row, _scope_of(queue)
@@ -331,9 +331,9 @@ class TaskLookup:
     @inherits_deadline
     async def _wait_for_outcome(self, task: TaskId, deadline: float) -> Result:
         while True:
-            queue, trusted_until = self._queues.get(task.partition, (None, -math.inf))
+            queue, trusted_until = self._cached_queue_rows.get(task.partition, (None, -math.inf))
             if queue is None or _now() >= trusted_until or not self._keeps_results(queue):
-                report = await self._report(task)
+                report = await self._query_leader(task)
                 queue = report.queue
                 if not self._keeps_results(queue):
                     # The task may have ended while the queue still kept results.
@@ -355,7 +355,7 @@ class TaskLookup:
         retry, its *successor*.
         """
         task = await self.find(task_id)
-        row, queue = report = await self._report(task)
+        row, queue = report = await self._query_leader(task)
         if row.state != FINISHED:
             progress, note = row.progress or (None, "")
             status = TaskStatus(
@@ -379,7 +379,7 @@ class TaskLookup:
         Return None if the task does not count as failed, or if the queue keeps no results.
         """
         task = await self.find(task_id)
-        row, queue = report = await self._report(task)
+        row, queue = report = await self._query_leader(task)
         results = self.context.results
         if row.state != FINISHED or not (self._keeps_results(queue) and await results.exists()):
             return None
@@ -394,7 +394,7 @@ class TaskLookup:
 
     async def describe(self, task_id: str) -> TaskDescription:
         """Return a task's state and its number of failed attempts."""
-        row, _ = await self._report(await self.find(task_id))
+        row, _ = await self._query_leader(await self.find(task_id))
         return TaskDescription(row.state, row.failed)
 
     async def cancel(self, task_id: str) -> bool:
@@ -402,7 +402,7 @@ class TaskLookup:
         context = self.context
         task = await self.find(task_id)
         view = await self._open()
-        row, queue = await self._report(task)
+        row, queue = await self._query_leader(task)
         if queue.group_id != context.config.group:  # the default group's workers may merely be late
             raise ConfigError(
                 f"cannot cancel task {task_id!r}, because this program names no group, and only group "
@@ -452,7 +452,7 @@ class TaskLookup:
                 newest_term={task.partition: -1},
                 outputs=outputs,
                 fix_rejected=fix_rejected,
-                ended=partial(resolve, ended),
+                on_ended=partial(resolve, ended),
             )
         )
         error = await ended

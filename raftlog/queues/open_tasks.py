@@ -55,9 +55,9 @@ class OpenTasks:
         self._tasks += [ref(task) for task in tasks if task._state in ACTIVE]
         self.is_used |= bool(self._tasks)
 
-    def room(self, loop: int, now: float) -> int:
-        """Return how many more tasks the loop may receive. ``loop`` identifies the thread or asyncio task
-        that runs the loop.
+    def room(self, loop_execution_id: int, now: float) -> int:
+        """Return how many more tasks the loop may receive. ``loop_execution_id`` identifies the thread or
+        asyncio task that runs the loop.
         """
         # ``_tasks`` may still include settled tasks. While it is below the limit anyway, they need not be
         # removed.
@@ -68,7 +68,7 @@ class OpenTasks:
         self._tasks = list(map(ref, tasks))
         # A task is running if another thread has entered ``with task``. The rest are the backlog, which the
         # limit applies to. ``_entered_by`` is 0 if no thread has entered the block.
-        running = sum(task._entered_by not in (0, loop) for task in tasks)
+        running = sum(task._entered_by not in (0, loop_execution_id) for task in tasks)
         backlog = len(tasks) - running
 
         waits_since = self._waits_since

@@ -91,7 +91,7 @@ class OutcomeWriter:
 
     def result_record(self, task: Task, state: bytes, value: bytes | None, reason: str = "") -> Output:
         """Build the record that stores a task's outcome. The result topic must have been created."""
-        scope = QueueScope.of(self.owner.group, self._worker.leases.lives.get(task.partition, NO_LIFE))
+        scope = QueueScope.of(self.owner.group, self._worker.leases.queue_lives.get(task.partition, NO_LIFE))
         return self._context.results.output(TaskId.of(task), scope, state, value, reason)
 
     def finish_with_result(self, value: bytes, task: Task) -> None:
@@ -106,7 +106,7 @@ class OutcomeWriter:
     def _send_result(self, task: Task, value: bytes) -> None:
         # The leader would store the result without the task's token, so such a result needs a transaction.
         is_plain = len(value) <= SMALL_RESULT_BYTES and not token_of(task.headers)
-        if self._worker.takes_results and is_plain and not task.is_lost:
+        if self._worker.leaders_store_results and is_plain and not task.is_lost:
             self.acknowledgements.done_with_result(task, value)
         else:
             self.result_rejected(task, value)
@@ -182,7 +182,7 @@ class OutcomeWriter:
         """Build a task's dead letter and, if the queue keeps results, the result that records the failure."""
         topic = topic or self._context.config.dead_letters or dead_letter_topic_for(self._context.topic)
         await self._context.dead_letters.create(topic)
-        letter = self._context.dead_letter(
+        letter = self._context.build_dead_letter(
             task.record, topic, self._context.config.group, error, task.failed + 1
         )
         if not self._context.keeps_results:
@@ -228,7 +228,7 @@ class OutcomeWriter:
                 newest_term={task.partition: task._term},
                 outputs=outputs,
                 fix_rejected=fix_rejected,
-                ended=ended,
+                on_ended=ended,
             )
         )
 

@@ -85,7 +85,7 @@ class _PendingOutcomes:
     The entry tells two deliveries of the same task apart. This is needed because the task may be redelivered
     to this worker before the leader confirms the return.
     """
-    newest: tuple[int, int] = (-1, -1)
+    newest_offset_and_term: tuple[int, int] = (-1, -1)
     """The (offset, Raft term) of the task with the highest offset. The leader uses the term to verify that
     its log still has the record that the worker processed.
     """
@@ -103,11 +103,11 @@ class _PendingOutcomes:
         return done
 
     def note(self, offset: int, term: int) -> None:
-        self.newest = max(self.newest, (offset, term))
+        self.newest_offset_and_term = max(self.newest_offset_and_term, (offset, term))
 
     def to_row(self, partition: int) -> SettledTasks:
         """Return these outcomes as a row of a request."""
-        _, newest_term = self.newest
+        _, newest_term = self.newest_offset_and_term
         return SettledTasks(
             partition,
             done=self.all_done.packed(),
@@ -134,7 +134,7 @@ class _PendingOutcomes:
         ranges = list(self.done)
         rest = _PendingOutcomes(
             done=Runs(ranges[RANGES_MAX:]),
-            newest=self.newest,
+            newest_offset_and_term=self.newest_offset_and_term,
             results={task: self.results.pop(task) for task in deferred_tasks},
         )
         for offset in sorted(self.returned)[RANGES_MAX:]:
@@ -142,10 +142,10 @@ class _PendingOutcomes:
             rest.held_entry[offset] = self.held_entry.pop(offset)
         self.done = Runs(ranges[:RANGES_MAX])
 
-        # ``newest`` is the offset and term of the last task, with which the leader verifies that its log
-        # still has the record. That task may have moved to ``rest``.
+        # ``newest_offset_and_term`` is the offset and term of the last task, with which the leader verifies
+        # that its log still has the record. That task may have moved to ``rest``.
         last_offset = max(self.all_done.end - 1, max(self.returned, default=-1))
-        self.newest = last_offset, term_of(last_offset)
+        self.newest_offset_and_term = last_offset, term_of(last_offset)
         return rest
 
     def merge(self, earlier: _PendingOutcomes) -> None:
@@ -154,7 +154,7 @@ class _PendingOutcomes:
         self.returned = {**earlier.returned, **self.returned}
         self.held_entry = {**earlier.held_entry, **self.held_entry}
         self.results = {**earlier.results, **self.results}
-        self.newest = max(self.newest, earlier.newest)
+        self.newest_offset_and_term = max(self.newest_offset_and_term, earlier.newest_offset_and_term)
 
 
 class AcknowledgementCallbacks(Protocol):
@@ -314,14 +314,14 @@ class Acknowledgements:
         return term
 
     def _on_leader_found(
-        self, partition: int, ended: _PendingOutcomes, found: asyncio.Future[RpcConnection]
+        self, partition: int, outcomes: _PendingOutcomes, found: asyncio.Future[RpcConnection]
     ) -> None:
         error = Closed("the client is closed") if found.cancelled() else found.exception()
         if isinstance(error, RaftlogError):
-            self._give_up(partition, ended, error)
+            self._give_up(partition, outcomes, error)
             self._on_request_done([partition])
         else:
-            self._send_request(found.result(), {partition: ended})
+            self._send_request(found.result(), {partition: outcomes})
 
     def _send_request(self, connection: RpcConnection, outcomes: dict[int, _PendingOutcomes]) -> None:
         rows = [ended.to_row(partition) for partition, ended in outcomes.items()]
@@ -333,21 +333,21 @@ class Acknowledgements:
         self,
         connection: RpcConnection,
         outcomes: dict[int, _PendingOutcomes],
-        late: asyncio.TimerHandle,
-        answer: SettleTasksResponse | None,
+        timeout_timer: asyncio.TimerHandle,
+        response: SettleTasksResponse | None,
         _: memoryview | None,
         error: RaftlogError | None,
     ) -> None:
         """Handle the response to a request that has reported these outcomes, or the error that has ended it.
 
-        ``late`` is the timer that closes the connection if no response comes.
+        ``timeout_timer`` is the timer that closes the connection if no response comes.
         """
-        late.cancel()
+        timeout_timer.cancel()
         must_resend = False
         for number, (partition, ended) in enumerate(outcomes.items()):
             rejection = error
-            if answer is not None:
-                row = answer.partitions[number]
+            if response is not None:
+                row = response.partitions[number]
                 if row.error is None:
                     self._on_accepted(partition, ended, Runs.unpack(row.refused))
                     continue
@@ -364,13 +364,13 @@ class Acknowledgements:
             self._failures = 0
             self._on_request_done(outcomes)
 
-    def _on_accepted(self, partition: int, ended: _PendingOutcomes, refused: Runs) -> None:
+    def _on_accepted(self, partition: int, outcomes: _PendingOutcomes, refused: Runs) -> None:
         """Forget the tasks whose outcomes the leader has committed.
 
         ``refused`` has the offsets whose outcomes the leader has ignored, because this worker no longer held
         those tasks.
         """
-        done = ended.all_done
+        done = outcomes.all_done
         if not_held := refused.common(done):
             log.warning(
                 "%d tasks of %s[%d] were no longer held by this worker when they finished, starting at "
@@ -383,25 +383,25 @@ class Acknowledgements:
             self._leases.lose(partition, not_held)
 
         self._leases.forget(partition, done)
-        for task in ended.results:
+        for task in outcomes.results:
             self._queue.forget_result(task)
 
-        self._clear_pending_returns(partition, ended)
+        self._clear_pending_returns(partition, outcomes)
         held = self._leases.held.get(partition, {})
         # A returned task that was already redelivered to this worker has a new entry, which must stay.
         returned = Runs.of(
-            offset for offset, held_entry in ended.held_entry.items() if held.get(offset) is held_entry
+            offset for offset, held_entry in outcomes.held_entry.items() if held.get(offset) is held_entry
         )
         self._leases.forget(partition, returned)
 
-    def _clear_pending_returns(self, partition: int, ended: _PendingOutcomes) -> None:
+    def _clear_pending_returns(self, partition: int, outcomes: _PendingOutcomes) -> None:
         pending_returns = self._leases.pending_returns
-        for offset, held_entry in ended.held_entry.items():
+        for offset, held_entry in outcomes.held_entry.items():
             if pending_returns.get((partition, offset)) is held_entry:
                 pending_returns.pop((partition, offset), None)
 
     def _on_rejected(
-        self, connection: RpcConnection, partition: int, ended: _PendingOutcomes, error: RaftlogError
+        self, connection: RpcConnection, partition: int, outcomes: _PendingOutcomes, error: RaftlogError
     ) -> bool:
         """Handle rejected outcomes, and return True if they were queued to be sent again.
 
@@ -410,32 +410,32 @@ class Acknowledgements:
         if isinstance(error, NotLeader | UnknownReplica):
             self._cluster.note_not_leader(self._topic.partitions[partition], connection, error)
         if not error.retriable:
-            if not ended.results:
-                self._give_up(partition, ended, error)
+            if not outcomes.results:
+                self._give_up(partition, outcomes, error)
                 return False
             # The error does not say which task result caused it. Write the results in a transaction instead,
             # which reports the invalid one and the reason.
-            results, ended.results = ended.results, {}
+            results, outcomes.results = outcomes.results, {}
             for task, result in results.items():
                 self._queue.result_rejected(task, result)
-            if not (ended.done or ended.returned):
+            if not (outcomes.done or outcomes.returned):
                 return False
 
         later = self._outcomes_by_partition.get(partition)
         if later is None:
-            self._outcomes_by_partition[partition] = ended
+            self._outcomes_by_partition[partition] = outcomes
         else:
-            later.merge(ended)
+            later.merge(outcomes)
         return True
 
-    def _give_up(self, partition: int, ended: _PendingOutcomes, error: RaftlogError) -> None:
+    def _give_up(self, partition: int, outcomes: _PendingOutcomes, error: RaftlogError) -> None:
         if not isinstance(error, Closed):  # after a close, the caller of close() has already been warned
             log.error("cannot record the outcomes of tasks of %s[%d]: %s", self._topic.name, partition, error)
-        self._clear_pending_returns(partition, ended)
-        for task in ended.results:
+        self._clear_pending_returns(partition, outcomes)
+        for task in outcomes.results:
             self._queue.forget_result(task)
-        self._leases.lose(partition, ended.all_done)
-        self._leases.lose(partition, Runs.of(ended.returned))
+        self._leases.lose(partition, outcomes.all_done)
+        self._leases.lose(partition, Runs.of(outcomes.returned))
 
     def _on_request_done(self, partitions: Iterable[int]) -> None:
         self._in_flight.difference_update(partitions)
@@ -474,7 +474,7 @@ class TaskCompletion:
     newest_term: dict[int, int]
     outputs: Sequence[Output]
     fix_rejected: Callable[[RaftlogError], Awaitable[Sequence[Output]]]
-    ended: Callable[[RaftlogError | None], None]
+    on_ended: Callable[[RaftlogError | None], None]
 
     @property
     def size(self) -> int:
@@ -579,7 +579,7 @@ class TransactionalFinisher:
     def _give_up(self, error: RaftlogError) -> None:
         waiting, self._waiting_completions = self._waiting_completions, []
         for completion in waiting:
-            completion.ended(error)
+            completion.on_ended(error)
 
     def _next_batch(self) -> list[TaskCompletion]:
         size = count = 0
@@ -626,7 +626,7 @@ class TransactionalFinisher:
 
             if refused is None:
                 for completion in batch:
-                    completion.ended(None)
+                    completion.on_ended(None)
                 return
             rejected, reason = refused
             rejected.outputs = await rejected.fix_rejected(reason)
@@ -720,7 +720,7 @@ def _drop_lost(batch: list[TaskCompletion], lost: tuple[int, Runs]) -> list[Task
     remaining = []
     for completion in batch:
         if completion.tasks.get(partition, Runs()).common(tasks):
-            completion.ended(
+            completion.on_ended(
                 TaskLost(f"a task of partition {partition} is no longer held by this worker", offsets=[])
             )
         else:

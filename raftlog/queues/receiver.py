@@ -118,12 +118,12 @@ class TaskReceiver:
         "_room_max",
         "_seconds_per_task",
         "_worker",
-        "allowed",
-        "arrived",
-        "began_at",
+        "allowed_count",
         "chunk",
+        "chunk_began_at",
         "error",
         "last_position",
+        "on_arrival",
         "open",
         "room",
     )
@@ -138,7 +138,7 @@ class TaskReceiver:
         self.chunk = TaskChunk([])
         self.error: RaftlogError | None = None
         """An error that the thread or asyncio task must raise the next time it asks for tasks."""
-        self.arrived: Callable[[], object] | None = None
+        self.on_arrival: Callable[[], object] | None = None
         """The callback that wakes the receiver when tasks or an error arrive. It is called once.
 
         Only the event loop may change this attribute. A thread whose wait has timed out may already be asking
@@ -148,7 +148,7 @@ class TaskReceiver:
         # measured speed. ``open`` tracks the tasks that were received and are not settled yet.
         self.room = room or 1
         self.open = OpenTasks()
-        self.allowed = sys.maxsize
+        self.allowed_count = sys.maxsize
         """How many more tasks this receiver may be given now. The limit keeps a ``for task in queue`` loop
         from piling up tasks that it has not started.
         """
@@ -159,7 +159,7 @@ class TaskReceiver:
         self._room_max = room_max
         self._seconds_per_task = PREFETCH_S if room is None else -1.0
         """Estimated seconds per task, or -1 if the caller has fixed the number of tasks to receive."""
-        self.began_at = 0.0
+        self.chunk_began_at = 0.0
         """When the receiver started to process its current list of tasks.
 
         Task durations are measured from this time. Any earlier wait for a CPU is deliberately not measured.
@@ -170,7 +170,7 @@ class TaskReceiver:
         An unchanged value means that the receiver has made no progress.
         """
 
-    def measure(self, now: float) -> None:
+    def measure_task_duration(self, now: float) -> None:
         """Update the estimated time per task, from the list of tasks (chunk) that the receiver has just
         processed.
 
@@ -182,7 +182,7 @@ class TaskReceiver:
             return
 
         # The estimate rises at once when tasks become slower, and falls gradually when they become faster.
-        measured_s = max((now - self.began_at) / count, 1e-6)
+        measured_s = max((now - self.chunk_began_at) / count, 1e-6)
         if measured_s > self._seconds_per_task:
             self._seconds_per_task = measured_s
         else:
@@ -205,7 +205,7 @@ class TaskReceiver:
         return True
 
     @property
-    def ahead(self) -> int:
+    def prefetch_count(self) -> int:
         """The number of tasks to prefetch before the receiver asks for them."""
         if self._seconds_per_task < 0 or self.room <= 1:
             return 0
@@ -216,7 +216,7 @@ class TaskReceiver:
     @property
     def wanted(self) -> int:
         """The number of tasks to fetch for the receiver while it is waiting."""
-        return min(self.room, self.allowed)
+        return min(self.room, self.allowed_count)
 
     @property
     def chunk_size(self) -> int:
@@ -236,10 +236,10 @@ class TaskReceiver:
         if self._seconds_per_task >= 0:
             self.open.add(tasks)
             if self.open.is_used:
-                self.allowed = self.open.room(self._execution_id, now)
+                self.allowed_count = self.open.room(self._execution_id, now)
 
     @property
-    def marks(self) -> bool:
+    def announces_starts(self) -> bool:
         """Whether the receiver reports the start of each task to the partition leader itself, with
         :meth:`TaskChunk.announce_start`.
 
@@ -254,13 +254,13 @@ class TaskReceiver:
         GIL for a long time.
         """
         self.chunk = TaskChunk(tasks, mark)
-        arrived, self.arrived = self.arrived, None
+        arrived, self.on_arrival = self.on_arrival, None
         if arrived is not None:
             asyncio.get_running_loop().call_soon(arrived)
 
     def wake(self) -> None:
         """Wake the receiver if it is waiting."""
-        arrived, self.arrived = self.arrived, None
+        arrived, self.on_arrival = self.on_arrival, None
         if arrived is not None:
             arrived()
 

@@ -266,7 +266,7 @@ class _Reader:
         self._consumer = Consumer(cluster, (), config)
 
         self._cache: OrderedDict[bytes, Result] = OrderedDict()
-        self._bytes = 0
+        self._cached_bytes = 0
         self._offsets: OrderedDict[bytes, int] = OrderedDict()
         """The offset of each result by key, including results that were evicted from memory."""
         self.fallbacks: OrderedDict[bytes, Result] = OrderedDict()
@@ -479,12 +479,12 @@ class _Reader:
         """Cache a result and its offset, and evict the oldest ones beyond the limits."""
         earlier = self._cache.pop(key, None)
         if earlier is not None:
-            self._bytes -= _size_of(earlier)
-        self._bytes += _size_of(result)
+            self._cached_bytes -= _size_of(earlier)
+        self._cached_bytes += _size_of(result)
         self._cache[key] = result
-        while self._bytes > _CACHED_BYTES_MAX:
+        while self._cached_bytes > _CACHED_BYTES_MAX:
             _, oldest = self._cache.popitem(last=False)
-            self._bytes -= _size_of(oldest)
+            self._cached_bytes -= _size_of(oldest)
 
         # Offsets are kept for longer than results, so that an evicted result can be read again.
         self._offsets[key] = offset
@@ -517,7 +517,7 @@ class Results:
         self._topic = topic
         self._state_of = state_of
         self._readers: dict[tuple[int, QueueScope], _Reader] = {}
-        self._queries_state_first = False
+        self._previous_task_had_no_result = False
         """True if the most recently looked-up task ended without a result.
 
         The next task may have no result either. Its state is therefore queried immediately, without first
@@ -543,7 +543,7 @@ class Results:
         if reader is None:
             reader = self._readers[partition, scope] = _Reader(self._cluster, self._topic, partition, scope)
 
-        result = await self._wait(reader, task, scope, ended=ended, deadline=deadline)
+        result = await self._wait(reader, task, scope, finished_row=ended, deadline=deadline)
         if result is None:
             return None
         if result.token and task.token not in (None, result.token):
@@ -554,29 +554,29 @@ class Results:
         return await reader.latest_failure(task, result)
 
     async def _wait(
-        self, reader: _Reader, task: TaskId, scope: QueueScope, ended: TaskRow | None, deadline: float
+        self, reader: _Reader, task: TaskId, scope: QueueScope, finished_row: TaskRow | None, deadline: float
     ) -> Result | None:
         """Wait for the task's result, and poll its state meanwhile in case it ends without one.
 
-        ``ended`` is the task's state if it is already known to have finished. Return None if the queue is no
-        longer the one that ``scope`` describes, as after a reset.
+        ``finished_row`` is the task's state if it is already known to have finished. Return None if the queue
+        is no longer the one that ``scope`` describes, as after a reset.
         """
         partition = self._topic.partition_of(task)
         found = reader.find(task)
         if found.done():
-            self._queries_state_first = False
+            self._previous_task_had_no_result = False
             return found.result()
 
         clock = asyncio.get_running_loop().time
         began = clock()
-        # ``_queries_state_first`` is set if the previous task ended without a result. This one may have none
-        # either, so query its state at once.
-        pause = 0.0 if self._queries_state_first or ended else _STATE_POLL_FIRST_S
+        # ``_previous_task_had_no_result`` is set if the previous task ended without a result. This one may
+        # have none either, so query its state at once.
+        pause = 0.0 if self._previous_task_had_no_result or finished_row else _STATE_POLL_FIRST_S
         unfinished_at_ms = task.time_ms  # The latest time at which the task is known to have been unfinished.
         try:
             while not await _completes_within(found, max(min(pause, deadline - clock()), 0.0)):
                 asked_at_ms = self._cluster.runtime.wall_ms()
-                row, current_scope = (ended, scope) if ended else await self._state_of(task)
+                row, current_scope = (finished_row, scope) if finished_row else await self._state_of(task)
                 if current_scope != scope:
                     return None
 
@@ -589,7 +589,7 @@ class Results:
                         return await self.get(task, scope, ended=row)
                     if found.done():  # The result may also have arrived during has_moved.
                         break
-                    self._queries_state_first = True
+                    self._previous_task_had_no_result = True
                     return await _outcome_without_record(
                         reader, task, row, max(unfinished_at_ms, row.ended_after_ms)
                     )
@@ -599,7 +599,7 @@ class Results:
                 unfinished_at_ms = asked_at_ms
                 pause = _next_poll_interval_s(pause, waited_s=clock() - began)
 
-            self._queries_state_first = False
+            self._previous_task_had_no_result = False
             return found.result()
         finally:
             found.cancel()

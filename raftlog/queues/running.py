@@ -116,7 +116,7 @@ class RunningTasks:
         self._core = core
         self._call_soon = call_soon
         self._changed = changed
-        self._failed: FailureHandler = failed or _raised
+        self._on_failure: FailureHandler = failed or _raised
         context = core.context
         self.judge: Final = TaskJudge(
             context.topic,
@@ -128,13 +128,13 @@ class RunningTasks:
 
         self.longest_running_s = 0.0
         """For how long the oldest running task had been running, at the latest check for lost tasks."""
-        # ``_has_ended`` means that this call of ``work`` has been told to end, and ``has_returned`` that it
-        # has finished doing so.
+        # ``_is_told_to_end`` means that this call of ``work`` has been told to end, and ``has_returned`` that
+        # it has finished doing so.
         self.has_returned = False
-        self._has_ended = False
+        self._is_told_to_end = False
         # Unlike ``has_paused``, this is about failures. It is set while threads take tasks slowly because
         # many have failed, so that they are woken when that ends.
-        self._has_paused_threads = False
+        self._has_slowed_threads = False
         self._has_serde = context.config.serde is not None
 
         self._lock = threading.Lock()
@@ -178,8 +178,8 @@ class RunningTasks:
 
     def end(self, *, stops_queue: bool = True) -> None:
         """End this call of ``work``, and by default stop the queue until the next one."""
-        if not self._has_ended:
-            self._has_ended = True
+        if not self._is_told_to_end:
+            self._is_told_to_end = True
             if stops_queue:
                 self._core.stop(is_final=False)
             # A thread that notices the stop only after the queue has been resumed would take another task.
@@ -191,7 +191,7 @@ class RunningTasks:
         """List the receiver during the block, and afterwards stop prefetching tasks for it."""
         self.receivers.add(receiver)
         try:
-            if self._has_ended:  # end() came too early to see this receiver
+            if self._is_told_to_end:  # end() came too early to see this receiver
                 self._end_iterators([receiver])
             yield
         finally:
@@ -216,23 +216,24 @@ class RunningTasks:
             context.judge = next(reversed(context.judges), None)
 
     def pause_s(self) -> float:
-        """Return how long to wait for :meth:`may_hurry` before taking the next task. Call it after each task.
+        """Return how long to wait for :meth:`may_end_pause` before taking the next task. Call it after each
+        task.
 
         Raises:
             ProcessingFailed: the worker must stop, because none of its results can be written.
         """
         if pause_s := self.judge.pause_s():
-            self._has_paused_threads = True
-        elif self._has_paused_threads and self.judge.stalled_at is None:
-            self._has_paused_threads = False
+            self._has_slowed_threads = True
+        elif self._has_slowed_threads and self.judge.stalled_at is None:
+            self._has_slowed_threads = False
             self._changed.wake()
         return pause_s
 
     # -- tasks that hang -------------------------------------------------------------------------------------
 
-    def supervise(self, replace: Callable[[], None]) -> None:
-        """Check for lost tasks periodically until the queue is stopped, and call ``replace`` for each thread
-        that is abandoned. Runs on the queue's event loop.
+    def supervise(self, replace_thread: Callable[[], None]) -> None:
+        """Check for lost tasks periodically until the queue is stopped, and call ``replace_thread`` for each
+        thread that is abandoned. Runs on the queue's event loop.
         """
         if self.is_stopped():
             return
@@ -250,15 +251,15 @@ class RunningTasks:
             if task.is_lost:
                 # The margin leaves time to cancel an ``async`` function, whose thread is then free again.
                 is_overdue = limit is not None and running_s >= limit + LOST_CHECK_INTERVAL_S
-                self._handle_lost(task, replace, is_overdue=is_overdue)
+                self._handle_lost(task, replace_thread, is_overdue=is_overdue)
 
-        loop.call_later(LOST_CHECK_INTERVAL_S, self.supervise, replace)
+        loop.call_later(LOST_CHECK_INTERVAL_S, self.supervise, replace_thread)
 
-    def _handle_lost(self, task: Task, replace: Callable[[], None], *, is_overdue: bool) -> None:
+    def _handle_lost(self, task: Task, replace_thread: Callable[[], None], *, is_overdue: bool) -> None:
         """Let other tasks run in spite of a lost one.
 
         A thread cannot be ended, so one that still runs the task after the time limit is *abandoned*, and
-        ``replace`` starts another.
+        ``replace_thread`` starts another.
         """
         with self._lock:
             # The function may have returned since the list of tasks was copied.
@@ -273,7 +274,7 @@ class RunningTasks:
         if is_abandoned:
             log.warning("%r is still running after its time limit, so its thread is replaced", task)
             self._core.context.counts.note_failure("a task has exceeded time_limit")
-            replace()
+            replace_thread()
 
     def too_many_abandoned(self, threads: int) -> RaftlogError | None:
         """Return an error if so many abandoned threads are hanging that the process should be restarted."""
@@ -299,9 +300,9 @@ class RunningTasks:
     def is_stopped(self) -> bool:
         """Return whether this call of ``work`` must start no more tasks."""
         # Threads may outlive their call. They must not continue when a later call resumes the queue.
-        return self._core.is_stopped or self._has_ended
+        return self._core.is_stopped or self._is_told_to_end
 
-    def may_hurry(self) -> bool:
+    def may_end_pause(self) -> bool:
         """Return whether a thread can end its pause, because a task has succeeded or the queue is stopped."""
         return self.judge.stalled_at is None or self.is_stopped()
 
@@ -381,7 +382,7 @@ class RunningTasks:
 
     def _deserialize(self, task: Task) -> bool:
         with suppress(Closed):  # if the queue is closed, the task has already been released
-            return bool(task._owner.prepare(task))
+            return bool(task._owner.deserialize_or_settle(task))
         return False
 
     async def watch(self, task: Task, work: Awaitable[Any]) -> None:
@@ -434,7 +435,7 @@ class RunningTasks:
             )
         else:
             with suppress(Closed):  # if the queue is closed, the task has already been released
-                self._failed(task, error)
+                self._on_failure(task, error)
 
     # -- shutdown --------------------------------------------------------------------------------------------
 

@@ -91,10 +91,11 @@ class Settler:
 
     # -- from any thread -------------------------------------------------------------------------------------
 
-    def _add_outcome(self, task: Task, end: Callable[[Task], None] | None) -> None:
+    def _add_outcome(self, task: Task, apply_outcome: Callable[[Task], None] | None) -> None:
         """Record how a task has ended, and have the event loop process that. Any thread may call this.
 
-        ``end`` applies the outcome on the event loop. It is None for a task that is done and has no result.
+        ``apply_outcome`` applies the outcome on the event loop. It is None for a task that is done and has no
+        result.
         """
         if task.is_over:
             return
@@ -109,16 +110,16 @@ class Settler:
                 "workers"
             )
 
-        self._pending_outcomes.append((task, end))
+        self._pending_outcomes.append((task, apply_outcome))
         task._settle()
         # A *mark* is a message that a thread sends directly to the leader when it starts a task. The next one
         # also reports that this task is done.
         marks = self.worker.leases.marks
-        if end is None and marks.is_used and not task.is_lost:
+        if apply_outcome is None and marks.is_used and not task.is_lost:
             marks.done.append(task)
 
         collect_count = self._collect_count
-        if end is not None:
+        if apply_outcome is not None:
             # Collect immediately: a caller may be waiting for the result, or a worker for the retry.
             self._context.call_soon(self.collect)
         elif self._collect_scheduled_at != collect_count:
@@ -132,7 +133,7 @@ class Settler:
             end = None
         else:
             end = partial(self._finish_with_result, self._encoder.serialize_result(result) or b"")
-        if (judge := self._context.judge) is not None and judge.is_watching and not task.is_over:
+        if (judge := self._context.judge) is not None and judge.needs_success_reports and not task.is_over:
             judge.note_success(task)
         self._add_outcome(task, end)
 
@@ -245,7 +246,7 @@ class Settler:
             with suppress(RuntimeError):  # the event loop is closed, so the broker takes the task back
                 self._context.call_soon(self.collect)
 
-    def prepare(self, task: Task) -> bool:
+    def deserialize_or_settle(self, task: Task) -> bool:
         """Deserialise a task's value in place. If that fails, settle the task and return False."""
         serde = self._context.config.serde
         if serde is None or task._raw is not None or task.value is None:
@@ -278,7 +279,7 @@ class Settler:
         This method also processes the pending task outcomes. A thread may have been interrupted after it
         added an outcome, but before it scheduled :meth:`collect`.
         """
-        receiver.arrived = arrived
+        receiver.on_arrival = arrived
         try:
             # The order matters. Outcomes of finished tasks are sent without delay only if a receiver is
             # waiting for tasks, so register this receiver as waiting before collecting them.
@@ -385,7 +386,7 @@ class Settler:
         """Forget these tasks, because the transaction that finishes them has committed."""
         self._context.counts.done += len(tasks)
         for task in tasks:
-            if (judge := self._context.judge) is not None and judge.is_watching:
+            if (judge := self._context.judge) is not None and judge.needs_success_reports:
                 judge.note_success(task)
             task._settle()
             if not task.is_lost:
@@ -411,7 +412,8 @@ class Settler:
         if other_failures:
             ending = "failed or exceeded time_limit" if config.time_limit else "failed"
             causes.append(f"the task {ending} in {other_failures}")
-        if self.worker.leases.lives.get(task.partition) == NO_LIFE:  # the brokers do not know the causes
+        # The brokers do not know the causes.
+        if self.worker.leases.queue_lives.get(task.partition) == NO_LIFE:
             causes = ["the task failed, exceeded time_limit or lost its worker in each"]
 
         reason = f"no retries are left after {task.failed} attempts (retries={config.retries}): "

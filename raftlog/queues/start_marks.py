@@ -70,7 +70,7 @@ class MarkSender:
         self._clock_s = cluster.runtime.clock_s
         self._loop = asyncio.get_running_loop()
         self._started_tasks: deque[Task] = deque()
-        self._dials: dict[int, asyncio.Task[None]] = {}
+        self._connection_attempts: dict[int, asyncio.Task[None]] = {}
         self._connection_by_broker: dict[int, RpcConnection] = {}
         self._connection_by_partition: dict[int, RpcConnection] = {}
         self._timer: asyncio.TimerHandle | None = None
@@ -87,9 +87,9 @@ class MarkSender:
 
         # Open one direct connection to each broker, in the background.
         broker = leader.peer.broker_id
-        if broker not in self._dials:
-            self._dials[broker] = self._cluster.spawn(self._dial(broker))
-        dial = self._dials[broker]
+        if broker not in self._connection_attempts:
+            self._connection_attempts[broker] = self._cluster.spawn(self._dial(broker))
+        dial = self._connection_attempts[broker]
         if not dial.done():
             return None
 
@@ -97,7 +97,7 @@ class MarkSender:
         # The attempt was cancelled or the connection has broken. Forget it, so that the next call connects
         # again.
         if dial.cancelled() or (connection is not None and not connection.is_writable):
-            del self._dials[broker]
+            del self._connection_attempts[broker]
             return None
         # The attempt has failed, and is repeated only after a delay.
         if connection is None:
@@ -121,7 +121,7 @@ class MarkSender:
                 self._topic.name,
                 error,
             )
-            self._loop.call_later(_REDIAL_S, self._dials.pop, broker, None)
+            self._loop.call_later(_REDIAL_S, self._connection_attempts.pop, broker, None)
 
     def begin(self, task: Task) -> bool:
         """Notify the leader, from the calling thread, that a task is about to start.
@@ -183,7 +183,7 @@ class MarkSender:
         """Stop sending notifications and close the connections."""
         self.reset()
         self._connection_by_partition.clear()
-        for dial in self._dials.values():
+        for dial in self._connection_attempts.values():
             dial.cancel()
         for connection in self._connection_by_broker.values():
             connection.close()

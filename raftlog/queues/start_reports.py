@@ -53,10 +53,10 @@ class TaskReporter:
         self._progress: dict[int, dict[int, tuple[float, str]]] = {}
         self._timer: asyncio.TimerHandle | None = None
 
-    def begin(self, tasks: Iterable[Task], answered: ReportCallback) -> None:
+    def begin(self, tasks: Iterable[Task], on_response: ReportCallback) -> None:
         """Report these tasks as started, so that their leaders do not redeliver them.
 
-        Only FETCHED tasks need a report. ``answered`` is called for each partition, with its tasks and the
+        Only FETCHED tasks need a report. ``on_response`` is called for each partition, with its tasks and the
         offsets of those that the worker no longer holds, or with None if the report has failed.
         """
         by_partition: dict[int, list[Task]] = {}
@@ -68,7 +68,7 @@ class TaskReporter:
         for partition, begun in by_partition.items():
             connection = self._cluster.route(self._topic.partitions[partition])
             if connection is None:
-                asyncio.get_running_loop().call_soon(answered, begun, None)
+                asyncio.get_running_loop().call_soon(on_response, begun, None)
                 continue
             # The request groups the tasks by the number of the attempt that is starting.
             attempts = [
@@ -76,7 +76,7 @@ class TaskReporter:
                 for failed in sorted({task.failed for task in begun})
             ]
             request = self._request(partition, attempts, self._limit_ms())
-            connection.ask(request, (), partial(_on_response, answered, begun))
+            connection.ask(request, (), partial(_on_response, on_response, begun))
 
     def progress(self, task: Task) -> None:
         """Schedule a report of the task's latest progress."""

@@ -32,7 +32,7 @@ class Stoppable(Protocol):
 _queues: list[Stoppable] = []
 _original_handlers: dict[signal.Signals, Any] = {}
 """The program's original signal handlers, to be restored later."""
-_held_back: list[BaseException] = []
+_handler_exceptions: list[BaseException] = []
 """The exceptions that the program's handlers have raised."""
 
 
@@ -67,7 +67,7 @@ def stopped_by_signals(queue: Stoppable) -> Iterator[None]:
         # of them has raised meanwhile.
         if not _queues:
             # Copy the first exception now, because restoring the handlers clears the list.
-            raised = _held_back[:1]
+            raised = _handler_exceptions[:1]
             _restore()
             if raised:
                 raise raised[0]
@@ -83,9 +83,9 @@ def _handle(number: int, frame: FrameType | None) -> None:
         try:
             handler(number, frame)
         except BaseException as error:  # noqa: BLE001  stopped_by_signals raises it
-            _held_back.append(error)
+            _handler_exceptions.append(error)
     if is_repeated:
-        _held_back.clear()
+        _handler_exceptions.clear()
         raise KeyboardInterrupt
 
 
@@ -103,7 +103,7 @@ def _is_default(handler: Any) -> bool:
 
 def _restore() -> None:
     _queues.clear()
-    _held_back.clear()
+    _handler_exceptions.clear()
     while _original_handlers:
         number, handler = _original_handlers.popitem()
         # The program may have installed another handler meanwhile, which must stay.

@@ -98,7 +98,7 @@ class TaskAdmin:
         finally:
             await queue.close()
 
-    async def some(self, state: Unfinished | None, limit: int, after: str | None) -> list[TaskDetails]:
+    async def list_tasks(self, state: Unfinished | None, limit: int, after: str | None) -> list[TaskDetails]:
         """Return up to ``limit`` unfinished tasks. See :meth:`raftlog.Log.tasks`."""
         check_count(limit, "limit")
         _check_unfinished_state(state)

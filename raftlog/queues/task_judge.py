@@ -72,7 +72,7 @@ class _FailingTask:
     first_failed_at: float
     kind: Refusal
     """The clock of its latest failure. Every failure that is not a rejection uses that of connections."""
-    since: dict[Refusal, float] = field(default_factory=dict)
+    first_failed_at_by_kind: dict[Refusal, float] = field(default_factory=dict)
     """The time of its first failure on each clock."""
 
 
@@ -89,7 +89,7 @@ class TaskJudge:
     def __init__(
         self, topic: str, clock_s: Callable[[], float], random: Random, is_counting: Callable[[], bool]
     ) -> None:
-        self.is_watching = True
+        self.needs_success_reports = True
         """False while nothing is failing. Successes then need not be reported, which keeps them cheap."""
         # The worker is *stalled* while it takes tasks slowly, because many have failed in a row. This is when
         # that began, or None.
@@ -100,11 +100,11 @@ class TaskJudge:
         self._topic = topic
         self._clock_s = clock_s
         self._random = random
-        self._is_counting = is_counting
+        self._counts_every_failure = is_counting
         self._lock = threading.Lock()
         # A call is *refused* if a service has rejected it, or no connection could be made. Each kind of
         # refusal has a grace period, during which it uses up no attempt.
-        self._graces = {kind: RefusalGrace(f"queue {topic}", kind.value) for kind in Refusal}
+        self._grace_periods = {kind: RefusalGrace(f"queue {topic}", kind.value) for kind in Refusal}
         self._advice = OutageAdvice(f"queue {topic}")
 
         self._has_succeeded = False
@@ -113,9 +113,9 @@ class TaskJudge:
         self._failing_since: float | None = None
         """The time of the first failed call since the last success, whether or not it was excused."""
         self._last_failed_at = -math.inf
-        self._streak = 0
+        self._new_failures_since_success = 0
         """The number of tasks that have failed for the first time since the last success."""
-        self._newest_done: dict[tuple[int, int], int] = {}
+        self._highest_done_offsets: dict[tuple[int, int], int] = {}
         """The highest offset of a completed task, for each partition and priority."""
 
         # This is when a task last succeeded after being refused for long, which restarts the grace period.
@@ -155,26 +155,26 @@ class TaskJudge:
             # failed in a row.
             self._has_succeeded = True
             self.stalled_at = None
-            self._streak = 0
+            self._new_failures_since_success = 0
             self._owed_pauses = 0
             self._failing_since = None
-            self._newest_done[partition_and_priority] = max(
-                task.offset, self._newest_done.get(partition_and_priority, -1)
+            self._highest_done_offsets[partition_and_priority] = max(
+                task.offset, self._highest_done_offsets.get(partition_and_priority, -1)
             )
 
             failing = self._failing.pop(key, None)
             # The task has succeeded after being refused for long, so a backlog is probably passing through a
             # rate limit. That restarts the grace period of the tasks that are still waiting.
-            if failing is not None and now - failing.since[failing.kind] >= _LONG_WAIT_S:
+            if failing is not None and now - failing.first_failed_at_by_kind[failing.kind] >= _LONG_WAIT_S:
                 self._long_wait_ended_at[failing.kind] = now
             # If this task had suspended a grace period by outlasting it, its success shows that waiting does
             # help.
-            for grace in self._graces.values():
+            for grace in self._grace_periods.values():
                 if key == grace.outlasted_by:
                     grace.resume()
 
             self._forget_old_failures(now)
-            self.is_watching = bool(self._failing)
+            self.needs_success_reports = bool(self._failing)
 
     def _forget_old_failures(self, now: float) -> None:
         while self._failing:
@@ -191,7 +191,7 @@ class TaskJudge:
         is_network = is_network_failure(error)
         # Nothing is excused if the user has asked for every failure to count. Once the code has worked, only
         # failures of the network can be.
-        if self._is_counting() or (self._has_succeeded and not is_network):
+        if self._counts_every_failure() or (self._has_succeeded and not is_network):
             return None
 
         key = task.partition, task.offset
@@ -218,7 +218,7 @@ class TaskJudge:
             if now < stalled_at + STALL_S and (is_refused or not self._has_succeeded):
                 waited_s = now - min(failing_since, stalled_at)
                 excuse_ends_at = stalled_at + STALL_S
-            elif is_refused and self._graces[kind].covers(key, repr(task), grace_since, now):
+            elif is_refused and self._grace_periods[kind].covers(key, repr(task), grace_since, now):
                 waited_s = now - failing_since
                 excuse_ends_at = grace_since + NETWORK_WAIT_S
                 self._explain_wait(waited_s, now)
@@ -250,20 +250,20 @@ class TaskJudge:
             if self._failing_since is None or has_been_quiet:
                 self._failing_since = now
             self._last_failed_at = now
-            self.is_watching = True
+            self.needs_success_reports = True
 
     def _note_failure(self, task: Task, error: BaseException, kind: Refusal, now: float) -> float:
         """Record a failure, and return the time at which this worker first saw the task fail in this way."""
         key = (task.partition, task.offset)
-        self.is_watching = True
+        self.needs_success_reports = True
         self._forget_old_failures(now)
 
         is_new = key not in self._failing
         # After more than a few new failures in a row, the worker is *stalled*, and pauses once for each
         # further one.
         if is_new and self.stalled_at is None:
-            self._streak += 1
-            if self._streak > LONE_RECORDS_MAX:
+            self._new_failures_since_success += 1
+            if self._new_failures_since_success > LONE_RECORDS_MAX:
                 self.stalled_at = now
                 self._next_start_at = now
                 self._has_advised = False
@@ -272,14 +272,14 @@ class TaskJudge:
         # Retries are delivered before new tasks. If they slowed the worker down too, those of a few hundred
         # dead hosts would keep it from ever reaching a task that succeeds. A task that precedes a completed
         # one is probably the retry of another worker.
-        is_ahead = task.offset > self._newest_done.get((task.partition, task.priority), -1)
+        is_ahead = task.offset > self._highest_done_offsets.get((task.partition, task.priority), -1)
         if self.stalled_at is not None and is_ahead and is_new:
             if is_network_failure(error) or now < self.stalled_at + STALL_S:
                 self._owed_pauses += 1
 
         failing = self._failing.setdefault(key, _FailingTask(now, kind))
         failing.kind = kind
-        return failing.since.setdefault(kind, now)
+        return failing.first_failed_at_by_kind.setdefault(kind, now)
 
     def _warn_if_never_worked(self, error: BaseException) -> None:
         if not self._has_succeeded:
@@ -319,14 +319,14 @@ class TaskJudge:
     def note_dead_letter(self, error: BaseException) -> None:
         """Note that a task becomes a dead letter, because its last attempt has raised this exception."""
         with self._lock:
-            self._advice.note_dead_letter(error, is_counting=self._is_counting())
+            self._advice.note_dead_letter(error, is_counting=self._counts_every_failure())
 
     def note_unwritable_result(self, task: Task, error: BaseException) -> None:
         """Note that a task becomes a dead letter because its result cannot be written."""
         with self._lock:
             # The count below serves only to stop a worker that has never succeeded, unless the user counts
             # failures with ``retries``.
-            if self._has_succeeded or self._is_counting():
+            if self._has_succeeded or self._counts_every_failure():
                 return
 
             self._unwritable_results += 1

@@ -86,7 +86,7 @@ class Worker:
         self.id: Final = context.cluster.runtime.random.randbytes(12).hex()
         self.leases: Final = Leases(context, topic, self.id, self._report)
         self.call_soon = context.call_soon
-        self.takes_results = False
+        self.leaders_store_results = False
         """Whether the partition leaders can store a task's result as part of its acknowledgement. If they
         cannot, results are written in transactions.
         """
@@ -115,14 +115,14 @@ class Worker:
         """
         # A *receiver* is a thread or asyncio task that processes tasks. These are waiting for more.
         self._waiting: dict[TaskReceiver, None] = {}
-        self._cancelled: OrderedDict[tuple[int, int], None] = OrderedDict()
+        self._cancelled_tasks: OrderedDict[tuple[int, int], None] = OrderedDict()
         """The partitions and offsets of the tasks that were passed to :meth:`note_cancelled`."""
 
         self._is_closed = False
         self._is_stopped = False
         # This is set while too many bytes of results are waiting to be written. No task starts meanwhile.
-        self._is_full = False
-        self._has_warned = False
+        self._has_too_many_unwritten_results = False
+        self._has_warned_of_unsettled = False
         self._stuck_timer: asyncio.TimerHandle | None = None
         """Timer that checks for threads that are stuck on a slow task, in order to take back their prefetched
         tasks.
@@ -155,7 +155,7 @@ class Worker:
         receiver._worker = self
         receiver.finish_chunk(self._loop.time())
         # The receiver holds too many unstarted tasks to get more, so check again shortly.
-        if not receiver.allowed and self._backlog_timer is None:
+        if not receiver.allowed_count and self._backlog_timer is None:
             self._backlog_timer = self._loop.call_later(BACKLOG_CHECK_INTERVAL_S, self._check_backlog_limits)
 
         self._receivers[ref(receiver)] = None
@@ -165,13 +165,13 @@ class Worker:
 
     def _check_backlog_limits(self) -> None:
         self._backlog_timer = None
-        held_back = [receiver for receiver in self._waiting if not receiver.allowed]
+        held_back = [receiver for receiver in self._waiting if not receiver.allowed_count]
         for receiver in held_back:
             receiver.finish_chunk(self._loop.time())
-        if any(receiver.allowed for receiver in held_back):
+        if any(receiver.allowed_count for receiver in held_back):
             self._hand_out()
             self._fetcher.update()
-        if not all(receiver.allowed for receiver in held_back):
+        if not all(receiver.allowed_count for receiver in held_back):
             self._backlog_timer = self._loop.call_later(BACKLOG_CHECK_INTERVAL_S, self._check_backlog_limits)
 
     def cancel_wait(self, receiver: TaskReceiver) -> None:
@@ -219,8 +219,8 @@ class Worker:
         """Pause or resume taking tasks. ``is_full`` is True while the task results that are waiting to be
         written use too much memory.
         """
-        if is_full != self._is_full:
-            self._is_full = is_full
+        if is_full != self._has_too_many_unwritten_results:
+            self._has_too_many_unwritten_results = is_full
             if is_full:
                 self._take_back_all_chunks()
             self._hand_out()
@@ -255,14 +255,14 @@ class Worker:
         A cancellation is either the end of the program, which must cost no attempt, or a timeout around the
         task, which must. If this worker asks for tasks again and gets the same one, it was not the end.
         """
-        self._cancelled[task.partition, task.offset] = None
-        if len(self._cancelled) > _CANCELLED_MAX:  # other workers have received the oldest ones
-            self._cancelled.popitem(last=False)
+        self._cancelled_tasks[task.partition, task.offset] = None
+        if len(self._cancelled_tasks) > _CANCELLED_MAX:  # other workers have received the oldest ones
+            self._cancelled_tasks.popitem(last=False)
 
     def _hand_out(self) -> None:
         """Distribute the fetched tasks evenly among the receivers that are waiting."""
         # No tasks start while too many bytes of results are waiting to be written.
-        if self._is_full:
+        if self._has_too_many_unwritten_results:
             return
 
         ready = self._fetched_tasks
@@ -304,8 +304,8 @@ class Worker:
             task = ready.popleft()
             if task.is_lost:
                 continue
-            if self._cancelled and (task.partition, task.offset) in self._cancelled:
-                del self._cancelled[task.partition, task.offset]
+            if self._cancelled_tasks and (task.partition, task.offset) in self._cancelled_tasks:
+                del self._cancelled_tasks[task.partition, task.offset]
                 self._report([task])
                 self._owner.count_cancellation(task)
             else:
@@ -328,7 +328,7 @@ class Worker:
         """
         partitions = {task.partition for task in tasks if task._state is FETCHED}
         can_mark: list[bool | None] = []
-        if receiver.marks and len(tasks) > 1:
+        if receiver.announces_starts and len(tasks) > 1:
             can_mark = [self.leases.marks.can_mark(partition) for partition in partitions]
         if None in can_mark:
             # A connection is still being opened. Hand out a single task, which needs no further reports.
@@ -401,14 +401,14 @@ class Worker:
         """
         room = self._wanted_count()
         ahead = self._prefetch_target()
-        return room, ahead, any(receiver.allowed for receiver in self._waiting) or room > ahead // 2
+        return room, ahead, any(receiver.allowed_count for receiver in self._waiting) or room > ahead // 2
 
     def _wanted_count(self) -> int:
         """Return how many more tasks this process wants. A negative number means that it has a surplus.
 
         Nothing is prefetched while the worker holds a task that may have crashed its previous worker.
         """
-        if self._is_full or self._is_stopped:
+        if self._has_too_many_unwritten_results or self._is_stopped:
             return -len(self._fetched_tasks)
         wanted = sum(receiver.wanted for receiver in self._waiting)
         # Tasks that await their leader's confirmation will go to these receivers.
@@ -416,7 +416,7 @@ class Worker:
         return for_waiting + self._prefetch_target() - len(self._fetched_tasks)
 
     def _prefetch_target(self) -> int:
-        if self.leases.failed_count or self._is_full or self._is_stopped:
+        if self.leases.held_failed_count or self._has_too_many_unwritten_results or self._is_stopped:
             return 0
         ahead = 0
         for receiver_ref in list(self._receivers):
@@ -424,7 +424,7 @@ class Worker:
             if receiver is None:
                 del self._receivers[receiver_ref]
             elif receiver not in self._waiting:
-                ahead += receiver.ahead
+                ahead += receiver.prefetch_count
         return min(ahead, 2 * CHUNK_MAX)
 
     def _give_back_surplus(self) -> None:
@@ -452,7 +452,7 @@ class Worker:
         now_ms = self._context.now_ms()
         # A queue's *life* changes when it is reset, and labels its results. It is NO_LIFE below feature level
         # 8.
-        self.leases.lives[row.partition] = row.life
+        self.leases.queue_lives[row.partition] = row.life
         lost_workers = dict(row.lost_workers)
         retries = self._context.config.retries
         # A broker that expects no reports counts a task as started when it delivers the task.
@@ -505,10 +505,10 @@ class Worker:
                 if offset in held:
                     self.leases.lose(row.partition, Runs.of((offset,)))
                 held[offset] = term, failed_attempts, ref(task)
-                self.leases.failed_count += failed_attempts > 0
+                self.leases.held_failed_count += failed_attempts > 0
 
                 # The task may not be due yet by this worker's clock, because the leader's can be ahead.
-                wait_ms = self._read_headers(task) - now_ms if record.headers else 0
+                wait_ms = self._due_ms_of(task) - now_ms if record.headers else 0
                 if wait_ms > 0:
                     self._owner.release_unstarted(task, wait_ms)
                 elif failed_attempts > retries:
@@ -522,19 +522,19 @@ class Worker:
         # Some leased offsets have no readable record, so acknowledge them without running anything.
         if len(received_offsets) < leased.size:
             self._owner.records_removed(row.partition, leased.without(Runs.of(received_offsets)), term)
-        if len(held) > _UNSETTLED_TASKS_WARNING_THRESHOLD and not self._has_warned:
+        if len(held) > _UNSETTLED_TASKS_WARNING_THRESHOLD and not self._has_warned_of_unsettled:
             self._warn_of_unsettled_tasks(len(held))
 
     def _log_corrupt_batch(self, partition: int, error: CorruptBatch) -> None:
         log.error("skipping the tasks in a corrupt batch of %s[%d]: %s", self._topic.name, partition, error)
 
     def _warn_of_unsettled_tasks(self, count: int) -> None:
-        self._has_warned = True
+        self._has_warned_of_unsettled = True
         log.warning(
             "%d tasks of %s have not been settled: wrap the work in `with task:`", count, self._topic.name
         )
 
-    def _read_headers(self, task: Task) -> int:
+    def _due_ms_of(self, task: Task) -> int:
         """Return the time at which the task is due, according to its headers.
 
         Also warn, once, if the task has a priority although the queue ignores priorities.
@@ -554,7 +554,7 @@ class Worker:
         """Hand out the fetched tasks, after all tasks of a response have been received."""
         for worker in response.gone:
             self._owner.worker_lost(worker)
-        self.takes_results = response.takes_results
+        self.leaders_store_results = response.takes_results
         self._hand_out()
         self._give_back_surplus()
 

@@ -32,8 +32,8 @@ class Durability:
         "confirmed",
         "index",
         "last_sequence",
+        "messages_without_write",
         "term",
-        "unassigned",
     )
 
     def __init__(self, index: int, term: int) -> None:
@@ -49,7 +49,7 @@ class Durability:
         The index and the term become durable when that write is synced.
         """
         self._waiting_messages: deque[tuple[int, Message]] = deque()
-        self.unassigned: list[Message] = []
+        self.messages_without_write: list[Message] = []
         """Messages that must wait until changes are durable which have not been handed to storage yet.
 
         :meth:`assign` ties them to the storage write (Append) that contains those changes.
@@ -57,12 +57,12 @@ class Durability:
 
     def hold(self, message: Message) -> None:
         """Hold ``message`` back until all changes so far are durable."""
-        self.unassigned.append(message)
+        self.messages_without_write.append(message)
 
     @property
     def is_idle(self) -> bool:
         """Whether storage has nothing left to sync and no message is being held back."""
-        return self.confirmed == self.last_sequence and not self.unassigned
+        return self.confirmed == self.last_sequence and not self.messages_without_write
 
     def next_sequence(self, last_index: int, term: int) -> int:
         """Register a new Append and return its sequence number.
@@ -79,8 +79,8 @@ class Durability:
 
         If that write is already synced, the messages are returned instead, and can be sent immediately.
         """
-        messages = self.unassigned
-        self.unassigned = []
+        messages = self.messages_without_write
+        self.messages_without_write = []
         if self.confirmed == self.last_sequence:
             return messages
         self._waiting_messages.extend((self.last_sequence, message) for message in messages)

@@ -102,10 +102,10 @@ def replicate(node: Node, *, announce: bool = False) -> None:
                 _probe(node, progress)
 
 
-def _send_entries(node: Node, progress: Progress, announce: bool) -> None:
+def _send_entries(node: Node, progress: Progress, announces_commit: bool) -> None:
     """Send entries until the follower's in-flight window is full.
 
-    If no entries are sent and ``announce`` is set, send a new commit index on its own.
+    If no entries are sent and ``announces_commit`` is set, send a new commit index on its own.
     """
     log = node.log
     config = node.config
@@ -122,7 +122,7 @@ def _send_entries(node: Node, progress: Progress, announce: bool) -> None:
         # the host to load them. If an earlier load returned an entry that was too large for the window, wait
         # until there is room for it.
         if progress.next < log.offset:
-            if not progress.fits(progress.window_needed, window):
+            if not progress.fits(progress.next_entry_bytes, window):
                 break
             progress.loading = True
             node.loads.append(LoadRequest(progress.id, progress.next, limit))
@@ -136,7 +136,7 @@ def _send_entries(node: Node, progress: Progress, announce: bool) -> None:
 
     # An append without entries carries the commit index. The follower can commit only as far as it has been
     # sent entries.
-    if announce and not sent and progress.commit_sent < min(log.commit, progress.next - 1):
+    if announces_commit and not sent and progress.commit_sent < min(log.commit, progress.next - 1):
         _send(node, progress, log.crc(progress.next - 1), ())
 
 
@@ -194,7 +194,7 @@ def on_loaded(node: Node, to: int, entries: Sequence[Entry]) -> None:
         _send(node, progress, entries[0].prev_crc, tuple(entries))
         progress.sent(entries[-1].index, size)
     else:
-        progress.window_needed = size  # Storage reads at least one entry, even if it exceeds the window.
+        progress.next_entry_bytes = size  # Storage reads at least one entry, even if it exceeds the window.
 
 
 def on_load_failed(node: Node, to: int) -> None:
@@ -292,10 +292,13 @@ def handle_heartbeat_response(node: Node, message: HeartbeatResponse) -> None:
         if progress.next < log.first_index:
             # The entries that the follower needs next have been dropped from the log.
             node.replication_due = True
-        elif (progress.seen_match, progress.seen_last) == (progress.match, message.last_index):
+        elif (progress.match_at_last_heartbeat, progress.last_index_at_last_heartbeat) == (
+            progress.match,
+            message.last_index,
+        ):
             _send(node, progress, log.crc(progress.next - 1), ())
-        progress.seen_match = progress.match
-        progress.seen_last = message.last_index
+        progress.match_at_last_heartbeat = progress.match
+        progress.last_index_at_last_heartbeat = message.last_index
     elif progress.state is REPLICATE and message.amnesiac and progress.next >= log.first_index:
         # A follower that may have lost entries must receive the commit index in an AppendRequest before it
         # votes again.

@@ -48,17 +48,17 @@ class Progress:
         "id",
         "inflight_bytes",
         "last_heartbeat_ms",
+        "last_index_at_last_heartbeat",
         "loading",
         "match",
+        "match_at_last_heartbeat",
         "next",
+        "next_entry_bytes",
         "paused",
         "probe_pending",
         "read_round",
-        "seen_last",
-        "seen_match",
         "state",
         "unanswered_heartbeat_ms",
-        "window_needed",
     )
 
     def __init__(self, replica: int, next_index: int, now_ms: int) -> None:
@@ -85,7 +85,7 @@ class Progress:
         self.connected = True
         self.loading = False
         """True while the host is loading entries from storage for this follower (LoadRequest)."""
-        self.window_needed = 0
+        self.next_entry_bytes = 0
         """The size of the next entry, if it was loaded but did not fit into the in-flight window. The entry
         is not loaded again until there is room for it.
         """
@@ -93,12 +93,12 @@ class Progress:
         """The last ReadIndex heartbeat round that the follower has confirmed."""
         self.inflight_bytes = 0
         self._inflight: deque[tuple[int, int]] = deque()
-        self.seen_match = -1
-        self.seen_last = -1
+        self.match_at_last_heartbeat = -1
+        self.last_index_at_last_heartbeat = -1
         """The last log index that the follower reported in its previous heartbeat response.
 
-        ``seen_match`` is the value of ``match`` at that time. If both are unchanged at the next response, an
-        AppendRequest may have been lost.
+        ``match_at_last_heartbeat`` is the value of ``match`` at that time. If both are unchanged at the next
+        response, an AppendRequest may have been lost.
         """
 
     @property
@@ -124,10 +124,10 @@ class Progress:
         self.state = state
         self.paused = self.probe_pending = False
         self.loading = False
-        self.window_needed = 0
+        self.next_entry_bytes = 0
         self.inflight_bytes = 0
         self._inflight.clear()
-        self.seen_match = self.seen_last = -1
+        self.match_at_last_heartbeat = self.last_index_at_last_heartbeat = -1
         self.commit_sent = min(self.commit_sent, self.match)
 
     def window_bytes(self, messages_max: int, bytes_max: int) -> int:
@@ -149,7 +149,7 @@ class Progress:
             raise AssertionError(last_index, self.next)
         self._inflight.append((last_index, size))
         self.inflight_bytes += size
-        self.window_needed = 0
+        self.next_entry_bytes = 0
         self.next = last_index + 1
 
     def acknowledged(self, index: int) -> bool:

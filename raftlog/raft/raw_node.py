@@ -107,11 +107,11 @@ class RawNode:
         was_quiesced = node.quiet
         if was_quiesced and not quiescence.can_stay_quiesced(node, message):
             node.wake()
-        if message.term == node.term or self._admit(message):
+        if message.term == node.term or self._apply_term_rules(message):
             _HANDLERS[type(message)](node, message)
         return was_quiesced or self.has_ready() or node.quiet
 
-    def _admit(self, message: Message) -> bool:
+    def _apply_term_rules(self, message: Message) -> bool:
         """Apply the rules for a message of a different term (Raft section 5.1), and return whether to handle
         it.
         """
@@ -496,7 +496,7 @@ class RawNode:
             or log.persisting != log.last_index
             or node.term != persisted_state.term
             or node.vote != persisted_state.vote
-            or node.durability.unassigned
+            or node.durability.messages_without_write
             or node.loads
             or node.snapshots
             or node.reads_done
@@ -521,7 +521,7 @@ class RawNode:
 
         # Some messages, such as votes, may be sent only once earlier changes are durable. Tie them to the
         # latest write, and release them now if that is already synced.
-        if node.durability.unassigned:
+        if node.durability.messages_without_write:
             for message in node.durability.assign():
                 self._release(message)
 

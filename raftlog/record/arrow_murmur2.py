@@ -32,18 +32,18 @@ def murmur2_of(data: Bytes, begins: Integers, lengths: Integers) -> Hashes:
     return hashes
 
 
-def _hash_equal_length_keys(data: Bytes, at: Integers, length: int) -> Hashes:
+def _hash_equal_length_keys(data: Bytes, key_starts: Integers, length: int) -> Hashes:
     """Return the murmur2 hash of each key. The keys all have ``length`` bytes, and begin at the positions
-    ``at`` in ``data``.
+    ``key_starts`` in ``data``.
     """
     # The names h and k, and the shifts, are those of the reference implementation.
     mix = np.uint32(MURMUR2_M)
-    h = np.full(len(at), MURMUR2_SEED ^ length, np.uint32)
+    h = np.full(len(key_starts), MURMUR2_SEED ^ length, np.uint32)
 
     whole_word_bytes = length & ~3  # The number of bytes in whole words of four bytes.
     word = np.arange(4)
     for word_start in range(0, whole_word_bytes, 4):
-        k = data[at[:, np.newaxis] + (word + word_start)].view("<u4")[:, 0] * mix
+        k = data[key_starts[:, np.newaxis] + (word + word_start)].view("<u4")[:, 0] * mix
         k ^= k >> np.uint32(24)
         k *= mix
         h *= mix
@@ -52,7 +52,7 @@ def _hash_equal_length_keys(data: Bytes, at: Integers, length: int) -> Hashes:
     # Mix in the last one to three bytes.
     if whole_word_bytes != length:
         for byte in range(length - whole_word_bytes):
-            h ^= data[at + (whole_word_bytes + byte)].astype(np.uint32) << np.uint32(8 * byte)
+            h ^= data[key_starts + (whole_word_bytes + byte)].astype(np.uint32) << np.uint32(8 * byte)
         h *= mix
 
     h ^= h >> np.uint32(13)

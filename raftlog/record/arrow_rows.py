@@ -126,10 +126,10 @@ class ArrowRows:
         ends = np.cumsum(_encoded_bytes(body_sizes))
         count = max(int(np.searchsorted(ends, room, "right")), 1)
 
-        # ``uniform`` is the length that all items of a column share, or None. Records with a fixed layout are
-        # much faster to encode.
-        is_uniform = self._values.uniform is not None and (
-            self._keys is None or self._keys.uniform is not None
+        # ``common_length`` is the length that all items of a column share, or None. Records with a fixed
+        # layout are much faster to encode.
+        is_uniform = self._values.common_length is not None and (
+            self._keys is None or self._keys.common_length is not None
         )
         if is_uniform and deltas is None and self._headers is None:
             records = self._encode_uniform(start, count, int(ends[count - 1]))
@@ -178,14 +178,14 @@ class ArrowRows:
         Records whose offset deltas have the same varint width also have the same size, so each such group is
         written as one 2-D array.
         """
-        # ``uniform`` is the length that all items of a column share. ``size`` is the total size of the
+        # ``common_length`` is the length that all items of a column share. ``size`` is the total size of the
         # encoded records.
         keys = self._keys
         values = self._values
-        assert values.uniform is not None, "all values must have the same length"
-        key_length = 0 if keys is None else keys.uniform or 0
+        assert values.common_length is not None, "all values must have the same length"
+        key_length = 0 if keys is None else keys.common_length or 0
         before_key = varint(NULL if keys is None else key_length)
-        before_value = varint(values.uniform)
+        before_value = varint(values.common_length)
 
         records = np.empty(size, np.uint8)
         at = 0
@@ -197,7 +197,12 @@ class ArrowRows:
             # Fill every row with a template that has zeros in place of the offset delta, the key and the
             # value.
             body = (
-                FIXED_FIELD_BYTES + width + len(before_key) + key_length + len(before_value) + values.uniform
+                FIXED_FIELD_BYTES
+                + width
+                + len(before_key)
+                + key_length
+                + len(before_value)
+                + values.common_length
             )
             head = varint(body) + b"\0\0"  # The attributes and the timestamp delta are 0.
             template = b"".join(
@@ -207,7 +212,7 @@ class ArrowRows:
                     before_key,
                     bytes(key_length),
                     before_value,
-                    bytes(values.uniform),
+                    bytes(values.common_length),
                     b"\0",
                 )
             )
@@ -225,23 +230,26 @@ class ArrowRows:
             if keys is not None:
                 block[:, column : column + key_length] = keys.as_matrix(start + first, rows)
             column += key_length + len(before_value)
-            block[:, column : column + values.uniform] = values.as_matrix(start + first, rows)
+            block[:, column : column + values.common_length] = values.as_matrix(start + first, rows)
             at += block.size
         return records.data
 
-    def _encode_varied(self, start: int, count: int, bodies: Integers, timestamps: Integers | None) -> Buffer:
+    def _encode_varied(
+        self, start: int, count: int, body_sizes: Integers, timestamp_deltas: Integers | None
+    ) -> Buffer:
         """Encode ``count`` records from index ``start`` on, whose keys and values may have any length.
 
-        ``bodies`` has the size of each record without its length prefix. ``timestamps`` has the timestamp
-        deltas, or is None if all are 0. Each field becomes an Arrow column, and these are joined row by row.
+        ``body_sizes`` has the size of each record without its length prefix. ``timestamp_deltas`` has the
+        timestamp deltas, or is None if all are 0. Each field becomes an Arrow column, and these are joined
+        row by row.
         """
         import pyarrow.compute as pc
 
-        if timestamps is None:
+        if timestamp_deltas is None:
             # The attributes and the timestamp delta are both 0.
-            pieces = [varints(bodies), pa.scalar(b"\0\0", BINARY_TYPE)]
+            pieces = [varints(body_sizes), pa.scalar(b"\0\0", BINARY_TYPE)]
         else:
-            pieces = [varints(bodies), pa.scalar(b"\0", BINARY_TYPE), varints(timestamps[:count])]
+            pieces = [varints(body_sizes), pa.scalar(b"\0", BINARY_TYPE), varints(timestamp_deltas[:count])]
         pieces.append(_offset_deltas(count))
         if self._keys is None:
             pieces.append(pa.scalar(varint(NULL), BINARY_TYPE))
@@ -263,27 +271,27 @@ class ArrowRows:
 class _Column:
     """The keys, values or headers of all records, with their lengths."""
 
-    __slots__ = ("array", "lengths", "longest", "uniform")
+    __slots__ = ("array", "common_length", "lengths", "longest")
 
     def __init__(self, array: pa.LargeBinaryArray) -> None:
         self.array = array
         self.lengths = lengths_of(array)
         self.longest = int(self.lengths.max()) if len(array) else 0
-        self.uniform: int | None = None
+        self.common_length: int | None = None
         """The common length of all items, or None if the lengths differ or an item is null."""
         if not array.null_count and len(array) and (self.lengths == self.longest).all():
-            self.uniform = self.longest
+            self.common_length = self.longest
 
     def as_matrix(self, start: int, count: int) -> Bytes:
         """Return ``count`` items as a 2-D byte array with one row per item. All items must have the same
         length.
         """
-        assert self.uniform is not None, "all items must have the same length"
-        if not self.uniform:
+        assert self.common_length is not None, "all items must have the same length"
+        if not self.common_length:
             return np.empty((count, 0), np.uint8)
         data = np.frombuffer(self.array.buffers()[2], np.uint8)
         at = int(_offsets(self.array)[start])
-        return data[at : at + count * self.uniform].reshape(count, self.uniform)
+        return data[at : at + count * self.common_length].reshape(count, self.common_length)
 
     def crc32(self) -> Hashes:
         """Return the CRC-32 of each item. The result for a null item is meaningless."""

@@ -206,7 +206,7 @@ def _decompress_gzip(data: Buffer, bytes_max: int) -> bytes:
 def _decompress_streams(
     data: Buffer,
     bytes_max: int,
-    begin: Callable[[], Any],
+    new_decompressor: Callable[[], Any],
     decompress: Callable[[Any, memoryview, int], bytes],
 ) -> bytes:
     """Decompress a sequence of concatenated streams.
@@ -215,7 +215,7 @@ def _decompress_streams(
     unused part of its last chunk.
 
     Args:
-        begin: creates a decompressor for one stream.
+        new_decompressor: creates a decompressor for one stream.
         decompress: feeds a chunk to a decompressor. Its third argument is the approximate limit on the output
             size.
     """
@@ -223,7 +223,7 @@ def _decompress_streams(
     pieces: list[bytes] = []
     position = total = 0
     for _ in range(_FRAMES_MAX):
-        stream = begin()
+        stream = new_decompressor()
         step = _FIRST_STEP_BYTES
         while not stream.eof:
             chunk = view[position : position + step]

@@ -42,14 +42,14 @@ def is_uniform(batch: bytes, begin: int, count: int) -> bool:
     return done == count and at == len(batch)
 
 
-def count_uniform(records: bytes, at: int, done: int, count: int) -> tuple[int, int]:
+def count_uniform(records: bytes, at: int, records_before: int, count: int) -> tuple[int, int]:
     """Count the records from position ``at`` on that are well formed, have no headers, and have the same
     layout as the first.
 
     Args:
         records: the uncompressed records, which may be preceded by other bytes.
         at: the position at which a record starts.
-        done: the number of records before that position.
+        records_before: the number of records before that position.
         count: the expected total number of records.
 
     Returns:
@@ -59,7 +59,7 @@ def count_uniform(records: bytes, at: int, done: int, count: int) -> tuple[int, 
         CorruptBatch: the records cannot be decoded.
     """
     # Records have the same layout only while their offset deltas have the same varint width.
-    same_width_end = next((end for _, end, _ in OFFSET_DELTA_WIDTHS if done < end), 0)
+    same_width_end = next((end for _, end, _ in OFFSET_DELTA_WIDTHS if records_before < end), 0)
     # Parse the first record: its length, a byte of attributes, the timestamp and offset deltas, the key, the
     # value, and a byte with the number of headers.
     try:
@@ -73,12 +73,17 @@ def count_uniform(records: bytes, at: int, done: int, count: int) -> tuple[int, 
         is_plain = not records[body] and not records[end - 1]  # No attributes, and no headers.
     except IndexError:
         return 0, at
-    if not is_plain or end != body + length or offset != done or min(key_length, value_length) < NULL:
+    if (
+        not is_plain
+        or end != body + length
+        or offset != records_before
+        or min(key_length, value_length) < NULL
+    ):
         return 0, at
 
     size = end - at
     # Start with the most records that could be in the run, and shorten it at each byte that differs.
-    run = min(min(count, same_width_end) - done, (len(records) - at) // size)
+    run = min(min(count, same_width_end) - records_before, (len(records) - at) // size)
     # These bytes hold the attributes, the three lengths and the header count, so they must be equal in all
     # records.
     fixed_positions = (
@@ -96,7 +101,7 @@ def count_uniform(records: bytes, at: int, done: int, count: int) -> tuple[int, 
         return 0, at
 
     last_offset, _ = read_varint(records, offset_at + (run - 1) * size)
-    if last_offset != done + run - 1:
+    if last_offset != records_before + run - 1:
         return 0, at
     return run, at + run * size
 

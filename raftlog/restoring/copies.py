@@ -57,20 +57,20 @@ class PartitionCopy:
         self._bucket = bucket
         self.source: Final = source
         self.records: Final = records
-        self._first = int(source.start > 0 and pipeline_of(source.topic) is not None)
+        self._first_offset = int(source.start > 0 and pipeline_of(source.topic) is not None)
         """The offset of the first record in the restored partition, which is normally 0.
 
         It is 1 for a pipeline's internal topic whose oldest records had been deleted. If that topic started
         at 0, the pipeline would wrongly assume that no record was ever deleted from it.
         """
         self.copied = 0
-        self.last_batch: bytes | None = None
+        self.extra_batch: bytes | None = None
         """A batch of one record to append after the archived records."""
 
     async def translate(self, offsets: Iterable[int]) -> dict[int, int]:
         """Map offsets in the original partition to the corresponding offsets in the restored partition."""
         counts = await count_below(self._bucket, self.source, offsets)
-        return {offset: self._first + count for offset, count in counts.items()}
+        return {offset: self._first_offset + count for offset, count in counts.items()}
 
     async def run(self, cluster: ClusterClient, view: PartitionView, report: Callable[[int], None]) -> None:
         """Append the records that the restored partition still lacks.
@@ -79,18 +79,18 @@ class PartitionCopy:
         """
         clock = asyncio.get_running_loop().time
 
-        async def send(batches: Sequence[bytes], log_start: int = self._first) -> int:
+        async def send(batches: Sequence[bytes], log_start: int = self._first_offset) -> int:
             """Append the batches, and return the number of records that the restored partition then has."""
             request = RestoreBatchesRequest(view.topic_id, view.index, log_start)
             response, _ = await cluster.call_leader(view, request, batches, timeout=_PATIENCE_S)
             copied_before = self.copied
-            self.copied = min(response.end_offset - self._first, self.records)
+            self.copied = min(response.end_offset - self._first_offset, self.records)
             report(self.copied - copied_before)
-            return response.end_offset - self._first
+            return response.end_offset - self._first_offset
 
         # The copied records start at offset 1 instead of 0 in a pipeline's internal topic whose oldest
         # records were deleted, so that the pipeline can still tell.
-        if self._first:
+        if self._first_offset:
             # Fill offset 0 with a placeholder. The later requests move the start of the log beyond it.
             await send([encode_batch([b""], [b""], 0)], log_start=0)
 
@@ -110,8 +110,10 @@ class PartitionCopy:
 
         # A rewind may add one batch after the copied records, with a pipeline's updated progress. It is not
         # counted.
-        if self.last_batch is not None:
-            last = renumbered(self.last_batch, BatchHeader.parse(self.last_batch), self._first + self.records)
+        if self.extra_batch is not None:
+            last = renumbered(
+                self.extra_batch, BatchHeader.parse(self.extra_batch), self._first_offset + self.records
+            )
             copied_count = await send([last]) - 1
 
         if copied_count != self.records:
@@ -123,14 +125,14 @@ class PartitionCopy:
                 "repeat the command",
             )
 
-    async def _requests_from(self, end: int) -> AsyncIterator[list[bytes]]:
-        """Yield the batches that follow the first ``end`` records, which are already copied, in groups that
-        fit into a request. The batches get the consecutive offsets of the restored partition.
+    async def _requests_from(self, copied_count: int) -> AsyncIterator[list[bytes]]:
+        """Yield the batches that follow the first ``copied_count`` records, which are already copied, in
+        groups that fit into a request. The batches get the consecutive offsets of the restored partition.
         """
-        if end >= self.records:
+        if copied_count >= self.records:
             return
 
-        start_offset, record_number = await self._resume_point(end)
+        start_offset, record_number = await self._resume_point(copied_count)
 
         batches: list[bytes] = []
         size = 0
@@ -139,8 +141,8 @@ class PartitionCopy:
                 yield batches
                 batches = []
                 size = 0
-            if record_number >= end:
-                batches.append(renumbered(data, header, self._first + record_number))
+            if record_number >= copied_count:
+                batches.append(renumbered(data, header, self._first_offset + record_number))
                 size += len(data)
             record_number += header.record_count
         yield batches

@@ -49,7 +49,7 @@ _NO_TOPIC_ID: Final = b"\0"
 class EmptyRewind(Rewind):
     """The plan for ``raftlog groups rewind --to``. Nothing changes until :meth:`run` is called."""
 
-    _unfinished: str | None = None
+    _unfinished_destination: str | None = None
     """The destination of an earlier rewind that was interrupted, or None if there is none."""
 
     @classmethod
@@ -61,7 +61,7 @@ class EmptyRewind(Rewind):
         """
         self = cls(await Target.without_archive(cluster), group)
         await self._find_unfinished_rewind()
-        if not self._layout.topics and self._unfinished is None:
+        if not self._layout.topics and self._unfinished_destination is None:
             raise ConfigError(
                 f"group {group!r} has no state to rewind, because the topic {state_topic_of(group)!r} does "
                 "not exist",
@@ -74,11 +74,13 @@ class EmptyRewind(Rewind):
         target = self._target
         stages = [group for group in await target.admin.groups() if pipeline_of_stage(group) == self._group]
         rows = [await describe(target.cluster, group) for group in (self._group, *stages)]
-        self._unfinished = unfinished_rewind(offset for row in rows if row for offset in row.offsets)
+        self._unfinished_destination = unfinished_rewind(
+            offset for row in rows if row for offset in row.offsets
+        )
 
         # Stages are normally found by their internal topics. The interrupted rewind may have deleted such a
         # topic without recreating it, and its stage would then stay half rewound.
-        if self._unfinished is not None:
+        if self._unfinished_destination is not None:
             self._layout = PipelineLayout.find(self._group, {*target.topics, *map(internal_topic_of, stages)})
 
     async def run(self, to: ResetTo | Literal["current"], *, require_point: bool = False) -> Offsets:
@@ -125,8 +127,8 @@ class EmptyRewind(Rewind):
         """Return the offsets at which a stage continues in its sources, other than internal topics."""
         offsets = Offsets()
         for topic in sorted({place.topic for place in position if pipeline_of(place.topic) != self._group}):
-            start = await self._current(position, topic) if to == "current" else to
-            for place, offset in (await self._target.admin._targets(topic, start)).items():
+            start = await self._current_offsets(position, topic) if to == "current" else to
+            for place, offset in (await self._target.admin._resolve_reset_offsets(topic, start)).items():
                 offsets[place] = offset if isinstance(offset, int) else offset[0]
         return offsets
 
@@ -180,17 +182,17 @@ class EmptyRewind(Rewind):
         for topic in map(internal_topic_of, self._layout.stages):
             if topic in emptied:
                 readers = [group for group, topics in sources.items() if topic in topics]
-                await self._empty(topic, counts[readers[0]] if readers else 0)
+                await self._empty_topic(topic, counts[readers[0]] if readers else 0)
                 for group in readers:
                     await self._target.admin._reset_stage(group, topic, "earliest")
 
         for group in self._layout.groups:
             if state_topic_of(group) in emptied:
-                await self._empty(state_topic_of(group), counts[group])
+                await self._empty_topic(state_topic_of(group), counts[group])
 
     def _warn_of_deleted_topics(self) -> None:
         """Warn of the topics that an interrupted rewind may have deleted without recreating them."""
-        if self._unfinished is None:
+        if self._unfinished_destination is None:
             return
 
         expected = [state_topic_of(self._group), *map(internal_topic_of, self._layout.stages)]
@@ -224,7 +226,7 @@ class EmptyRewind(Rewind):
             if name in target.topics
         }
 
-    async def _current(self, position: Offsets, topic: str) -> dict[PartitionName, int]:
+    async def _current_offsets(self, position: Offsets, topic: str) -> dict[PartitionName, int]:
         starts = await offsets_at(self._target.cluster, topic, OFFSET_EARLIEST)
         return {place: max(position.get(place, 0), start) for place, start in starts.items()}
 
@@ -269,10 +271,10 @@ class EmptyRewind(Rewind):
                 hint="rewind it to any point, to a time, or to earliest",
             )
         # Of the rewinds that can be interrupted, only one to "current" leaves the offsets where they were.
-        if self._unfinished not in (None, "current"):
+        if self._unfinished_destination not in (None, "current"):
             raise ConfigError(
-                f"group {self._group!r} has no current position, because its rewind to {self._unfinished} is "
-                "unfinished",
+                f"group {self._group!r} has no current position, because its rewind to "
+                f"{self._unfinished_destination} is unfinished",
                 hint="rewind it to any point, to a time, or to earliest",
             )
 
@@ -296,7 +298,7 @@ class EmptyRewind(Rewind):
         own_topics = [name for name in (*sources, state_topic_of(group)) if name in topics and not kept]
         return max((len(topics[name].partitions) for name in plain_sources or own_topics), default=0)
 
-    async def _empty(self, name: str, partitions: int) -> None:
+    async def _empty_topic(self, name: str, partitions: int) -> None:
         """Empty a topic by deleting and recreating it.
 
         The pipeline's workers could recreate the topic instead, but it would lose its settings, and the

@@ -33,7 +33,7 @@ def append_command(target: Target, source: str, topic: str) -> str:
     return f"{read.removesuffix('`')} | {write.removeprefix('`')}"
 
 
-async def later_topics(target: Target, name: str, last_cuts: Mapping[bytes, Cut]) -> list[str]:
+async def later_topic_warnings(target: Target, name: str, last_cuts: Mapping[bytes, Cut]) -> list[str]:
     """Return warnings about records that were written under this topic name after the topic was recreated.
 
     Those records belong to later topics with the same name, so the restored topic will not have them.
@@ -66,7 +66,7 @@ async def later_topics(target: Target, name: str, last_cuts: Mapping[bytes, Cut]
     return warnings
 
 
-async def partition_state(target: Target, copy: TopicCopy) -> list[str]:
+async def queue_and_schedule_warnings(target: Target, copy: TopicCopy) -> list[str]:
     """Return a warning for each of the topic's task queues and schedules, which a restore does not bring
     back.
     """
@@ -113,7 +113,7 @@ async def _first_unfinished(partition: PartitionCopy, group: str) -> int:
     return offset
 
 
-async def retention(target: Target, copy: TopicCopy) -> list[str]:
+async def retention_warnings(target: Target, copy: TopicCopy) -> list[str]:
     """Return a warning for each retention setting that would delete the restored records again."""
     config = TopicConfig.model_validate(copy.source.config)
     warnings = []
@@ -130,7 +130,9 @@ async def retention(target: Target, copy: TopicCopy) -> list[str]:
             "the oldest records again within seconds; if that setting was the mistake, choose the point "
             "before it from " + target.command("raftlog archive points", topic=copy.source.name)
         )
-    if age_ms is not None and (age_ms < _SHORT_RETENTION_MS or await _has_older(target, copy, age_ms)):
+    if age_ms is not None and (
+        age_ms < _SHORT_RETENTION_MS or await _has_records_older_than(target, copy, age_ms)
+    ):
         warnings.append(
             f"the restored retention_ms deletes the records again {format_setting('retention_ms', age_ms)} "
             "after the restore; to keep them, run "
@@ -139,7 +141,7 @@ async def retention(target: Target, copy: TopicCopy) -> list[str]:
     return warnings
 
 
-async def _has_older(target: Target, copy: TopicCopy, age_ms: int) -> bool:
+async def _has_records_older_than(target: Target, copy: TopicCopy, age_ms: int) -> bool:
     for partition in copy.partitions:
         async with aclosing(read_batches(target.bucket, partition.source)) as batches:
             first = await anext(batches, None)

@@ -55,14 +55,14 @@ class PipelineRewind(Rewind):
         # The pipeline's topics that the restore point has are restored from it. Those that it lacks are
         # deleted.
         self._copies = {name: TopicCopy(target.bucket, archived, name, name) for name in layout_then.topics}
-        self._deleted = [name for name in layout_now.topics if name not in self._copies]
+        self._topics_to_delete = [name for name in layout_now.topics if name not in self._copies]
         # The pipeline's own group comes first, and other methods rely on that.
         names = (group, *sorted({*layout_then.stages, *layout_now.stages}))
         self._stages = [StageRewind(target, archived, self._copies, name) for name in names]
 
-        self._undo, self._is_resumed = self._find_interrupted_rewind()
+        self._undo_point, self._is_resumed = self._find_interrupted_rewind()
         self._undo_prefix = f"before-rewind-{re.sub('[^A-Za-z0-9._-]', '_', group)[:_GROUP_CHARS_MAX]}-"
-        self._outputs: dict[TopicPartition, tuple[int, int]] = {}
+        self._outputs_since_point: dict[TopicPartition, tuple[int, int]] = {}
         self._warnings: list[str] = []
 
     def _find_interrupted_rewind(self) -> tuple[str | None, bool]:
@@ -71,7 +71,7 @@ class PipelineRewind(Rewind):
         An interrupted rewind has left its topics incomplete, with that name. It is resumed only if all the
         topics are being restored from this same point.
         """
-        unfinished = [self._target.unfinished(name) for name in (*self._copies, *self._deleted)]
+        unfinished = [self._target.unfinished(name) for name in (*self._copies, *self._topics_to_delete)]
         undo = next((restore.undo for restore in unfinished if restore and restore.undo), None)
         return undo, bool(undo) and all(restore and restore.cut == self._point.cut for restore in unfinished)
 
@@ -154,7 +154,7 @@ class PipelineRewind(Rewind):
 
         Usually that point's name is stored with the incomplete topics, and no warning is needed.
         """
-        if self._undo is None and await self._target.holds(f"group {self._group}"):
+        if self._undo_point is None and await self._target.holds(f"group {self._group}"):
             marks = (await self._target.admin.describe_points()).marks
             pattern = re.compile(re.escape(self._undo_prefix) + r"\d{8}-[-\d]+")
             if earlier := max(filter(pattern.fullmatch, marks), default=None):
@@ -170,7 +170,7 @@ class PipelineRewind(Rewind):
         with suppress(DamagedData):
             sinks |= await sinks_of(self._target, await ArchivedTopics.read(self._target.bucket), self._group)
         for sink in sorted(sinks):
-            self._outputs |= await self._written_since(sink)
+            self._outputs_since_point |= await self._written_since(sink)
         if not sinks:
             self._warnings.append(
                 "no sink of the group is known, so no outputs are listed; "
@@ -231,10 +231,10 @@ class PipelineRewind(Rewind):
             cut=self._point.cut,
             point=str(self._point),
             topics={name: copy.records for name, copy in self._copies.items()},
-            deleted=self._deleted,
+            deleted=self._topics_to_delete,
             offsets=offsets,
-            outputs=self._outputs,
-            undo=self._undo,
+            outputs=self._outputs_since_point,
+            undo=self._undo_point,
             warnings=[
                 *self._warnings,
                 *sorted(warning for stage in self._stages for warning in stage.warnings),
@@ -247,10 +247,10 @@ class PipelineRewind(Rewind):
         target = self._target
         await target.hold(f"group {self._group}", self._point.cut)
         if not self._is_resumed:
-            self._undo = self._undo or await self._mark_present()
+            self._undo_point = self._undo_point or await self._take_undo_point()
             # Check again, because a worker may have started since the rewind was planned.
             await self._check_stages()
-            await self._begin(self._undo)
+            await self._begin(self._undo_point)
 
         # Commit each stage's rewound offsets before any records are copied. The commit fails if a worker is
         # still running, and a worker that starts later gets the rewound offsets. No worker can therefore read
@@ -259,12 +259,12 @@ class PipelineRewind(Rewind):
             await stage.run()
 
         await copy_records(target.cluster, list(self._copies.values()), on_progress)
-        for name in self._deleted:
+        for name in self._topics_to_delete:
             await target.admin.delete_topic(name)
         await target.finish(self._copies)
         await target.release(f"group {self._group}")
 
-    async def _mark_present(self) -> str:
+    async def _take_undo_point(self) -> str:
         marks = (await self._target.admin.describe_points()).marks
         now = datetime.fromtimestamp(self._target.cluster.runtime.wall_ms() / 1000, UTC)
         first = f"{self._undo_prefix}{now:%Y%m%d-%H%M%S}"
@@ -281,7 +281,7 @@ class PipelineRewind(Rewind):
         # These topics did not exist at the restore point, and are deleted at the end of the rewind. Until
         # then, replace them with empty topics that clients cannot use. If they were deleted now, a worker
         # could recreate them and start running before its offsets are rewound.
-        for row in (target.topics[name] for name in self._deleted):
+        for row in (target.topics[name] for name in self._topics_to_delete):
             topics.append((CreateTopicRequest(row.name, len(row.partitions), 0, row.config), b""))
 
         restores = [(creation, Restore(cut, source_id, command, undo)) for creation, source_id in topics]

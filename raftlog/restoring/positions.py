@@ -144,7 +144,7 @@ class Lineage:
 
     def __init__(self, target: Target) -> None:
         self._target = target
-        self._cuts: dict[int, ArchivedTopics] = {}
+        self._topics_by_cut: dict[int, ArchivedTopics] = {}
 
     async def _restores_of(self, name: str, topic_id: bytes) -> list[tuple[ArchivedTopics, bytes]]:
         """Return the chain of restores that led from the topic ``topic_id`` to the present topic called
@@ -180,7 +180,7 @@ class Lineage:
     async def _topics_at_origin(self, name: str, cut_number: int) -> ArchivedTopics:
         """Return the topics of the restore point from which the topic ``name`` was restored."""
         target = self._target
-        if cut_number not in self._cuts:
+        if cut_number not in self._topics_by_cut:
             try:
                 _, cut = await resolve_point(target.bucket, cut_number, target.cluster.runtime.wall_ms())
             except DataNotFound as error:
@@ -189,8 +189,8 @@ class Lineage:
                     "earlier offsets cannot be translated",
                     hint="choose a point after that restore",
                 ) from error
-            self._cuts[cut_number] = await ArchivedTopics.read(target.bucket, cut)
-        return self._cuts[cut_number]
+            self._topics_by_cut[cut_number] = await ArchivedTopics.read(target.bucket, cut)
+        return self._topics_by_cut[cut_number]
 
     async def translate(self, place: TopicPartition, topic_id: bytes, offsets: list[int]) -> dict[int, int]:
         """Map offsets in the topic with this id to offsets in the present topic of the same name.

@@ -100,9 +100,9 @@ class Readers:
         self._archived = archived
         self._copy = copy
         self._lineage = Lineage(target)
-        self._readers: dict[str, _Reader] = {}
-        self._is_abandoned = False
-        self._has_all_records = False
+        self._continuing_readers: dict[str, _Reader] = {}
+        self._is_point_abandoned = False
+        self._point_has_all_records = False
         self._translations: dict[int, dict[int, int]] = {}
         self.offsets: dict[str, dict[int, int]] = {}
         self.to_rewind: set[str] = set()
@@ -119,8 +119,8 @@ class Readers:
         Raises:
             GroupNotEmpty: A pipeline with state or a Kafka consumer is still running.
         """
-        self._is_abandoned = is_abandoned
-        self._has_all_records = has_all_records
+        self._is_point_abandoned = is_abandoned
+        self._point_has_all_records = has_all_records
         if is_abandoned:
             self.warnings.append(
                 "a restore of the cluster has abandoned this point, so all groups get their offsets of the "
@@ -142,9 +142,9 @@ class Readers:
             )
 
         for name in sorted({*groups_at_point, *present_groups}):
-            await self._consider(name, groups_at_point.get(name))
-        self.offsets = {name: {} for name in self._readers}
-        await in_parallel(self._translate, self._copy.partitions)
+            await self._decide_for_group(name, groups_at_point.get(name))
+        self.offsets = {name: {} for name in self._continuing_readers}
+        await in_parallel(self._translate_offsets, self._copy.partitions)
 
     async def _check_no_kafka_members(self, names: list[str]) -> None:
         """Raise GroupNotEmpty if a Kafka consumer in one of these groups subscribes to the topic.
@@ -182,7 +182,7 @@ class Readers:
                 "group.instance.id, remains a member until its session has timed out",
             )
 
-    async def _consider(self, name: str, group: ArchivedGroup | None) -> None:
+    async def _decide_for_group(self, name: str, group: ArchivedGroup | None) -> None:
         """Decide where one group continues. ``group`` is None if it did not exist at the restore point."""
         topic = self._copy.source
         keys = [(topic.topic_id, index) for index in range(len(topic.partitions))]
@@ -196,12 +196,12 @@ class Readers:
         # That is impossible if a restore of the cluster has abandoned the point, because those offsets then
         # refer to other records.
         prefers_latest = group is None or reader.is_processor or has_state or has_tables
-        if prefers_latest and not self._is_abandoned:
+        if prefers_latest and not self._is_point_abandoned:
             await self._take_latest_offsets(name, keys, reader)
             if not has_state:
                 await self._follow_deleted_copy(name, group, reader)
         # The topic got no records after the point, so the latest offsets are valid for every group.
-        elif self._has_all_records:
+        elif self._point_has_all_records:
             await self._take_latest_offsets(name, keys, reader)
         if not reader.offsets:
             return
@@ -210,8 +210,8 @@ class Readers:
             self._require_rewind(name, group)
             return
 
-        self._readers[name] = reader
-        skips_records = reader.is_processor and not has_tables and not self._has_all_records
+        self._continuing_readers[name] = reader
+        skips_records = reader.is_processor and not has_tables and not self._point_has_all_records
         if skips_records and _has_moved(offsets_then, reader.offsets):
             self._warn_of_later_commits(name, group)
 
@@ -331,7 +331,7 @@ class Readers:
             return True  # The pipeline's state was not built from this topic, so it needs no rewind.
         has_lost_partitions = bool(then.keys() - now.keys())
         has_new_partitions = bool(now.keys() - then.keys())
-        if has_lost_partitions or (has_new_partitions and not self._has_all_records):
+        if has_lost_partitions or (has_new_partitions and not self._point_has_all_records):
             return False
         return await self._load_partitions_progress(reader, then, now)
 
@@ -354,12 +354,14 @@ class Readers:
                 return False
             if position.offset > copy.partitions[index].source.end:
                 return False
-            if not self._has_all_records and not await self._is_at(index, progress, then[index]):
+            if not self._point_has_all_records and not await self._has_same_positions(
+                index, progress, then[index]
+            ):
                 return False
             reader.progress[index] = progress
         return True
 
-    async def _is_at(self, index: int, now: Progress, then: Progress) -> bool:
+    async def _has_same_positions(self, index: int, now: Progress, then: Progress) -> bool:
         """Return whether a pipeline's input positions are the same now as at the restore point. Offsets in
         sources that have been restored since are translated first.
         """
@@ -378,13 +380,15 @@ class Readers:
                 return False
         return len(now.inputs) == len(then.inputs)
 
-    async def _translate(self, partition: PartitionCopy) -> None:
+    async def _translate_offsets(self, partition: PartitionCopy) -> None:
         """Translate the groups' offsets in one partition to those of its restored copy, and warn of groups
         whose tables are ahead of the restore point or that have missed records.
         """
         index = partition.source.index
         old_offsets = {
-            name: reader.offsets[index] for name, reader in self._readers.items() if index in reader.offsets
+            name: reader.offsets[index]
+            for name, reader in self._continuing_readers.items()
+            if index in reader.offsets
         }
         new_offset_of = await partition.translate(
             offset for row in old_offsets.values() for offset in offsets_in(row)
@@ -415,7 +419,7 @@ class Readers:
         target = self._target
         name = self._copy.name
         topic_id = target.topics[name].topic_id
-        for group, reader in self._readers.items():
+        for group, reader in self._continuing_readers.items():
             rows = [
                 moved_offset(row, topic_id, self._translations[index])
                 for index, row in reader.offsets.items()

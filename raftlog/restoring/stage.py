@@ -51,8 +51,8 @@ class StageRewind:
         self._archived = archived
         self._copies = copies
         self._lineage = Lineage(target)
-        self._then: dict[TopicPartition, GroupOffset] = {}
-        self._now: dict[tuple[bytes, int], GroupOffset] = {}
+        self._offsets_at_point: dict[TopicPartition, GroupOffset] = {}
+        self._present_offsets: dict[tuple[bytes, int], GroupOffset] = {}
         self._is_processor = False
         self.group: Final = group
         self.offsets: dict[TopicPartition, int] = {}
@@ -64,8 +64,8 @@ class StageRewind:
         records.
         """
         target = self._target
-        self._now = await target.offsets(self.group)
-        if any(row.metadata.startswith(TABLES_PREFIX) for row in self._now.values()):
+        self._present_offsets = await target.offsets(self.group)
+        if any(row.metadata.startswith(TABLES_PREFIX) for row in self._present_offsets.values()):
             self.warnings.add(
                 f"group {self.group!r} writes to tables, which keep their own offsets: to load the records "
                 "again, roll the tables back as well"
@@ -79,7 +79,7 @@ class StageRewind:
         # The offsets at the point come from the group's commits and from the positions in its state. Find
         # each of them in the present topic.
         self._take_state_offsets()
-        await in_parallel(self._locate, self._then)
+        await in_parallel(self._locate_in_present_topic, self._offsets_at_point)
         self._warn_of_missing_offsets()
 
     def _take_committed_offsets(self, group: ArchivedGroup) -> None:
@@ -90,7 +90,7 @@ class StageRewind:
         for (topic_id, index), committed in group.offsets.items():
             if topic_id in names:
                 place = TopicPartition(names[topic_id], index)
-                self._then[place] = GroupOffset(
+                self._offsets_at_point[place] = GroupOffset(
                     topic_id, index, committed.offset, metadata=committed.metadata
                 )
 
@@ -103,9 +103,9 @@ class StageRewind:
                 # The group's input position is stored both in the pipeline's state (``stored``) and as a
                 # committed offset (``known``). Use the higher one. A committed offset that is ahead of the
                 # state means that a user has skipped records on purpose.
-                known = self._then.get(place)
+                known = self._offsets_at_point.get(place)
                 if known is None or known.topic_id != topic_id or known.offset < stored.offset:
-                    self._then[place] = GroupOffset(topic_id, index, stored.offset)
+                    self._offsets_at_point[place] = GroupOffset(topic_id, index, stored.offset)
 
     def _warn_of_missing_offsets(self) -> None:
         """Warn of source partitions in which the group has an offset now, but had none at the restore
@@ -113,7 +113,7 @@ class StageRewind:
         """
         source_names = {place.topic for place in self.offsets if place.topic not in self._copies}
         sources = {self._target.topics[name].topic_id: name for name in source_names}
-        for topic_id, index in self._now:
+        for topic_id, index in self._present_offsets:
             if topic_id in sources and (sources[topic_id], index) not in self.offsets:
                 self.warnings.add(
                     f"group {self.group!r} had no offset in some partitions of {sources[topic_id]!r} at this "
@@ -123,10 +123,10 @@ class StageRewind:
     async def _translate(self, place: TopicPartition, offsets: list[int]) -> dict[int, int]:
         if place.topic in self._copies:
             return await self._copies[place.topic].partitions[place.partition].translate(offsets)
-        return await self._lineage.translate(place, self._then[place].topic_id, offsets)
+        return await self._lineage.translate(place, self._offsets_at_point[place].topic_id, offsets)
 
-    async def _locate(self, place: TopicPartition) -> None:
-        old = self._then[place]
+    async def _locate_in_present_topic(self, place: TopicPartition) -> None:
+        old = self._offsets_at_point[place]
         try:
             offset = (await self._translate(place, [old.offset]))[old.offset]
             if place.topic not in self._copies:
@@ -143,8 +143,11 @@ class StageRewind:
         """Warn if this rewind cannot be undone, because the present state includes records that a restored
         source topic no longer has.
         """
-        now = self._now.get((self._then[place].topic_id, place.partition))
-        if now is not None and (self._target.topics[place.topic].topic_id, place.partition) not in self._now:
+        now = self._present_offsets.get((self._offsets_at_point[place].topic_id, place.partition))
+        if (
+            now is not None
+            and (self._target.topics[place.topic].topic_id, place.partition) not in self._present_offsets
+        ):
             try:
                 await self._translate(place, [now.offset])
             except OffsetOutOfRange:
@@ -157,9 +160,9 @@ class StageRewind:
         """Return whether the group's offset in this partition is a leftover from a topic that it no longer
         reads.
         """
-        old = self._then[place]
+        old = self._offsets_at_point[place]
         topic = self._target.topics.get(place.topic)
-        now = self._now.get((old.topic_id, old.partition))
+        now = self._present_offsets.get((old.topic_id, old.partition))
         return (
             now is not None
             and now.offset == old.offset
@@ -203,7 +206,7 @@ class StageRewind:
         target = self._target
         rows = []
         for place in self.offsets:
-            old = self._then[place]
+            old = self._offsets_at_point[place]
             topic_id = target.topics[place.topic].topic_id
             # A topic with another id was restored in the meantime, which has renumbered its records.
             if old.topic_id == topic_id:
@@ -231,4 +234,4 @@ class StageRewind:
                 value = msgspec.json.encode(msgspec.structs.replace(progress, inputs=inputs))
                 copy = self._copies[state_topic_of(self.group)].partitions[index]
                 # The copy of the state partition appends this batch after its restored records.
-                copy.last_batch = encode_batch([value], [PROGRESS_KEY], self._archived.cut.wall_ms)
+                copy.extra_batch = encode_batch([value], [PROGRESS_KEY], self._archived.cut.wall_ms)

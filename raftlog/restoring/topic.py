@@ -43,7 +43,7 @@ class TopicRestore:
         self._readers = Readers(target, archived, self._copy)
         self._warnings: list[str] = []
         self._is_resumed = name in target.restores
-        self._is_complete = self._is_resumed and target.unfinished(name) is None
+        self._was_completed_earlier = self._is_resumed and target.unfinished(name) is None
 
     @classmethod
     async def plan(
@@ -69,7 +69,7 @@ class TopicRestore:
             await self._check_default_point()
         await self._copy.load()
         # If an earlier run has finished the restore, nothing will change for the readers.
-        if not self._is_complete:
+        if not self._was_completed_earlier:
             await self._find_consequences()
         return self
 
@@ -101,20 +101,20 @@ class TopicRestore:
             self._check_is_not_only_queue()
             if later or not has_all_records:
                 self._warnings += await missing_outputs(target, self._archived, copy.name)
-            self._warnings += await omissions.later_topics(target, copy.name, later)
-            self._warnings += await omissions.partition_state(target, copy)
-        self._warnings += await omissions.retention(target, copy)
+            self._warnings += await omissions.later_topic_warnings(target, copy.name, later)
+            self._warnings += await omissions.queue_and_schedule_warnings(target, copy)
+        self._warnings += await omissions.retention_warnings(target, copy)
 
-    def _check_last_records(self, last: Cut | None) -> bool:
+    def _check_last_records(self, last_cut: Cut | None) -> bool:
         """Return whether the restore point has every record that the deleted topic ever had.
 
-        ``last`` is the last cluster snapshot that contains the topic, if it is known. Add a warning if this
-        point is that snapshot, but may lack the records written just before the deletion.
+        ``last_cut`` is the last cluster snapshot that contains the topic, if it is known. Add a warning if
+        this point is that snapshot, but may lack the records written just before the deletion.
         """
         copy = self._copy
         cut = self._archived.cut
         exists = any(row.topic_id == copy.source.topic_id for row in self._target.topics.values())
-        if exists or last is None or last.number != cut.number or self._point.is_abandoned:
+        if exists or last_cut is None or last_cut.number != cut.number or self._point.is_abandoned:
             return False
 
         # ``closed`` lists the topics that already rejected writes when the snapshot was taken.
@@ -132,11 +132,11 @@ class TopicRestore:
             return False
         return not copy.defects
 
-    def _check_name(self, begun: Restore | None) -> None:
+    def _check_name(self, earlier_attempt: Restore | None) -> None:
         """Raise an error unless the topic can be restored under the chosen name.
 
-        The name must be free, or belong to an earlier attempt at this same restore. ``begun`` describes an
-        earlier restore under this name, if there is one to resume.
+        The name must be free, or belong to an earlier attempt at this same restore. ``earlier_attempt``
+        describes an earlier restore under this name, if there is one to resume.
         """
         target = self._target
         name = self._copy.name
@@ -145,17 +145,17 @@ class TopicRestore:
             raise InvalidTopic(f"topic {source.name!r} is internal, and is only restored with the cluster")
         # Resume an earlier attempt at this same restore. One that has an undo point belongs to a rewind.
         if (
-            begun is not None
-            and not begun.undo
-            and (begun.cut, begun.source_id) == (self._point.cut, source.topic_id)
+            earlier_attempt is not None
+            and not earlier_attempt.undo
+            and (earlier_attempt.cut, earlier_attempt.source_id) == (self._point.cut, source.topic_id)
         ):
             return
 
-        if begun is not None and not begun.is_complete:
+        if earlier_attempt is not None and not earlier_attempt.is_complete:
             raise TopicExists(
-                f"topic {name!r} is being restored from point {begun.cut}",
+                f"topic {name!r} is being restored from point {earlier_attempt.cut}",
                 topic=name,
-                hint=f"to finish that, run {begun.command}; to start again, delete the topic first",
+                hint=f"to finish that, run {earlier_attempt.command}; to start again, delete the topic first",
             )
 
         if name in target.topics:
@@ -170,7 +170,7 @@ class TopicRestore:
         if origin is None and name == source.name and target.topics[name].topic_id != source.topic_id:
             return self._recreated_error()
 
-        again = self._command()
+        again = self._restore_command()
         # The hint below suggests deleting the topic and restoring it. Make the suggested command name a
         # restore point, because the default would be the point just before the deletion, which would
         # bring back the same contents.
@@ -257,7 +257,7 @@ class TopicRestore:
         return (
             f"{consume} > {file}`",
             target.command("raftlog topics delete", name),
-            self._command(),
+            self._restore_command(),
             f"{produce} < {file}`",
         )
 
@@ -271,7 +271,7 @@ class TopicRestore:
         steps = (
             target.command("raftlog topics delete", name),
             target.command("raftlog topics restore", name, as_=side),
-            self._command(),
+            self._restore_command(),
             omissions.append_command(target, side, name),
         )
         return TopicExists(
@@ -308,7 +308,7 @@ class TopicRestore:
                     f"use --from {earlier.cut}, and see {listing}"
                 )
 
-    def _command(self) -> str:
+    def _restore_command(self) -> str:
         source = self._copy.source.name
         name = self._copy.name
         return self._target.command(
@@ -359,7 +359,7 @@ class TopicRestore:
             warnings.append(
                 f"the topic had {copy.source.replication} replicas, but there are only {brokers} brokers"
             )
-        if self._is_complete:
+        if self._was_completed_earlier:
             warnings.append(
                 f"topic {copy.name!r} has already been restored from this point, and stays as it is"
             )
@@ -381,10 +381,10 @@ class TopicRestore:
         target = self._target
         copy = self._copy
         cut = self._point.cut
-        if not self._is_complete:
+        if not self._was_completed_earlier:
             await target.hold(f"topic {copy.name}", cut)
             if not self._is_resumed:
-                origin = Restore(cut, copy.source.topic_id, self._command())
+                origin = Restore(cut, copy.source.topic_id, self._restore_command())
                 await target.begin([(copy.creation(target.brokers), origin)])
             await copy_records(target.cluster, [copy], on_progress)
             await self._readers.attach()

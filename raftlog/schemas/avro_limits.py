@@ -82,7 +82,7 @@ class _ValueScanner:
 
     def __init__(self, body: bytes, empty: Mapping[int, int]) -> None:
         self._body = body
-        self._empty = empty
+        self._cost_of_empty_items = empty
         self._position = 0
         self._empty_item_budget = EMPTY_MAX + len(body)
 
@@ -130,10 +130,10 @@ class _ValueScanner:
         while count := self._read_long():
             if count < 0:
                 self._read_long()  # A negative count is followed by the block's size in bytes.
-            # ``_empty`` has the array types whose items take no bytes, each with the cost of one item. There
-            # is nothing to skip for such items, so only count them against the limit.
-            if id(schema) in self._empty:
-                self._empty_item_budget -= abs(count) * self._empty[id(schema)]
+            # ``_cost_of_empty_items`` has the array types whose items take no bytes, each with the cost of
+            # one item. There is nothing to skip for such items, so only count them against the limit.
+            if id(schema) in self._cost_of_empty_items:
+                self._empty_item_budget -= abs(count) * self._cost_of_empty_items[id(schema)]
                 if self._empty_item_budget < 0:
                     raise ValueError(
                         "the Avro value is too expensive to decode: its lists have more than "

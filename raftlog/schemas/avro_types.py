@@ -16,7 +16,7 @@ from raftlog.record.arrow import pa
 Avro: TypeAlias = Any
 """An Avro schema in which all references to named types are expanded."""
 
-_PLAIN: Final = {
+_PRIMITIVE_TYPES: Final = {
     "null": pa.null(),
     "boolean": pa.bool_(),
     "int": pa.int32(),
@@ -52,13 +52,13 @@ class Column:
 
     type: pa.DataType
     nullable: bool = False
-    is_fast: bool = True
+    polars_can_decode: bool = True
     """True if polars can decode this type."""
     has_vectorized_writer: bool = True
     """True if the vectorized encoder in :mod:`~raftlog.schemas.avro_writing` can write this type."""
-    plain: Callable[[Any], Any] | None = None
+    to_arrow: Callable[[Any], Any] | None = None
     """Converts a value from fastavro to one that pyarrow accepts. It is None if no conversion is needed."""
-    avro: Callable[[Any], Any] | None = None
+    to_avro: Callable[[Any], Any] | None = None
     """Converts a value from pyarrow to one that fastavro accepts. It is None if no conversion is needed."""
 
 
@@ -74,18 +74,18 @@ def column_of(schema: Avro, depth: int = 0) -> Column:
             "represented as columns"
         )
     if isinstance(schema, list):
-        return _union(schema, depth)
+        return _union_column(schema, depth)
     if not isinstance(schema, Mapping):
-        return _primitive(schema)
+        return _primitive_column(schema)
 
     # The schema is a JSON object, which defines a complex type or annotates a primitive one.
     kind = schema["type"]
     if kind in ("record", "error"):
-        return _record(schema, depth)
+        return _record_column(schema, depth)
     if kind == "array":
-        return _array(schema, depth)
+        return _array_column(schema, depth)
     if kind == "map":
-        return _map(schema, depth)
+        return _map_column(schema, depth)
     return _annotated_column(schema, depth)
 
 
@@ -98,12 +98,12 @@ def _annotated_column(schema: Mapping[str, Any], depth: int) -> Column:
     if logical == "decimal" and kind in ("bytes", "fixed"):
         return _decimal_column(schema, has_fast_size=has_fast_size)
     if logical == "uuid" and kind == "string":
-        return Column(pa.string(), plain=str, avro=UUID)
-    if isinstance(kind, str) and kind in _PLAIN:
+        return Column(pa.string(), to_arrow=str, to_avro=UUID)
+    if isinstance(kind, str) and kind in _PRIMITIVE_TYPES:
         return Column(
-            _LOGICAL.get((kind, logical), _PLAIN[kind]),
-            is_fast=has_fast_size and logical in ("", *_KNOWN_LOGICAL_TYPES),
-            plain=_bytes if kind in ("bytes", "fixed") else None,
+            _LOGICAL.get((kind, logical), _PRIMITIVE_TYPES[kind]),
+            polars_can_decode=has_fast_size and logical in ("", *_KNOWN_LOGICAL_TYPES),
+            to_arrow=_default_to_bytes if kind in ("bytes", "fixed") else None,
         )
     # The object only wraps another type, as in {"type": {"type": "array", ...}}.
     return column_of(kind, depth + 1)
@@ -112,18 +112,18 @@ def _annotated_column(schema: Mapping[str, Any], depth: int) -> Column:
 _KNOWN_LOGICAL_TYPES: Final = {logical for _, logical in _LOGICAL}
 
 
-def _primitive(name: str) -> Column:
+def _primitive_column(name: str) -> Column:
     """Return the column description for a type that the schema gives only by its name."""
-    if name not in _PLAIN:  # A name that remains after expansion is a recursive reference.
+    if name not in _PRIMITIVE_TYPES:  # A name that remains after expansion is a recursive reference.
         raise ConfigError(
             f"the Avro type {name} contains itself, and recursive types cannot be represented as columns"
         )
     return Column(
-        _PLAIN[name],
+        _PRIMITIVE_TYPES[name],
         nullable=name == "null",
-        is_fast=name != "null",
+        polars_can_decode=name != "null",
         has_vectorized_writer=name != "null",
-        plain=_bytes if name == "bytes" else None,
+        to_arrow=_default_to_bytes if name == "bytes" else None,
     )
 
 
@@ -131,40 +131,43 @@ def _decimal_column(schema: Mapping[str, Any], *, has_fast_size: bool) -> Column
     """Return the column description for a decimal. One that needs 256 bits is converted value by value."""
     digits = schema["precision"]
     places = schema.get("scale", 0)
-    to_decimal = partial(_decimal, places)
+    to_decimal = partial(_default_to_decimal, places)
     if digits > _DIGITS_MAX:
         return Column(
-            pa.decimal256(digits, places), is_fast=False, has_vectorized_writer=False, plain=to_decimal
+            pa.decimal256(digits, places),
+            polars_can_decode=False,
+            has_vectorized_writer=False,
+            to_arrow=to_decimal,
         )
-    return Column(pa.decimal128(digits, places), is_fast=has_fast_size, plain=to_decimal)
+    return Column(pa.decimal128(digits, places), polars_can_decode=has_fast_size, to_arrow=to_decimal)
 
 
-def _array(schema: Mapping[str, Any], depth: int) -> Column:
+def _array_column(schema: Mapping[str, Any], depth: int) -> Column:
     item = column_of(schema["items"], depth + 1)
     return Column(
         pa.list_(item.type),
         nullable=False,
-        is_fast=item.is_fast,
+        polars_can_decode=item.polars_can_decode,
         has_vectorized_writer=item.has_vectorized_writer,
-        plain=_list_converter(item.plain),
-        avro=_list_converter(item.avro),
+        to_arrow=_list_converter(item.to_arrow),
+        to_avro=_list_converter(item.to_avro),
     )
 
 
-def _map(schema: Mapping[str, Any], depth: int) -> Column:
+def _map_column(schema: Mapping[str, Any], depth: int) -> Column:
     item = column_of(schema["values"], depth + 1)
-    plain = item.plain or _identity
-    avro = item.avro or _identity
+    plain = item.to_arrow or _identity
+    avro = item.to_avro or _identity
     return Column(
         pa.map_(pa.string(), item.type),
-        is_fast=False,
+        polars_can_decode=False,
         has_vectorized_writer=item.has_vectorized_writer,
-        plain=lambda given: [(name, None if one is None else plain(one)) for name, one in given.items()],
-        avro=lambda pairs: {name: None if one is None else avro(one) for name, one in pairs},
+        to_arrow=lambda given: [(name, None if one is None else plain(one)) for name, one in given.items()],
+        to_avro=lambda pairs: {name: None if one is None else avro(one) for name, one in pairs},
     )
 
 
-def _union(schema: list[Avro], depth: int) -> Column:
+def _union_column(schema: list[Avro], depth: int) -> Column:
     """Return the column description for an Avro union. Only a single type, with or without null, can be
     decoded and encoded in bulk.
     """
@@ -174,33 +177,33 @@ def _union(schema: list[Avro], depth: int) -> Column:
         return replace(column, nullable="null" in schema)
     if branches and all(branch in ("int", "long", "float", "double") for branch in branches):
         widest = pa.float64() if {"float", "double"} & {*branches} else pa.int64()
-        return Column(widest, nullable="null" in schema, is_fast=False, has_vectorized_writer=False)
+        return Column(widest, nullable="null" in schema, polars_can_decode=False, has_vectorized_writer=False)
 
     # No column type holds all branches, so the values become JSON text.
     return Column(
         pa.string(),
         nullable="null" in schema,
-        is_fast=False,
+        polars_can_decode=False,
         has_vectorized_writer=False,
-        plain=_to_json,
-        avro=json.loads,
+        to_arrow=_to_json,
+        to_avro=json.loads,
     )
 
 
-def _record(schema: Mapping[str, Any], depth: int) -> Column:
+def _record_column(schema: Mapping[str, Any], depth: int) -> Column:
     columns = {field["name"]: column_of(field["type"], depth + 1) for field in schema["fields"]}
     kind = pa.struct([pa.field(name, column.type) for name, column in columns.items()])
     return Column(
         kind,
-        is_fast=bool(columns) and all(column.is_fast for column in columns.values()),
+        polars_can_decode=bool(columns) and all(column.polars_can_decode for column in columns.values()),
         has_vectorized_writer=bool(columns)
         and all(column.has_vectorized_writer for column in columns.values()),
-        plain=_fields({name: column.plain for name, column in columns.items()}),
-        avro=_fields({name: column.avro for name, column in columns.items()}),
+        to_arrow=_record_converter({name: column.to_arrow for name, column in columns.items()}),
+        to_avro=_record_converter({name: column.to_avro for name, column in columns.items()}),
     )
 
 
-def _fields(changes: Mapping[str, Callable[[Any], Any] | None]) -> Callable[[Any], Any] | None:
+def _record_converter(changes: Mapping[str, Callable[[Any], Any] | None]) -> Callable[[Any], Any] | None:
     changed = [(name, change) for name, change in changes.items() if change is not None]
     if not changed:
         return None
@@ -221,20 +224,20 @@ def _list_converter(change: Callable[[Any], Any] | None) -> Callable[[Any], Any]
     return lambda values: [None if value is None else change(value) for value in values]
 
 
-def _bytes(value: Any) -> Any:
+def _default_to_bytes(value: Any) -> Any:
     """Convert the default value of a bytes field to bytes. Avro schemas write it as a string with one
     character per byte. Other values are returned unchanged.
     """
     return value.encode("latin-1") if isinstance(value, str) else value
 
 
-def _decimal(places: int, value: Any) -> Any:
+def _default_to_decimal(places: int, value: Any) -> Any:
     """Convert a decimal's default, which is given as its encoded bytes, to a Decimal. Other values pass
     through.
     """
     if not isinstance(value, bytes | str):
         return value
-    return Decimal(f"{int.from_bytes(_bytes(value), 'big', signed=True)}e-{places}")
+    return Decimal(f"{int.from_bytes(_default_to_bytes(value), 'big', signed=True)}e-{places}")
 
 
 def default_of(field: Mapping[str, Any]) -> pa.Scalar | None:
@@ -248,8 +251,8 @@ def default_of(field: Mapping[str, Any]) -> pa.Scalar | None:
     if isinstance(given, dict) or (isinstance(given, list) and given):
         return None
     try:
-        if given is not None and column.plain is not None:
-            given = column.plain(given)
+        if given is not None and column.to_arrow is not None:
+            given = column.to_arrow(given)
         return pa.scalar(given, column.type)
     except (pa.ArrowException, TypeError, ValueError):
         return None
@@ -315,41 +318,43 @@ def _text_of(value: Any) -> str:
     return value.decode("latin-1") if isinstance(value, bytes) else str(value)
 
 
-def rewrite_for_polars(schema: Avro, count: list[int] | None = None) -> Avro:
+def rewrite_for_polars(schema: Avro, name_counter: list[int] | None = None) -> Avro:
     """Rewrite a schema so that polars can read it.
 
     Every named type gets a unique name, because a type that is expanded twice would define its name twice.
     Enums become ints, which have the same encoding, because polars fails on enums.
     """
     # The counter of named types is a list, so that all recursive calls share it.
-    count = [0] if count is None else count
+    name_counter = [0] if name_counter is None else name_counter
     if isinstance(schema, list):
-        return [rewrite_for_polars(branch, count) for branch in schema]
+        return [rewrite_for_polars(branch, name_counter) for branch in schema]
     if not isinstance(schema, Mapping):
         return schema
     if schema["type"] == "enum":
         return "int"
-    return _rewrite_definition(schema, count)
+    return _rewrite_definition(schema, name_counter)
 
 
-def _rewrite_definition(schema: Mapping[str, Any], count: list[int]) -> Avro:
-    """Rewrite a JSON object that defines a type other than an enum. ``count`` numbers the named types."""
+def _rewrite_definition(schema: Mapping[str, Any], name_counter: list[int]) -> Avro:
+    """Rewrite a JSON object that defines a type other than an enum. ``name_counter`` numbers the named
+    types.
+    """
     rewritten = {
         name: value
         for name, value in schema.items()
         if name not in ("namespace", "aliases", "doc", "default")
     }
     if "name" in schema:
-        count[0] += 1
-        rewritten["name"] = f"r{count[0]}"
+        name_counter[0] += 1
+        rewritten["name"] = f"r{name_counter[0]}"
     for inner in ("items", "values"):
         if inner in schema:
-            rewritten[inner] = rewrite_for_polars(schema[inner], count)
+            rewritten[inner] = rewrite_for_polars(schema[inner], name_counter)
     if "fields" in schema:
         rewritten["fields"] = [
-            {"name": field["name"], "type": rewrite_for_polars(field["type"], count)}
+            {"name": field["name"], "type": rewrite_for_polars(field["type"], name_counter)}
             for field in schema["fields"]
         ]
     if isinstance(schema["type"], Mapping | list):
-        rewritten["type"] = rewrite_for_polars(schema["type"], count)
+        rewritten["type"] = rewrite_for_polars(schema["type"], name_counter)
     return rewritten

@@ -70,9 +70,9 @@ def _concatenate_rows(*pieces: Any) -> pa.LargeBinaryArray:
     return pc.binary_join_element_wise(*pieces, pa.scalar(b"", BYTES))
 
 
-def _copy_nulls(made: pa.LargeBinaryArray, array: pa.Array) -> pa.LargeBinaryArray:
-    """Return ``made`` with null wherever ``array`` is null."""
-    return pc.if_else(array.is_valid(), made, pa.scalar(None, BYTES)) if array.null_count else made
+def _copy_nulls(encoded: pa.LargeBinaryArray, array: pa.Array) -> pa.LargeBinaryArray:
+    """Return ``encoded`` with null wherever ``array`` is null."""
+    return pc.if_else(array.is_valid(), encoded, pa.scalar(None, BYTES)) if array.null_count else encoded
 
 
 def _encode_blocks(array: pa.Array, items: pa.LargeBinaryArray) -> pa.LargeBinaryArray:
@@ -124,13 +124,13 @@ def _with_lengths(array: pa.Array) -> pa.LargeBinaryArray:
 def _encode_decimal_column(array: pa.Decimal128Array, schema: Mapping[str, Any]) -> pa.LargeBinaryArray:
     """Encode decimals as the ``fixed`` or ``bytes`` type that ``schema`` annotates."""
     # Each row is the unscaled value as 16 big-endian bytes, so a ``fixed`` keeps the last ones.
-    rows = _encode_decimals(array)
+    rows = _unscaled_big_endian_rows(array)
     if schema["type"] == "fixed":
         return _fixed_width_binary(array, rows[:, -schema["size"] :])
     return _minimal_twos_complement(array, rows)
 
 
-def _encode_decimals(array: pa.Decimal128Array) -> Any:
+def _unscaled_big_endian_rows(array: pa.Decimal128Array) -> Any:
     """Return the unscaled values of the decimals as rows of 16 big-endian bytes."""
     if not len(array):
         return np.empty((0, _DECIMAL_BYTES), np.uint8)

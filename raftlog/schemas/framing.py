@@ -26,7 +26,7 @@ class Framed(NamedTuple):
 def by_schema(values: pa.BinaryArray, headers: pa.ListArray | None, header: str = HEADER) -> Framed:
     """Group values by schema id. This stays efficient even if every value has a different id."""
     id_bytes, bodies = _split_schema_id_prefix(values)
-    if headers is not None and (in_header := _in_headers(headers, header)) is not None:
+    if headers is not None and (in_header := _schema_ids_in_headers(headers, header)) is not None:
         # A value whose schema id is in a header has no prefix, so the whole value is its body.
         has_header = in_header.is_valid()
         id_bytes = pc.if_else(has_header, in_header, id_bytes)
@@ -89,7 +89,7 @@ def _split_schema_id_prefix(values: pa.BinaryArray) -> tuple[pa.BinaryArray, pa.
     return prefixes, bodies
 
 
-def _in_headers(headers: pa.ListArray, header: str) -> pa.BinaryArray | None:
+def _schema_ids_in_headers(headers: pa.ListArray, header: str) -> pa.BinaryArray | None:
     """Return each record's value for the schema id header, or None if no record has that header."""
     pairs = pc.list_flatten(headers)
     is_id_header = pc.equal(pairs.field("key"), header)

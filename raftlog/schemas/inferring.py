@@ -52,7 +52,7 @@ def check_objects(seen: Objects, argument: str = "schema") -> None:
 
 def schema_for(
     seen: Objects,
-    present: Mapping[str, pa.DataType] | None = None,
+    table_types: Mapping[str, pa.DataType] | None = None,
     rules: TableRules = NO_TABLE,
     before: pa.StructType | None = None,
 ) -> JsonSchema:
@@ -62,34 +62,36 @@ def schema_for(
     value with unknown fields does not match the schema, so that no field is dropped silently.
 
     Args:
-        present: The types that the target table has for the fields. They take precedence over the inferred
-            types.
+        table_types: The types that the target table has for the fields. They take precedence over the
+            inferred types.
         rules: The changes that the table's schema allows.
         before: The columns of earlier batches. Their types can only be widened, so that one stray string does
             not turn a running program's numeric column into strings.
     """
-    present = present or {}
+    table_types = table_types or {}
     earlier = {column.name: column.type for column in before or ()}
-    taken = {**earlier, **present}
+    taken = {**earlier, **table_types}
 
     children = []
     for name, shape in seen.fields.items():
-        kind = _type_in(present, name)
+        kind = _type_in(table_types, name)
         applied_rules = rules
         if kind is None:
             kind = earlier.get(name)
             applied_rules = _EARLIER_BATCHES
-        field = _field(shape, kind, applied_rules)
-        children += _with_siblings(name, shape, field, names=seen.fields, present=taken, rules=applied_rules)
+        field = _field_for_column(shape, kind, applied_rules)
+        children += _with_siblings(
+            name, shape, field, names=seen.fields, table_types=taken, rules=applied_rules
+        )
     return JsonSchema(_closed_struct(children), more_fields=False)
 
 
-def lacks_names(shape: Shape, present: pa.DataType) -> bool:
+def lacks_names(shape: Shape, table_type: pa.DataType) -> bool:
     """Return whether the summary treats an object as a map, although the table has a struct for it. The
     values must then be summarized again, starting from :func:`shape_keeping_names`.
     """
-    if pa.types.is_struct(present):
-        parts = _parts(present)
+    if pa.types.is_struct(table_type):
+        parts = _field_types(table_type)
         if shape.any_name is not None:
             return True
         for name, child in shape.names.items():
@@ -97,41 +99,41 @@ def lacks_names(shape: Shape, present: pa.DataType) -> bool:
             if kind is not None and lacks_names(child, kind):
                 return True
         return False
-    return is_list(present) and shape.items is not None and lacks_names(shape.items, present.value_type)
+    return is_list(table_type) and shape.items is not None and lacks_names(shape.items, table_type.value_type)
 
 
-def shape_keeping_names(present: pa.DataType) -> Shape:
+def shape_keeping_names(table_type: pa.DataType) -> Shape:
     """Return an empty summary that keeps up to ``FIELDS_MAX`` names wherever the table has a struct."""
-    if pa.types.is_struct(present):
+    if pa.types.is_struct(table_type):
         nested = {
             field.name: shape_keeping_names(field.type)
-            for field in present
+            for field in table_type
             if pa.types.is_nested(field.type) and not is_generated(field.name)
         }
         return Shape(names=nested, names_max=FIELDS_MAX)
-    return Shape(items=shape_keeping_names(present.value_type)) if is_list(present) else Shape()
+    return Shape(items=shape_keeping_names(table_type.value_type)) if is_list(table_type) else Shape()
 
 
-def disambiguating_type(shape: Shape, present: pa.DataType) -> pa.DataType | None:
-    """Use the table's type, ``present``, to choose a type for a field whose JSON values have mixed types.
+def disambiguating_type(shape: Shape, table_type: pa.DataType) -> pa.DataType | None:
+    """Use the table's type, ``table_type``, to choose a type for a field whose JSON values have mixed types.
 
     For a nested type, the result contains only the nested fields whose values are mixed. Return None if the
     table's type does not resolve any ambiguity.
     """
     kinds = pa.types
     # Objects with so many keys that they count as maps do not go to a struct.
-    if kinds.is_struct(present) and shape.kinds == {dict} and shape.any_name is None:
-        return _disambiguating_struct(shape, present)
-    if is_list(present) and shape.kinds == {list}:
-        item = disambiguating_type(shape.items or Shape(), present.value_type)
+    if kinds.is_struct(table_type) and shape.kinds == {dict} and shape.any_name is None:
+        return _disambiguating_struct(shape, table_type)
+    if is_list(table_type) and shape.kinds == {list}:
+        item = disambiguating_type(shape.items or Shape(), table_type.value_type)
         return None if item is None else pa.list_(item)
 
     # Some integers are too large for a double, so inference alone might make this field text.
-    if kinds.is_floating(present) and shape.largest > EXACT_MAX:
-        return present
+    if kinds.is_floating(table_type) and shape.largest > EXACT_MAX:
+        return table_type
     # If inference alone would give up and store the values as text, prefer a type that suits some of them.
-    is_preferred = _suits_any_value(present, shape) and _narrowest_field(shape).takes_any
-    return present if is_preferred else None
+    is_preferred = _suits_any_value(table_type, shape) and _narrowest_field(shape).takes_any
+    return table_type if is_preferred else None
 
 
 def _disambiguating_struct(shape: Shape, struct: pa.StructType) -> pa.DataType | None:
@@ -156,15 +158,15 @@ def _suits_any_value(column_type: pa.DataType, shape: Shape) -> bool:
     return any(check(column_type) for kind in shape.kinds for check in checks.get(kind, ()))
 
 
-def _parts(struct: pa.StructType) -> dict[str, pa.DataType]:
+def _field_types(struct: pa.StructType) -> dict[str, pa.DataType]:
     return {field.name: field.type for field in struct}
 
 
-def _type_in(present: Mapping[str, pa.DataType], name: str) -> pa.DataType | None:
+def _type_in(table_types: Mapping[str, pa.DataType], name: str) -> pa.DataType | None:
     """Return the type of the column that holds a field under its name or its alias, or None."""
-    if name in present:
-        return present[name]
-    return present.get(alias_of(name)) if present else None
+    if name in table_types:
+        return table_types[name]
+    return table_types.get(alias_of(name)) if table_types else None
 
 
 def has_type(kind: pa.DataType) -> bool:
@@ -184,13 +186,13 @@ def _closed_struct(children: list[Field]) -> Field:
     return replace(struct_of(children), is_closed=True)
 
 
-def _struct(shape: Shape, struct: pa.StructType, rules: TableRules, is_frozen: bool) -> Field:
+def _field_for_table_struct(shape: Shape, struct: pa.StructType, rules: TableRules, is_frozen: bool) -> Field:
     """Return the field for JSON objects (summarized in ``shape``) that go to the table's ``struct``.
 
     It has all fields of that struct. Unless ``is_frozen`` forbids new fields, it also has the objects' other
     names, and siblings: extra fields such as ``price__text`` for the values that do not fit a field's type.
     """
-    table_types = _parts(struct)
+    table_types = _field_types(struct)
     required = {column.name for column in struct if not column.nullable}
 
     new_fields_left = 0 if is_frozen else FIELDS_MAX - len(table_types)
@@ -201,7 +203,7 @@ def _struct(shape: Shape, struct: pa.StructType, rules: TableRules, is_frozen: b
             if new_fields_left <= 0:
                 continue
             new_fields_left -= 1
-        field = _field(child_shape, table_type, rules, is_frozen)
+        field = _field_for_column(child_shape, table_type, rules, is_frozen)
         if is_frozen or name in required:
             children.append(_named(field, name))
         else:
@@ -222,33 +224,39 @@ def _fields_without_values(
     """Return the fields of the table's struct that none of the values has, and so ``children`` lacks."""
     covered_names = {child.name if child.name in table_types else alias_of(child.name) for child in children}
     return [
-        _named(_field(Shape(), kind, rules), name)
+        _named(_field_for_column(Shape(), kind, rules), name)
         for name, kind in table_types.items()
         if name not in covered_names
     ]
 
 
-def _field(shape: Shape, present: pa.DataType | None, rules: TableRules, is_frozen: bool = False) -> Field:
-    """Return the field for values that go to a column of type ``present``, or to a new column.
+def _field_for_column(
+    shape: Shape, table_type: pa.DataType | None, rules: TableRules, is_frozen: bool = False
+) -> Field:
+    """Return the field for values that go to a column of type ``table_type``, or to a new column.
 
     Args:
         is_frozen: True if no field can be added to the structs in this column.
     """
     kinds = pa.types
-    if present is None or not has_type(present):
+    if table_type is None or not has_type(table_type):
         return _narrowest_field(shape)
 
-    if kinds.is_struct(present):
+    if kinds.is_struct(table_type):
         # A struct from a stream's earlier batches becomes a map once its objects have too many keys. A
         # table's struct cannot change like that.
         if shape.any_name is not None and rules is _EARLIER_BATCHES:
-            return _map(_narrowest_field(shape.any_name))
-        return _struct(shape, present, rules, is_frozen)
-    if is_list(present):
-        return _list(_field(shape.items or Shape(), present.value_type, rules, is_frozen))
-    if kinds.is_map(present) and _is_text(present.key_type):
-        return _map(_field(shape.of_all_names(), present.item_type, rules, is_frozen=not rules.extends_maps))
-    return _field_for_scalar_column(shape, present, rules)
+            return _map_field(_narrowest_field(shape.any_name))
+        return _field_for_table_struct(shape, table_type, rules, is_frozen)
+    if is_list(table_type):
+        return _list_field(_field_for_column(shape.items or Shape(), table_type.value_type, rules, is_frozen))
+    if kinds.is_map(table_type) and _is_text(table_type.key_type):
+        return _map_field(
+            _field_for_column(
+                shape.of_all_values(), table_type.item_type, rules, is_frozen=not rules.extends_maps
+            )
+        )
+    return _field_for_scalar_column(shape, table_type, rules)
 
 
 def _field_for_scalar_column(shape: Shape, table_type: pa.DataType, rules: TableRules) -> Field:
@@ -256,7 +264,7 @@ def _field_for_scalar_column(shape: Shape, table_type: pa.DataType, rules: Table
     if _is_text(table_type):
         return _text_field(shape)
     if pa.types.is_integer(table_type) or pa.types.is_floating(table_type):
-        return field_for_type(_number(shape, table_type, rules))
+        return field_for_type(_numeric_type(shape, table_type, rules))
     if table_type == pa.uuid():
         return Field(type=pa.binary(16), parsed=pa.string(), is_uuid=True)
     # If JSON cannot represent the table's type, the table writer reports the mismatch later.
@@ -270,14 +278,14 @@ def _with_siblings(
     shape: Shape,
     field: Field,
     names: Mapping[str, Shape],
-    present: Mapping[str, pa.DataType],
+    table_types: Mapping[str, pa.DataType],
     rules: TableRules,
 ) -> list[Field]:
     """Return the column of the field ``name``, followed by the siblings that its values may need.
 
     Args:
         names: All fields of the enclosing object. A sibling must not have the name of one of them.
-        present: The existing columns next to this one.
+        table_types: The existing columns next to this one.
     """
     columns = [_named(field, name)]
     for suffix in sorted(_needed_siblings(shape, field, rules)):
@@ -285,7 +293,8 @@ def _with_siblings(
         column = name + suffix
         # Lengthen the name while a field of the data has it, or an existing column of another type.
         while column in names or (
-            column in present and _field(Shape(), present[column], NO_TABLE).type != sibling.type
+            column in table_types
+            and _field_for_column(Shape(), table_types[column], NO_TABLE).type != sibling.type
         ):
             column += "_"
         columns.append(replace(sibling, name=column, key=name, is_sibling=True))
@@ -317,7 +326,7 @@ def _needed_siblings(shape: Shape, field: Field, rules: TableRules) -> set[str]:
         )
     elif kinds.is_map(kind):
         fits_column = value_types == {dict}
-        needed = _needed_siblings(shape.of_all_names(), field.children[1], rules)
+        needed = _needed_siblings(shape.of_all_values(), field.children[1], rules)
     elif is_list(kind):
         fits_column = value_types == {list}
         needed = _needed_siblings(shape.items or Shape(), field.children[0], rules)
@@ -362,23 +371,23 @@ def _holds_all_names(shape: Shape, struct: Field, rules: TableRules) -> bool:
 def _with_doubles(field: Field) -> Field:
     """Return the counterpart with doubles of a numeric field, or of a list or map of numbers."""
     if pa.types.is_map(field.type):
-        return _map(_with_doubles(field.children[1]))
+        return _map_field(_with_doubles(field.children[1]))
     if is_list(field.type):
-        return _list(_with_doubles(field.children[0]))
+        return _list_field(_with_doubles(field.children[0]))
     return replace(field_for_type(pa.float64()), is_sibling=True)
 
 
-def _number(shape: Shape, present: pa.DataType, rules: TableRules) -> pa.DataType:
+def _numeric_type(shape: Shape, table_type: pa.DataType, rules: TableRules) -> pa.DataType:
     """Return the type for numbers that go to an existing numeric column, widened if necessary and allowed."""
     wider = []
-    if pa.types.is_floating(present):
+    if pa.types.is_floating(table_type):
         wider.append(pa.float64())
     else:
         if shape.kinds & {float, NonFinite} and shape.largest <= EXACT_MAX:
             wider.append(pa.float64())
-        if shape.largest > INT32_MAX or present.bit_width < pa.int32().bit_width:
+        if shape.largest > INT32_MAX or table_type.bit_width < pa.int32().bit_width:
             wider.append(pa.int64())
-    return next((kind for kind in wider if kind == present or rules.widens(present, kind)), present)
+    return next((kind for kind in wider if kind == table_type or rules.widens(table_type, kind)), table_type)
 
 
 def _narrowest_field(shape: Shape) -> Field:
@@ -395,7 +404,7 @@ def _narrowest_field(shape: Shape) -> Field:
         return _narrowest_field_for_objects(shape)
     if kinds == {list}:
         item = _narrowest_field(shape.items or Shape())
-        return _any_value_field() if item.takes_any else _list(item)
+        return _any_value_field() if item.takes_any else _list_field(item)
 
     if kinds == {bool}:
         return field_for_type(pa.bool_())
@@ -412,7 +421,7 @@ def _narrowest_field_for_objects(shape: Shape) -> Field:
         return _closed_struct([_named(_narrowest_field(child), name) for name, child in shape.names.items()])
     item = _narrowest_field(shape.any_name)
     # If the items have mixed types, the whole map or list is stored as JSON text.
-    return _any_value_field() if item.takes_any else _map(item)
+    return _any_value_field() if item.takes_any else _map_field(item)
 
 
 def _text_field(shape: Shape) -> Field:
@@ -436,11 +445,11 @@ def _any_value_field() -> Field:
     return Field(type=pa.string(), parsed=None, takes_any=True)
 
 
-def _list(item: Field) -> Field:
+def _list_field(item: Field) -> Field:
     return list_of(_named(item, "item"))
 
 
-def _map(item: Field) -> Field:
+def _map_field(item: Field) -> Field:
     return map_of(field_for_type(pa.string()), _named(item, "value"))
 
 

@@ -24,25 +24,25 @@ On failure, it returns the index of the first invalid row relative to ``start``,
 """
 
 
-def mark_rejected_rows(attempt: Attempt, refused: Booleans) -> None:
-    """Set ``refused`` to true for the rows that the decoder rejects, and possibly for some of their
+def mark_rejected_rows(try_decode: Attempt, is_rejected: Booleans) -> None:
+    """Set ``is_rejected`` to true for the rows that the decoder rejects, and possibly for some of their
     neighbours.
 
     If no single row turns out to be invalid, all rows are marked, because they may be invalid only in
     combination.
     """
-    marked_before = int(refused.sum())
-    ranges = [(0, len(refused))]
+    marked_before = int(is_rejected.sum())
+    ranges = [(0, len(is_rejected))]
     while ranges:
         start, end = ranges.pop()
         # The result is an array if the range decodes. Otherwise it is the index of the first invalid row
         # within the range, or None if the decoder does not say which.
-        result = attempt(start, end)
+        result = try_decode(start, end)
         if isinstance(result, pa.Array):
             continue
         if result is None:
             if end - start <= SMALL_RANGE_ROWS:
-                refused[start:end] = True
+                is_rejected[start:end] = True
             else:
                 ranges += parts_of(start, end)
             continue
@@ -54,12 +54,12 @@ def mark_rejected_rows(attempt: Attempt, refused: Booleans) -> None:
             resume_at = first_invalid + 1
         else:
             resume_at = min(first_invalid + SMALL_RANGE_ROWS, end)
-        refused[first_invalid:resume_at] = True
+        is_rejected[first_invalid:resume_at] = True
         if resume_at < end:
             ranges.append((resume_at, end))
 
-    if int(refused.sum()) == marked_before:
-        refused[:] = np.True_
+    if int(is_rejected.sum()) == marked_before:
+        is_rejected[:] = np.True_
 
 
 def parts_of(start: int, end: int) -> list[tuple[int, int]]:

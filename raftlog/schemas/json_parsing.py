@@ -23,7 +23,7 @@ from raftlog.schemas.invalid_rows import mark_rejected_rows, parts_of
 
 BYTES_MAX: Final = 64 * 1024 * 1024
 """The maximum number of bytes that are parsed at once, unless a single value is larger."""
-_WRONG_ROW: Final = re.compile(r" in row (\d+)$")
+_ROW_IN_ERROR: Final = re.compile(r" in row (\d+)$")
 _BYTES: Final = pa.large_binary()
 
 
@@ -44,7 +44,7 @@ class JsonParser:
         with_nanoseconds = with_nanosecond_timestamps(kind)
         kinds = [kind] if with_nanoseconds == kind else [kind, with_nanoseconds]
         self._finish = finish
-        self._options = [
+        self._parse_options = [
             pyarrow.json.ParseOptions(
                 explicit_schema=pa.schema([("", pa.list_(candidate))]),
                 unexpected_field_behavior="ignore" if more_fields else "error",
@@ -86,10 +86,10 @@ class JsonParser:
         On failure, return the index of the first invalid row relative to ``start``, or None if that is
         unknown.
         """
-        # ``lines`` holds each value wrapped in its own JSON list, and ``ends`` has the byte positions between
-        # them.
-        first = int(lines.ends[start])
-        last = int(lines.ends[end])
+        # ``lines`` holds each value wrapped in its own JSON list, and ``bounds`` has the byte positions
+        # between them.
+        first = int(lines.bounds[start])
+        last = int(lines.bounds[end])
         data = lines.data.slice(first, last - first)
         # Use a single block, so that pyarrow does not split at newlines. Newlines within values are then only
         # whitespace.
@@ -97,7 +97,7 @@ class JsonParser:
 
         # Further options read timestamps with more digits. They are tried only if a timestamp caused the
         # error.
-        for options in self._options:
+        for options in self._parse_options:
             try:
                 table = pyarrow.json.read_json(pa.BufferReader(data), read_options, options)
                 lists = table.column(0).combine_chunks()
@@ -109,7 +109,7 @@ class JsonParser:
                 return self._finish(lists.flatten())
             except pa.ArrowInvalid as error:
                 # pyarrow gives the row and the cause only in the text of its error.
-                row_match = _WRONG_ROW.search(str(error))
+                row_match = _ROW_IN_ERROR.search(str(error))
                 if row_match is not None:
                     return min(int(row_match[1]), end - start - 1)
                 if "JSON to timestamp" not in str(error):
@@ -121,7 +121,7 @@ class _Lines(NamedTuple):
     """A buffer that holds all values, each wrapped in its own JSON list."""
 
     data: pa.Buffer
-    ends: Integers
+    bounds: Integers
     """The start offset of each value in ``data``, followed by the end offset of the last one."""
 
 

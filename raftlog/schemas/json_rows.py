@@ -58,7 +58,7 @@ def decode_with(field: Field, more_fields: bool = True) -> Decode:
         field: A field of a struct type.
         more_fields: Whether to allow unknown fields, which are dropped.
     """
-    convert = _struct(field, more_fields)
+    convert = _struct_converter(field, more_fields)
 
     def decode(value: bytes) -> dict[str, Any]:
         return convert(load(value, keeps_digits=True), "")  # type: ignore[no-any-return]
@@ -143,7 +143,7 @@ Its second argument is the value's path, for error messages.
 
 def converter(field: Field) -> _Convert:
     """Return a function that validates and converts the values of ``field``."""
-    convert = _not_null(field)
+    convert = _non_null_converter(field)
     nulls = _values_read_as_null(field)
 
     def convert_any(value: Any, where: str) -> Any:
@@ -163,7 +163,7 @@ def _values_read_as_null(field: Field) -> list[Any]:
     kind = field.type
     kinds = pa.types
     nulls: list[Any] = []
-    if field.is_uuid or any(fits(kind) for fits, _ in _LEAVES):
+    if field.is_uuid or any(fits(kind) for fits, _ in _SCALAR_CONVERTERS):
         nulls.append("")  # This is how an empty cell of a CSV file arrives.
     if field.is_inferred and not field.takes_any:
         if not is_list(kind):
@@ -173,7 +173,7 @@ def _values_read_as_null(field: Field) -> list[Any]:
     return nulls
 
 
-def _not_null(field: Field) -> _Convert:
+def _non_null_converter(field: Field) -> _Convert:
     """Return a function that validates and converts the values of ``field`` other than null. Its second
     argument is the value's path, for error messages.
     """
@@ -181,9 +181,11 @@ def _not_null(field: Field) -> _Convert:
     kinds = pa.types
     # Both kinds of column hold JSON text, but the second keeps a string as it is.
     if field.is_json:
-        return lambda value, where: _json(value)
+        return lambda value, where: _to_json_text(value)
     if field.takes_any:
-        return lambda value, where: escape_surrogates(value if isinstance(value, str) else _json(value))
+        return lambda value, where: escape_surrogates(
+            value if isinstance(value, str) else _to_json_text(value)
+        )
     # Without a schema from the user, half of a surrogate pair is kept as its JSON escape.
     if field.is_inferred and kinds.is_string(kind):
         return lambda value, where: (
@@ -194,7 +196,7 @@ def _not_null(field: Field) -> _Convert:
     # An exact column rejects a number that would lose digits, and a string such as the postcode "01067".
     if field.is_exact:
         exact = _exact_float if kinds.is_floating(kind) else _integer
-        return lambda value, where: exact(_unless_code(value, where, field), where, kind)
+        return lambda value, where: exact(_reject_numeric_lookalike(value, where, field), where, kind)
     return _converter_for_type(field)
 
 
@@ -203,22 +205,22 @@ def _converter_for_type(field: Field) -> _Convert:
     kind = field.type
     kinds = pa.types
     if kinds.is_null(kind):
-        return _nothing
+        return _reject_non_null
     if kinds.is_struct(kind):
-        return _struct(field, not field.is_closed)
+        return _struct_converter(field, not field.is_closed)
     if is_list(kind):
-        return _list(field)
+        return _list_converter(field)
     if kinds.is_map(kind):
-        return _map(field)
-    for fits, convert in _LEAVES:
+        return _map_converter(field)
+    for fits, convert in _SCALAR_CONVERTERS:
         if fits(kind):
             return lambda value, where: convert(value, where, kind)
     return lambda value, where: _text(value, where, kind)
 
 
-def _struct(field: Field, more_fields: bool) -> _Convert:
+def _struct_converter(field: Field, allows_unknown_keys: bool) -> _Convert:
     """Return a function that validates a JSON object and converts it to a row of the struct ``field``.
-    ``more_fields`` allows unknown keys, which are dropped.
+    ``allows_unknown_keys`` allows unknown keys, which are dropped.
 
     A sibling is an extra column, such as ``price__text``, that takes the values that do not fit a key's own
     column.
@@ -235,7 +237,7 @@ def _struct(field: Field, more_fields: bool) -> _Convert:
     def convert(value: Any, where: str) -> Any:
         if not isinstance(value, dict):
             raise Unfit(f"{where or 'the value'} is {_json_type_name(value)}, not an object")
-        if not more_fields and (unknown_keys := value.keys() - known_keys):
+        if not allows_unknown_keys and (unknown_keys := value.keys() - known_keys):
             raise Unfit(f"{_child_path(where, min(unknown_keys))} is not in the schema")
 
         row = {}
@@ -265,7 +267,7 @@ def _in_first_fitting(columns: Sequence[tuple[str, _Convert]], value: Any, where
     return {name: convert(value, where)}
 
 
-def _list(field: Field) -> _Convert:
+def _list_converter(field: Field) -> _Convert:
     convert_one = converter(field.children[0])
     kind = field.type
 
@@ -279,7 +281,7 @@ def _list(field: Field) -> _Convert:
     return convert
 
 
-def _map(field: Field) -> _Convert:
+def _map_converter(field: Field) -> _Convert:
     convert_one = converter(field.children[1])
 
     def convert(value: Any, where: str) -> Any:
@@ -290,7 +292,7 @@ def _map(field: Field) -> _Convert:
     return convert
 
 
-def _nothing(value: Any, where: str) -> None:
+def _reject_non_null(value: Any, where: str) -> None:
     raise Unfit(f"{where} is {_json_type_name(value)}, but the schema allows only null there")
 
 
@@ -314,7 +316,7 @@ def uuids_of(texts: pa.Array | pa.ChunkedArray) -> pa.Array:
     return pa.array(uuids, pa.binary(16))
 
 
-def _unless_code(value: Any, where: str, field: Field) -> Any:
+def _reject_numeric_lookalike(value: Any, where: str, field: Field) -> Any:
     """Return the value, unless it is a string that only looks like a number, such as the hash "12e3"."""
     if not isinstance(value, str) or value in _NON_FINITE:
         return value
@@ -401,7 +403,7 @@ def _exact_float(value: Any, where: str, kind: pa.DataType) -> float:
     return number
 
 
-def _json(value: Any) -> str:
+def _to_json_text(value: Any) -> str:
     try:
         return _with_digits(value) if _has_exact_digits(value) else _compact(value)
     except RecursionError as error:
@@ -492,7 +494,7 @@ def _text(value: Any, where: str, kind: pa.DataType) -> Any:
     return data if pa.types.is_binary(kind) or pa.types.is_large_binary(kind) else value
 
 
-_LEAVES: Final[Sequence[tuple[Callable[[Any], bool], Callable[[Any, str, Any], Any]]]] = (
+_SCALAR_CONVERTERS: Final[Sequence[tuple[Callable[[Any], bool], Callable[[Any, str, Any], Any]]]] = (
     (pa.types.is_integer, _integer),
     (pa.types.is_floating, _float),
     (pa.types.is_boolean, _boolean),

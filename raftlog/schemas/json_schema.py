@@ -58,7 +58,7 @@ class JsonSchema(ValueSchema):
             self._parser = JsonParser(
                 self._root.parsed, more_fields, lambda some: _convert_to_column_type(some, root)
             )
-        self._made_from = made_from or (JsonSchema, (root, None, more_fields))
+        self._pickle_recipe = made_from or (JsonSchema, (root, None, more_fields))
 
         # The bulk parser would ignore the other names of fields, so values that use one must be found.
         self._other_keys_pattern = _pattern_for_keys(other_keys)
@@ -68,7 +68,7 @@ class JsonSchema(ValueSchema):
         self.defaults = {field.name: field.default for field in fields if field.default is not None}
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return self._made_from
+        return self._pickle_recipe
 
     @classmethod
     def of_arrow(cls, schema: pa.Schema) -> JsonSchema:

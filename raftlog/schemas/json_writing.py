@@ -44,18 +44,18 @@ def _encode_column(array: pa.Array, field: Field) -> pa.LargeStringArray:
     if field.is_json:
         return _validate_json_strings(array, field)
     if kinds.is_struct(kind):
-        return _struct(array, field)
+        return _encode_structs(array, field)
     if is_list(kind):
-        return _list(array, texts_of(pc.list_flatten(array), field.children[0]), "[]")
+        return _encode_lists(array, texts_of(pc.list_flatten(array), field.children[0]), "[]")
     if kinds.is_map(kind):
         # A map is written like a list of "key":value pairs, in braces.
         names = _quote_strings(_as_text(array.keys, field))
         pairs = _concatenate_rows(names, ":", texts_of(array.items, field.children[1]))
         pair_type = pa.struct([("key", array.keys.type), ("value", array.items.type)])
-        return _list(array.cast(pa.list_(pair_type)), pairs, "{}")
+        return _encode_lists(array.cast(pa.list_(pair_type)), pairs, "{}")
 
     if kinds.is_floating(kind):
-        return _floats(array)
+        return _encode_floats(array)
     if kinds.is_boolean(kind) or kinds.is_integer(kind):
         return array.cast(TEXT)
     if is_bytes_or_text(kind):
@@ -64,7 +64,7 @@ def _encode_column(array: pa.Array, field: Field) -> pa.LargeStringArray:
     return _concatenate_rows('"', _format_without_escaping(array), '"')
 
 
-def _floats(array: pa.Array) -> pa.LargeStringArray:
+def _encode_floats(array: pa.Array) -> pa.LargeStringArray:
     """Encode floats. JSON has no NaN or infinity, so those become strings, as Kafka Connect writes them."""
     texts = array.cast(TEXT)
     if pc.any(pc.invert(pc.is_finite(array))).as_py():
@@ -93,7 +93,7 @@ def _format_without_escaping(array: pa.Array) -> pa.LargeStringArray:
     return array.cast(TEXT)
 
 
-def _struct(array: pa.StructArray, field: Field) -> pa.LargeStringArray:
+def _encode_structs(array: pa.StructArray, field: Field) -> pa.LargeStringArray:
     pieces: list[Any] = []
     # Unlike field(), flatten() gives null where the whole struct is null. An empty string is not valid JSON.
     for child, column in zip(field.children, array.flatten(), strict=True):
@@ -113,7 +113,7 @@ def _struct(array: pa.StructArray, field: Field) -> pa.LargeStringArray:
     return pc.if_else(array.is_valid(), objects, None) if array.null_count else objects
 
 
-def _list(array: pa.Array, items: pa.LargeStringArray, brackets: str) -> pa.LargeStringArray:
+def _encode_lists(array: pa.Array, items: pa.LargeStringArray, brackets: str) -> pa.LargeStringArray:
     """Group the encoded ``items`` into bracketed JSON lists or objects, with the same lengths as the lists in
     ``array``.
     """

@@ -172,16 +172,16 @@ class _Reader:
     # -- values ----------------------------------------------------------------------------------------------
 
     def _int(self, node: Node, where: str) -> Field:
-        return _scalar_field(node, pa.int64(), _bounds(node, pa.int64()), by_pydantic={"multiple_of"})
+        return _scalar_field(node, pa.int64(), _bounds(node, pa.int64()), needs_pydantic={"multiple_of"})
 
     def _float(self, node: Node, where: str) -> Field:
         checks = _bounds(node, pa.float64())
         if node.get("allow_inf_nan") is False:
             checks.append(pc.is_finite)
-        return _scalar_field(node, pa.float64(), checks, by_pydantic={"multiple_of"})
+        return _scalar_field(node, pa.float64(), checks, needs_pydantic={"multiple_of"})
 
     def _bool(self, node: Node, where: str) -> Field:
-        return _scalar_field(node, pa.bool_(), checks=[], by_pydantic=set())
+        return _scalar_field(node, pa.bool_(), checks=[], needs_pydantic=set())
 
     def _str(self, node: Node, where: str) -> Field:
         checks = _lengths(node, pc.utf8_length)
@@ -194,12 +194,16 @@ class _Reader:
             checks.append(lambda array: pc.match_substring_regex(array, pattern))
         changes = {"strip_whitespace", "to_lower", "to_upper"}
         return _scalar_field(
-            node, pa.string(), checks, by_pydantic=changes, harmless={"coerce_numbers_to_str", "regex_engine"}
+            node,
+            pa.string(),
+            checks,
+            needs_pydantic=changes,
+            needs_no_check={"coerce_numbers_to_str", "regex_engine"},
         )
 
     def _bytes(self, node: Node, where: str) -> Field:
         return _as_parsed_text(
-            _scalar_field(node, pa.binary(), _lengths(node, pc.binary_length), by_pydantic=set())
+            _scalar_field(node, pa.binary(), _lengths(node, pc.binary_length), needs_pydantic=set())
         )
 
     def _decimal(self, node: Node, where: str) -> Field:
@@ -220,8 +224,8 @@ class _Reader:
             node,
             kind,
             _bounds(node, kind),
-            by_pydantic=checked_singly,
-            harmless={"max_digits", "decimal_places", "allow_inf_nan"},
+            needs_pydantic=checked_singly,
+            needs_no_check={"max_digits", "decimal_places", "allow_inf_nan"},
         )
 
     def _datetime(self, node: Node, where: str) -> Field:
@@ -230,20 +234,24 @@ class _Reader:
             node,
             kind,
             checks=[],
-            by_pydantic={*_BOUNDS, "now_op", "tz_constraint"},
-            harmless={"now_utc_offset"},
+            needs_pydantic={*_BOUNDS, "now_op", "tz_constraint"},
+            needs_no_check={"now_utc_offset"},
         )
 
     def _date(self, node: Node, where: str) -> Field:
         return _as_parsed_text(
             _scalar_field(
-                node, pa.date32(), checks=[], by_pydantic={*_BOUNDS, "now_op"}, harmless={"now_utc_offset"}
+                node,
+                pa.date32(),
+                checks=[],
+                needs_pydantic={*_BOUNDS, "now_op"},
+                needs_no_check={"now_utc_offset"},
             )
         )
 
     def _time(self, node: Node, where: str) -> Field:
         return _as_parsed_text(
-            _scalar_field(node, pa.time64("us"), checks=[], by_pydantic={*_BOUNDS, "tz_constraint"})
+            _scalar_field(node, pa.time64("us"), checks=[], needs_pydantic={*_BOUNDS, "tz_constraint"})
         )
 
     def _timedelta(self, node: Node, where: str) -> Field:
@@ -251,7 +259,9 @@ class _Reader:
 
     def _uuid(self, node: Node, where: str) -> Field:
         is_canonical: Check = lambda array: pc.match_substring_regex(array, _UUID)  # noqa: E731
-        return replace(_scalar_field(node, pa.string(), [is_canonical], by_pydantic={"version"}), plain=str)
+        return replace(
+            _scalar_field(node, pa.string(), [is_canonical], needs_pydantic={"version"}), plain=str
+        )
 
     def _url(self, node: Node, where: str) -> Field:
         return Field(type=pa.string(), parsed=None, plain=str)
@@ -378,7 +388,9 @@ class _Reader:
         struct = struct_of(fields)
         converters = [(field.name, field.plain) for field in fields if field.plain is not None]
         parsed_kind = struct.parsed if can_parse_in_bulk else None
-        return replace(struct, nullable=False, parsed=parsed_kind, plain=_attributes(converters))
+        return replace(
+            struct, nullable=False, parsed=parsed_kind, plain=_instance_to_dict_converter(converters)
+        )
 
     # -- wrappers --------------------------------------------------------------------------------------------
 
@@ -419,15 +431,15 @@ def _scalar_field(
     node: Node,
     kind: pa.DataType,
     checks: list[Check],
-    by_pydantic: set[str],
-    harmless: set[str] | None = None,
+    needs_pydantic: set[str],
+    needs_no_check: set[str] | None = None,
 ) -> Field:
     """Return the :class:`Field` (column type and checks) for a scalar node of pydantic's core schema.
 
     Args:
         checks: The constraints that pyarrow can check in bulk.
-        by_pydantic: The settings that only pydantic can check.
-        harmless: The settings that have no effect, or that ``checks`` already covers.
+        needs_pydantic: The settings that only pydantic can check.
+        needs_no_check: The settings that have no effect, or that ``checks`` already covers.
     """
     known = {
         *_BOUNDS,
@@ -435,21 +447,21 @@ def _scalar_field(
         "max_length",
         "pattern",
         "allow_inf_nan",
-        *(harmless or ()),
-    } - by_pydantic
+        *(needs_no_check or ()),
+    } - needs_pydantic
     return _check_settings(Field(type=kind, parsed=kind, nullable=False, checks=tuple(checks)), node, known)
 
 
-def _check_settings(found: Field, node: Node, known: set[str]) -> Field:
+def _check_settings(field: Field, node: Node, supported_settings: set[str]) -> Field:
     """Return a non-nullable copy of the field.
 
-    If the schema node has any setting that is not in ``known``, the copy is marked for validation by pydantic
-    instead of pyarrow.
+    If the schema node has any setting that is not in ``supported_settings``, the copy is marked for
+    validation by pydantic instead of pyarrow.
     """
     unknown_settings = (
-        {name for name, value in node.items() if value is not None} - _NEUTRAL_NODE_KEYS - known
+        {name for name, value in node.items() if value is not None} - _NEUTRAL_NODE_KEYS - supported_settings
     )
-    return replace(found, parsed=None, nullable=False) if unknown_settings else replace(found, nullable=False)
+    return replace(field, parsed=None, nullable=False) if unknown_settings else replace(field, nullable=False)
 
 
 def _as_parsed_text(found: Field) -> Field:
@@ -517,7 +529,9 @@ def _list_converter(plain: Callable[[Any], Any]) -> Callable[[Any], Any]:
     return lambda values: [None if value is None else plain(value) for value in values]
 
 
-def _attributes(changed: list[tuple[str, Callable[[Any], Any]]]) -> Callable[[Any], dict[str, Any]]:
+def _instance_to_dict_converter(
+    changed: list[tuple[str, Callable[[Any], Any]]],
+) -> Callable[[Any], dict[str, Any]]:
     """Return a function that converts a model instance to a dict, applying the converters in ``changed``."""
 
     def attributes(given: Any) -> dict[str, Any]:

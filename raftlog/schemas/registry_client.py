@@ -98,9 +98,9 @@ class Connection:
             str(value) for name, value in settings.items() if value and _SECRET_SETTING.search(name)
         ]
         self._clock = clock
-        self._known: dict[tuple[str, Key], Registered] = {}
+        self._schemas: dict[tuple[str, Key], Registered] = {}
         """The schemas by subject and id. An id alone is ambiguous, because each context has its own ids."""
-        self._misses: dict[tuple[str, Key], tuple[float, str]] = {}
+        self._failed_lookups: dict[tuple[str, Key], tuple[float, str]] = {}
         """The time and the error message of each recent failed lookup, by subject and id."""
 
         try:
@@ -133,19 +133,19 @@ class Connection:
         has_loaded_versions = False
         for key in keys:
             cache_key = (subject, key)
-            if cache_key not in self._known:
+            if cache_key not in self._schemas:
                 may_look_up = cache_key not in misses and len(misses) < MISSES_MAX
                 if may_look_up:
                     try:
-                        self._known[cache_key] = self._by_key(key, subject)
+                        self._schemas[cache_key] = self._fetch_by_key(key, subject)
                     except UnknownSchema as error:
                         misses[cache_key] = now, error.message
                 elif subject and not has_loaded_versions:
                     has_loaded_versions = True
-                    self._learn_versions(subject)
+                    self._cache_all_versions(subject)
 
-            if cache_key in self._known:
-                results[key] = self._known[cache_key]
+            if cache_key in self._schemas:
+                results[key] = self._schemas[cache_key]
             elif cache_key in misses:
                 _, message = misses[cache_key]
                 results[key] = message
@@ -157,10 +157,10 @@ class Connection:
         """Forget the failed lookups that are older than :data:`MISS_S`, and return the remaining ones."""
         misses = {
             key: (missed_at, message)
-            for key, (missed_at, message) in self._misses.copy().items()
+            for key, (missed_at, message) in self._failed_lookups.copy().items()
             if now - missed_at < MISS_S
         }
-        self._misses = misses
+        self._failed_lookups = misses
         return misses
 
     def _why_not_looked_up(self, key: Key, subject: str) -> str:
@@ -171,7 +171,7 @@ class Connection:
             f"paused, because values have referred to {MISSES_MAX} schemas that it does not have"
         )
 
-    def _by_key(self, key: Key, subject: str) -> Registered:
+    def _fetch_by_key(self, key: Key, subject: str) -> Registered:
         client = self._client
         what = f"schema {key}"
         context = _context_of(subject)
@@ -190,7 +190,7 @@ class Connection:
             # failing.
             raise UnknownSchema(error.message) from None
 
-    def _learn_versions(self, subject: str) -> None:
+    def _cache_all_versions(self, subject: str) -> None:
         """Load all versions of a subject into the cache, including soft-deleted ones, whose values remain
         readable.
 
@@ -203,16 +203,16 @@ class Connection:
                 fetched = self._call(what, partial(client.get_version, subject, version, deleted=True))
                 schema = self._to_registered_schema(fetched.schema, fetched.schema_id, _context_of(subject))
                 if fetched.schema_id is not None:
-                    self._known[subject, fetched.schema_id] = schema
+                    self._schemas[subject, fetched.schema_id] = schema
                 if fetched.guid:
-                    self._known[subject, UUID(fetched.guid)] = schema
+                    self._schemas[subject, UUID(fetched.guid)] = schema
 
     def _to_registered_schema(
-        self, schema: Any, number: int | None, context: str, name: str = ""
+        self, schema: Any, schema_id: int | None, context: str, name: str = ""
     ) -> Registered:
         """Convert a schema from the registry client, and fetch all schemas that it refers to.
 
-        ``number`` is the schema's id, and ``context`` is the prefix of its registry context, such as
+        ``schema_id`` is the schema's id, and ``context`` is the prefix of its registry context, such as
         ``:.eu:``. ``name`` is the name by which another schema refers to this one.
         """
         references = []
@@ -227,14 +227,14 @@ class Connection:
                 )
             )
         return Registered(
-            id=number,
+            id=schema_id,
             kind=schema.schema_type or "AVRO",
             text=schema.schema_str,
             references=tuple(references),
             name=name,
         )
 
-    def _call(self, what: str, ask: Callable[[], T], may_lack_path: bool = False) -> T:
+    def _call(self, what: str, request: Callable[[], T], may_lack_path: bool = False) -> T:
         """Call the registry client, and translate its errors to raftlog's.
 
         A schema counts as missing only if the registry itself says so, with an error code such as 40403. A
@@ -247,7 +247,7 @@ class Connection:
         from confluent_kafka.schema_registry.error import SchemaRegistryError
 
         try:
-            return ask()
+            return request()
         except SchemaRegistryError as error:
             status = error.http_status_code
             if status in (_NOT_LOGGED_IN, _FORBIDDEN):

@@ -110,7 +110,7 @@ class Shape:
             self.items = self.items or Shape()
             self.items.merge(other.items)
 
-    def of_all_names(self) -> Shape:
+    def of_all_values(self) -> Shape:
         """Return the combined shape of all values in the objects, regardless of their keys."""
         merged = Shape()
         children = [self.any_name] if self.any_name else self.names.values()
@@ -127,7 +127,7 @@ class Shape:
 
     def _collapse_to_map(self) -> Shape:
         if self.any_name is None:
-            self.any_name = self.of_all_names()
+            self.any_name = self.of_all_values()
             self.names = {}
         return self.any_name
 
@@ -194,7 +194,7 @@ class Objects:
                 self.fields.setdefault(name, Shape()).add(field_value)
 
     def _decoder(self) -> Callable[[bytes], Any]:
-        return msgspec.json.Decoder(_struct(self.fields) if self.has_any else None).decode
+        return msgspec.json.Decoder(_covering_struct(self.fields) if self.has_any else None).decode
 
 
 Seen: TypeAlias = Mapping[str, Objects]
@@ -233,9 +233,9 @@ def _covering_type(shape: Shape) -> Any:
     if shape.any_name is not None:
         accepted.append(dict[str, _covering_type(shape.any_name)])  # type: ignore[misc]
     elif dict in shape.kinds:
-        accepted.append(_struct(shape.names))
+        accepted.append(_covering_struct(shape.names))
     elif dict in shape.empties:
-        accepted.append(_struct({}))
+        accepted.append(_covering_struct({}))
     return reduce(or_, accepted, type(None))
 
 
@@ -250,7 +250,7 @@ def _covering_scalar_types(shape: Shape) -> list[Any]:
     return accepted
 
 
-def _struct(fields: dict[str, Shape]) -> Any:
+def _covering_struct(fields: dict[str, Shape]) -> Any:
     # A JSON key need not be a valid identifier, so the struct's fields get numbered names and are renamed.
     names = {
         f"f{number}": name

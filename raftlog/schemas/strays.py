@@ -57,26 +57,30 @@ class LiveInference:
     """Infers the columns for the batches of one worker. Not thread-safe."""
 
     def __init__(self) -> None:
-        self._seen = Objects()
+        self._summary = Objects()
         self._history: dict[Place, bytes] = {}
         """The latest values, in the order in which the worker has first received them."""
-        self._count = 0
+        self._record_count = 0
 
     def admit(self, batch: Values) -> Admission | None:
         """Extend the columns for a batch. Return None if :meth:`judge` must decide instead."""
         if not batch:  # The records are all tombstones.
-            return Admission(self._seen, {})
-        trial = _extended(self._seen, batch.values())
-        if not self._count or _mixed_paths(trial).keys() - self._settled_paths() or self._new_maps(trial):
+            return Admission(self._summary, {})
+        trial = _extended(self._summary, batch.values())
+        if (
+            not self._record_count
+            or _mixed_paths(trial).keys() - self._settled_paths()
+            or self._paths_that_become_maps(trial)
+        ):
             return None
         return self._adopt(trial, batch, {}, None)
 
     def _settled_paths(self) -> Iterable[_Path]:
         # The first few records of a topic may look mixed by chance, so these paths are judged again.
-        return _mixed_paths(self._seen) if self._count >= HISTORY_RECORDS else ()
+        return _mixed_paths(self._summary) if self._record_count >= HISTORY_RECORDS else ()
 
-    def _new_maps(self, seen: Objects) -> list[_Path]:
-        known = _map_paths(self._seen)
+    def _paths_that_become_maps(self, seen: Objects) -> list[_Path]:
+        known = _map_paths(self._summary)
         return [path for path in _map_paths(seen) if path not in known]
 
     def judge(self, batch: Values, before: Values, after: Values) -> Admission:
@@ -100,7 +104,7 @@ class LiveInference:
         # Leaving out the misfits of one field can reveal a conflict in a field that is nested in it.
         while True:
             fitting = [value for place, value in window.items() if place not in misfits]
-            overall_summary = _extended(self._seen, fitting)
+            overall_summary = _extended(self._summary, fitting)
             window_summary = _extended(Objects(), fitting)
             mixed = _mixed_paths(overall_summary) | _mixed_paths(window_summary)
             unjudged = [
@@ -134,54 +138,56 @@ class LiveInference:
         """
         misfits: set[Place] = set()
         strays: dict[Place, str] = {}
-        for path in self._new_maps(_extended(self._seen, window.values())):
+        for path in self._paths_that_become_maps(_extended(self._summary, window.values())):
             widths = {place: _width_at(parsed, path) for place, parsed in objects.items()}
             some_misfits, reasons = _judge_field(path, widths, batch)
             # If the other records need a map too, the keys are data, and a wide object is nothing unusual.
             others = [value for place, value in window.items() if place not in some_misfits]
-            if path not in _map_paths(_extended(self._seen, others)):
+            if path not in _map_paths(_extended(self._summary, others)):
                 misfits |= some_misfits
                 strays |= reasons
         return misfits, strays
 
-    def _follow_changes(self, seen: Objects, fresh: Objects, judged: set[_Path], first: Place) -> None:
+    def _follow_changes(
+        self, overall_summary: Objects, window_summary: Objects, judged: set[_Path], first_record: Place
+    ) -> None:
         """Forget the former type of each field that is mixed only because of earlier records, and warn of
         every column whose type changes.
 
-        ``seen`` summarizes all records so far, and is modified. ``fresh`` summarizes only those around the
-        batch, whose first record is ``first``.
+        ``overall_summary`` summarizes all records so far, and is modified. ``window_summary`` summarizes only
+        those around the batch, whose first record is ``first_record``.
         """
-        for path in (_mixed_paths(seen).keys() & judged) - _mixed_paths(fresh).keys():
+        for path in (_mixed_paths(overall_summary).keys() & judged) - _mixed_paths(window_summary).keys():
             top_level_name = str(path[0])
-            seen.fields[top_level_name] = fresh.fields.get(top_level_name, Shape())
-            topic, partition, offset = first
+            overall_summary.fields[top_level_name] = window_summary.fields.get(top_level_name, Shape())
+            topic, partition, offset = first_record
             logger.warning(
                 "%s[%d] offset %d: the type of field %s has changed, so its column is inferred again",
                 topic,
                 partition,
                 offset,
-                _name(path),
+                _format_path(path),
             )
 
-        for path in _mixed_paths(seen).keys() - _mixed_paths(self._seen):
+        for path in _mixed_paths(overall_summary).keys() - _mixed_paths(self._summary):
             logger.warning(
                 "field %s has values of several types, so its column holds strings; to choose the type "
                 "yourself, pass a pydantic model as schema=",
-                _name(path),
+                _format_path(path),
             )
         # In the first batch, a map replaces no earlier column, so there is nothing to warn of.
-        if self._count:
-            for path in self._new_maps(seen):
+        if self._record_count:
+            for path in self._paths_that_become_maps(overall_summary):
                 logger.warning(
-                    "field %s has over %d different keys, so it becomes a map", _name(path), NAMES_MAX
+                    "field %s has over %d different keys, so it becomes a map", _format_path(path), NAMES_MAX
                 )
 
     def _adopt(
         self, seen: Objects, values: Values, strays: Mapping[Place, str], end: Place | None
     ) -> Admission:
-        if seen != self._seen:
-            self._seen = seen
-        self._count += len(values.keys() - self._history.keys())
+        if seen != self._summary:
+            self._summary = seen
+        self._record_count += len(values.keys() - self._history.keys())
 
         kept = list((self._history | dict(values)).items())[-HISTORY_RECORDS:]
         size = sum(len(value) for _, value in kept)
@@ -189,7 +195,7 @@ class LiveInference:
             _, oldest_value = kept.pop(0)
             size -= len(oldest_value)
         self._history = dict(kept)
-        return Admission(self._seen, strays, end)
+        return Admission(self._summary, strays, end)
 
 
 def _parse_valid(values: Values) -> dict[Place, Any]:
@@ -208,7 +214,7 @@ def _extended(seen: Objects, values: Iterable[bytes]) -> Objects:
     return copy
 
 
-def _name(path: _Path) -> str:
+def _format_path(path: _Path) -> str:
     return "".join("[]" if part is None else f".{part}" for part in path)[1:]
 
 
@@ -298,8 +304,9 @@ def _judge_field(
     chosen = next((expected[place] for place in batch if place in expected), newest_type)
     misfits = {place for place, names in types.items() if names != chosen}
     reasons = {
-        place: f"{_name(path)} is {' and '.join(types[place])}, but {' and '.join(expected[place])} in the "
-        "records around it; to choose the field's type yourself, or to leave the field out, pass a "
+        place: f"{_format_path(path)} is {' and '.join(types[place])}, but "
+        f"{' and '.join(expected[place])} in the records around it; to choose the field's type yourself, or "
+        "to leave the field out, pass a "
         "pydantic model as schema="
         for place in batch
         if types.get(place) != expected.get(place)

@@ -71,7 +71,7 @@ _IMPLIED_BY: Final = {
     Operation.DESCRIBE_CONFIGS: (Operation.ALTER_CONFIGS,),
 }
 """Maps an operation to the other operations whose ALLOW rules imply it. DENY rules imply nothing."""
-_OF_WORKERS: Final = frozenset(
+_WORKER_OPERATIONS: Final = frozenset(
     {
         Operation.READ,
         Operation.WRITE,
@@ -207,13 +207,17 @@ class Authorizer:
         return decision
 
     def hides(
-        self, client: Client, resource: Resource, name: str, namesakes: Callable[[], Mapping[str, list[str]]]
+        self,
+        client: Client,
+        resource: Resource,
+        name: str,
+        get_namesakes: Callable[[], Mapping[str, list[str]]],
     ) -> bool:
         """Return whether to deny DESCRIBE, although the ACLs allow it, because this is a group or topic of a
         stage or mirror that is named after a topic which the client may not see.
 
         Args:
-            namesakes: returns the result of ``find_namesakes`` for the cluster's topics.
+            get_namesakes: returns the result of ``find_namesakes`` for the cluster's topics.
         """
         # A stage is a step of a pipeline, with its own group and internal topic, and a mirror copies a Kafka
         # topic. Both are normally named after a source topic, so listing them could reveal that topic.
@@ -235,12 +239,12 @@ class Authorizer:
             return False
         else:
             prefix = STAGE_PREFIX
-            topics = namesakes().get(group, [])
+            topics = get_namesakes().get(group, [])
             # If only the stage's topic were visible, the health check would advise the user to delete it.
             acls += self._acls_for_resource(Resource.TOPIC, internal_topic_of(group))
 
         # A missing stage is denied too. Otherwise the error would confirm a guess of a hidden stage's name.
-        exists = mirror_topic is not None or group in namesakes()
+        exists = mirror_topic is not None or group in get_namesakes()
         if exists and all(self.allows(client, Operation.DESCRIBE, Resource.TOPIC, topic) for topic in topics):
             return False
         # An ACL that is only about stages or mirrors is deliberate.
@@ -337,7 +341,7 @@ class Authorizer:
         else:
             return direct
         # A pipeline's workers may use those groups and topics without ACLs of their own.
-        if operation in _OF_WORKERS:
+        if operation in _WORKER_OPERATIONS:
             candidates.append(self._find_for_worker(client, pipeline))
 
         # False sorts before True, so a DENY rule takes precedence over every ALLOW rule.

@@ -104,7 +104,7 @@ class ClientQuotas:
         Returns:
             The number of seconds for which the client must pause.
         """
-        bucket = self._find(client, client_id, limit)
+        bucket = self._find_bucket(client, client_id, limit)
         return 0.0 if bucket is None else bucket.use(amount, self.clock(), pause_max_s)
 
     def fetch_bytes_max(self, client: Client, client_id: str, wanted: int) -> int:
@@ -113,7 +113,7 @@ class ClientQuotas:
         A client with a fetch quota gets at most the bytes that it can use without being throttled. However,
         it may always get ``_FETCH_ALLOWANCE_MIN_S`` seconds' worth of its quota.
         """
-        bucket = self._find(client, client_id, FETCHED)
+        bucket = self._find_bucket(client, client_id, FETCHED)
         if bucket is None:
             return wanted
 
@@ -121,7 +121,7 @@ class ClientQuotas:
         allowance_bytes = max(int(bucket.rate * allowance_s), 1)
         return min(wanted, allowance_bytes)
 
-    def _find(self, client: Client, client_id: str, limit: str) -> _Bucket | None:
+    def _find_bucket(self, client: Client, client_id: str, limit: str) -> _Bucket | None:
         """Return the bucket that tracks a client's usage of one limit, or None if no quota sets that limit
         for it.
 

@@ -116,13 +116,13 @@ class Authenticator:
         """
         self._timer: asyncio.TimerHandle | None = None
         # This is the revision of the users against which the logins were last checked.
-        self._checked_revision = -1
+        self._checked_users_revision = -1
         # Verifying a password is slow, so an HMAC of each one that has matched is remembered.
-        self._verified_passwords: set[bytes] = set()
+        self._verified_password_hmacs: set[bytes] = set()
         self._password_check_lock = asyncio.Lock()
         # This caches the parameters of the real users' verifiers, with the revision of the users that they
         # come from. An unknown user gets a fake verifier with such parameters.
-        self._templates_cache: tuple[int, dict[str | None, list[tuple[str, int, int]]]] = (-1, {})
+        self._verifier_parameters_cache: tuple[int, dict[str | None, list[tuple[str, int, int]]]] = (-1, {})
 
     def mechanisms(self, *, is_encrypted: bool) -> tuple[str, ...]:
         """Return the SASL mechanisms that are offered on a connection with or without TLS."""
@@ -212,15 +212,15 @@ class Authenticator:
         time, so that guessing cannot occupy more than one CPU.
         """
         cache_key = hmac.digest(self._secret, verifier.stored_key + password.encode(), "sha256")
-        if cache_key in self._verified_passwords:
+        if cache_key in self._verified_password_hmacs:
             return True
 
         async with self._password_check_lock:
             matches: bool = await self.compute(partial(password_matches, password, mechanism, verifier))
         if matches:
-            if len(self._verified_passwords) >= _VERIFIED_PASSWORDS_MAX:
-                self._verified_passwords.clear()
-            self._verified_passwords.add(cache_key)
+            if len(self._verified_password_hmacs) >= _VERIFIED_PASSWORDS_MAX:
+                self._verified_password_hmacs.clear()
+            self._verified_password_hmacs.add(cache_key)
         return matches
 
     @property
@@ -231,7 +231,7 @@ class Authenticator:
         The result maps each SCRAM mechanism to a list of (mechanism, iterations, salt length). The list under
         the key None has one item per user, and serves when any mechanism is acceptable.
         """
-        cached_revision, templates = self._templates_cache
+        cached_revision, templates = self._verifier_parameters_cache
         if cached_revision == self.users.revision:
             return templates
 
@@ -244,7 +244,7 @@ class Authenticator:
             templates.setdefault(None, []).extend(rows[:1])
             for mechanism, iterations, salt_bytes in rows:
                 templates.setdefault(mechanism, []).append((mechanism, iterations, salt_bytes))
-        self._templates_cache = self.users.revision, templates
+        self._verifier_parameters_cache = self.users.revision, templates
         return templates
 
     # -- whether a login still counts ------------------------------------------------------------------------
@@ -300,7 +300,7 @@ class Authenticator:
         This must be called synchronously when newer metadata is applied, because a new user with the same
         name may have different permissions.
         """
-        if self._logins_by_connection and self.users.revision != self._checked_revision:
+        if self._logins_by_connection and self.users.revision != self._checked_users_revision:
             self._close_invalid_logins()
 
     def _check(self) -> None:
@@ -311,8 +311,8 @@ class Authenticator:
 
     def _close_invalid_logins(self) -> None:
         revision = self.users.revision
-        is_changed = revision != self._checked_revision
-        self._checked_revision = revision
+        is_changed = revision != self._checked_users_revision
+        self._checked_users_revision = revision
 
         for connection, (login, ends) in list(self._logins_by_connection.items()):
             if is_changed or login.expires_ms is not None:

@@ -21,17 +21,17 @@ has no quota of its own. None means that the quota does not depend on that part.
 """
 
 
-def changed_limits(before: Mapping[str, float], changes: Mapping[str, float | None]) -> dict[str, float]:
+def changed_limits(current: Mapping[str, float], changes: Mapping[str, float | None]) -> dict[str, float]:
     """Return the limits of a quota after applying changes to them.
 
     Args:
-        before: the quota's current limits.
+        current: the quota's current limits.
         changes: the new limits by name. None removes a limit.
 
     Raises:
         ConfigError: a name is unknown, or a limit is not a positive number.
     """
-    limits = dict(before)
+    limits = dict(current)
     for name, value in changes.items():
         if name not in LIMITS:
             close = difflib.get_close_matches(name.replace("-", "_"), LIMITS, n=1)

@@ -208,7 +208,7 @@ class ScramClient:
         self._password = password
         self._nonce = new_nonce()
         self._client_first_bare = f"n={_escape(name)},r={self._nonce}"
-        self._signature = b""
+        self._expected_server_signature = b""
 
     def first(self) -> bytes:
         """Return the client's first message."""
@@ -246,7 +246,7 @@ class ScramClient:
         transcript = f"{self._client_first_bare},{text},{final}".encode()
         proof = _xor(client_key, hmac.digest(stored_key, transcript, digest))
         # Remember the signature with which the server must prove that it knows the verifier.
-        self._signature = hmac.digest(server_key, transcript, digest)
+        self._expected_server_signature = hmac.digest(server_key, transcript, digest)
         return f"{final},p={base64.b64encode(proof).decode()}".encode()
 
     def check(self, answer: bytes) -> None:
@@ -257,7 +257,9 @@ class ScramClient:
                 cluster.
         """
         (signature,) = _attribute_values(_decode_utf8(answer), "v")
-        if not self._signature or not hmac.compare_digest(_decode_base64(signature), self._signature):
+        if not self._expected_server_signature or not hmac.compare_digest(
+            _decode_base64(signature), self._expected_server_signature
+        ):
             raise AuthenticationFailed(
                 "the broker's SCRAM signature is wrong: the broker does not know this user's credentials, "
                 "so it does not belong to the cluster"

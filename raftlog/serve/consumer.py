@@ -100,7 +100,7 @@ class Consumer:
         self._coroutines = None if loop is None else _ReplicaLoop(loop)
         self._threads = WorkThreads(
             queue,
-            self._call,
+            self._call_handler,
             concurrency,
             self._on_task_failed,
             retries_on_error=True,
@@ -126,7 +126,7 @@ class Consumer:
         with suppress(RaftlogError):  # the brokers detect a lost worker on their own
             self._queue.close()
 
-    def _call(self, task: Task) -> bytes | Awaitable[bytes | None] | None:
+    def _call_handler(self, task: Task) -> bytes | Awaitable[bytes | None] | None:
         """Call the task's handler, and return the encoded result or an awaitable for it."""
         try:
             call = decode_call(task)
@@ -146,7 +146,7 @@ class Consumer:
         returned = handler(*call.args, **call.kwargs)
         if inspect.iscoroutine(returned):
             return _await_and_encode(task, call, returned)
-        return _result(task, call, returned)
+        return _encode_result(task, call, returned)
 
     def _has_used_up_retries(self, task: Task) -> bool:
         """Return whether a task has been delivered again although ``max_retries`` allows no further attempt.
@@ -172,7 +172,7 @@ class Consumer:
             task.retry(min(2.0**task.failed, BACKOFF_S_MAX))
 
 
-def _result(task: Task, call: Call, returned: Any) -> bytes | None:
+def _encode_result(task: Task, call: Call, returned: Any) -> bytes | None:
     """Encode a task handler's return value as JSON.
 
     A return value of None is not stored at all. Callers that ask for the result still get None. A value
@@ -187,4 +187,4 @@ def _result(task: Task, call: Call, returned: Any) -> bytes | None:
 
 
 async def _await_and_encode(task: Task, call: Call, work: Awaitable[Any]) -> bytes | None:
-    return _result(task, call, await work)
+    return _encode_result(task, call, await work)

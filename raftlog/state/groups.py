@@ -1055,16 +1055,16 @@ def _check_invariants_of_member(member: Member, group: Group) -> None:
         assert member.assigned == member.target, member
 
 
-def _check_epochs_advance(known: Group, change: ChangeGroup) -> None:
+def _check_epochs_advance(old_group: Group, change: ChangeGroup) -> None:
     """Raise ApplyMismatch if a change lowers an epoch or revision, or puts a member ahead of its group."""
-    if change.epoch < known.epoch:
+    if change.epoch < old_group.epoch:
         raise ApplyMismatch(
             f"cannot apply a change with an older epoch: group {change.group_id!r} is at epoch "
-            f"{known.epoch}, not {change.epoch}"
+            f"{old_group.epoch}, not {change.epoch}"
         )
 
     for member in change.members:
-        old_member = known.members.get(member.member_id)
+        old_member = old_group.members.get(member.member_id)
         if old_member is not None and (
             member.epoch < old_member.epoch or member.revision < old_member.revision
         ):

@@ -1020,7 +1020,12 @@ class MetadataState:
 def _check_replica_ids(
     replicas: Iterable[tuple[int, int]], members: Sequence[tuple[int, int]]
 ) -> ConfigError | None:
-    """Return an error unless each (broker id, replica id) is new, or is among the partition's ``members``."""
+    """Return an error unless each replica is new, or is among the partition's members.
+
+    Args:
+        replicas: Pairs of a broker id and a replica id.
+        members: Pairs in the opposite order, of a replica id and a broker id.
+    """
     for broker_id, replica_id in replicas:
         existing = [member for member, holder in members if holder == broker_id]
         # The id 0 requests a new replica, which is allowed only on a broker that has none.

@@ -631,7 +631,7 @@ class PartitionState:
         if isinstance(command, SetVolumes):
             return self._check_volumes(command.volumes)
         if isinstance(command, AddVolumes):
-            return self._check_volumes(command.volumes, after=self.volumes[-1:])
+            return self._check_volumes(command.volumes, last_existing=self.volumes[-1:])
         return None
 
     def _check_epoch(self, command: StageTasks) -> RaftlogError | None:
@@ -666,7 +666,7 @@ class PartitionState:
         return None
 
     def _check_volumes(
-        self, volumes: tuple[Volume, ...], after: tuple[Volume, ...] = ()
+        self, volumes: tuple[Volume, ...], last_existing: tuple[Volume, ...] = ()
     ) -> RaftlogError | None:
         """Return an error if these segment files (volumes) cannot replace the oldest part of the log.
 
@@ -674,14 +674,14 @@ class PartitionState:
         at least as far as the current volumes, but not beyond the last stable offset.
 
         Args:
-            after: If the new files are to be appended to the current volumes, a tuple with the last current
-                volume.
+            last_existing: If the new files are to be appended to the current volumes, a tuple with the last
+                current volume.
         """
-        volumes = after + volumes
+        volumes = last_existing + volumes
         ends = [volume.end_offset for volume in volumes]
         min_end = self.volumes[-1].end_offset if self.volumes else 0
         if volumes:
-            covers_log_start = bool(after) or volumes[0].base_offset <= self.log_start
+            covers_log_start = bool(last_existing) or volumes[0].base_offset <= self.log_start
             is_consecutive = all(
                 volume.base_offset == end for volume, end in zip(volumes[1:], ends, strict=False)
             )

@@ -213,12 +213,12 @@ class QueueState:
 
     __slots__ = (
         "done",
-        "ends",
+        "end_times",
         "is_placeholder",
-        "keeps",
         "life",
         "lost_workers",
         "postponed",
+        "protects_from_retention",
         "returned",
         "settings",
         "skipped",
@@ -241,7 +241,7 @@ class QueueState:
         self.staged = Runs()
         """The tasks that open transactions have reserved, and will finish if they commit."""
         # If ``keeps`` is True, retention does not delete unfinished tasks.
-        self.keeps = keeps
+        self.protects_from_retention = keeps
         self.life = 0
         """Identifies the queue's life, which lasts from its creation or reset until the next reset. A life
         other than 0 began no earlier than this wall-clock time.
@@ -255,7 +255,7 @@ class QueueState:
         # A placeholder is a queue that exists only to protect tasks from retention until a worker opens it.
         self.is_placeholder = False
         # Roughly when the finished tasks have ended.
-        self.ends = TaskEnds()
+        self.end_times = TaskEnds()
         self.skipped = RecentCount()
         """The unfinished tasks whose records were deleted, on the clock of log time.
 
@@ -337,13 +337,13 @@ class QueueState:
 
     def copy(self) -> QueueState:
         """Return an independent copy."""
-        copied = QueueState(self.start, keeps=self.keeps)
+        copied = QueueState(self.start, keeps=self.protects_from_retention)
         copied.done = self.done.copy()
         copied.staged = self.staged.copy()
         copied.returned = self.returned.copy()
         copied.postponed = self.postponed.copy()
         copied.restore_details(self.details())
-        copied.ends = self.ends.copy()
+        copied.end_times = self.end_times.copy()
         return copied
 
     def row(self) -> QueueRow:
@@ -351,7 +351,7 @@ class QueueState:
         returned = tuple(
             (offset, attempts, due_ms) for offset, (attempts, due_ms) in sorted(self.returned.items())
         )
-        return QueueRow(self.start, self.done.packed(), returned, self.keeps)
+        return QueueRow(self.start, self.done.packed(), returned, self.protects_from_retention)
 
     @classmethod
     def restore(cls, row: QueueRow) -> QueueState:
@@ -415,7 +415,9 @@ class PartitionQueues:
     @property
     def kept_from(self) -> int | None:
         """The lowest offset that retention must keep for unfinished tasks, or None if no queue limits it."""
-        return min((queue.start for queue in self.by_group.values() if queue.keeps), default=None)
+        return min(
+            (queue.start for queue in self.by_group.values() if queue.protects_from_retention), default=None
+        )
 
     def deletable_below(self, expired_below: int) -> int:
         """Return the offset below which retention may delete records.
@@ -514,7 +516,7 @@ class PartitionQueues:
         elif isinstance(command, BeginQueueLife):
             self.next_life = max(self.next_life + 1, command.wall_ms)
         elif isinstance(command, BeginQueuePeriod):
-            self.by_group[command.group].ends.begin_period(command)
+            self.by_group[command.group].end_times.begin_period(command)
         elif isinstance(command, StageTasks):
             self._stage(command, time_ms)
         else:
@@ -524,7 +526,7 @@ class PartitionQueues:
         queue = self.by_group[command.group]
         done = Runs.unpack(command.done)
         # Note the ends first, because tasks that are already finished are ignored there.
-        queue.ends.note(done, queue.start, queue.done)
+        queue.end_times.note(done, queue.start, queue.done)
         queue.finish(done)
 
         lost_worker = isinstance(command, SettleLostTasks)
@@ -538,9 +540,9 @@ class PartitionQueues:
 
     def _open(self, command: OpenQueue, log_start: int) -> None:
         known = self.by_group.get(command.group)
-        keeps = command.keeps or (known is not None and known.keeps)
+        keeps = command.keeps or (known is not None and known.protects_from_retention)
         if known is not None and not command.moves:
-            known.keeps = keeps
+            known.protects_from_retention = keeps
             known.is_placeholder &= isinstance(command, OpenPlaceholder)
             return
 
@@ -564,7 +566,7 @@ class PartitionQueues:
         # Record the tasks' end time now, although their transaction has not committed yet. The end time is
         # later used to tell whether retention may have deleted a task's result, and the results are written
         # now, not at the commit.
-        queue.ends.note(added, queue.start, queue.done)
+        queue.end_times.note(added, queue.start, queue.done)
 
         tasks[command.group] = all_tasks.packed()
         start_ms = known.start_ms if known is not None else time_ms
@@ -652,14 +654,16 @@ class PartitionQueues:
         """Return the approximate end times of each queue's tasks, in the form in which a Raft snapshot stores
         them.
         """
-        return tuple((group, queue.ends.rows()) for group, queue in self.by_group.items() if queue.ends)
+        return tuple(
+            (group, queue.end_times.rows()) for group, queue in self.by_group.items() if queue.end_times
+        )
 
     def restore_periods(self, periods: QueuePeriods) -> None:
         """Load the end times of each queue's tasks from a Raft snapshot. This is the inverse of
         :meth:`periods`.
         """
         for group, rows in periods:
-            self.by_group[group].ends = TaskEnds(rows)
+            self.by_group[group].end_times = TaskEnds(rows)
 
     @classmethod
     def restore(

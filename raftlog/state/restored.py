@@ -38,7 +38,7 @@ def restored_state(kind: type[S], snapshot: Snapshot | None, entries: Iterable[E
 
 
 def restored_metadata(
-    before: MetadataState, cluster_id: str, members: Sequence[tuple[int, int]]
+    previous: MetadataState, cluster_id: str, members: Sequence[tuple[int, int]]
 ) -> MetadataState:
     """Return the initial metadata of a restored cluster.
 
@@ -46,11 +46,11 @@ def restored_metadata(
     the new cluster's brokers.
 
     Args:
-        before: The metadata of the previous cluster.
+        previous: The metadata of the previous cluster.
         cluster_id: The id of the new cluster.
         members: The (broker id, replica id) pairs of the new cluster's metadata group.
     """
-    state = before.copy()
+    state = previous.copy()
     brokers = [broker_id for broker_id, _ in members]
     state.cluster_id = cluster_id
     state.initial_members = tuple(members)
@@ -64,7 +64,7 @@ def restored_metadata(
     replica_counts: Counter[int] = Counter()
     leader_counts: Counter[int] = Counter()
     topics: list[Topic] = []
-    for topic in before.topics.values():
+    for topic in previous.topics.values():
         partitions = []
         for partition in topic.partitions:
             # Keep at least as many replicas as the partition had, if there are enough brokers.

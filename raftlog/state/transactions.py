@@ -330,7 +330,7 @@ def _is_consistent(transaction: Transaction) -> bool:
 class TransactionsState:
     """The transactional ids of one ``__transactions`` partition, as of the entry at ``applied_index``."""
 
-    __slots__ = ("applied_index", "attempts", "committed_once", "ongoing", "transactions")
+    __slots__ = ("applied_index", "committed_once", "once_attempts", "ongoing", "transactions")
 
     def __init__(self) -> None:
         self.applied_index = 0
@@ -340,7 +340,7 @@ class TransactionsState:
         """
         self.ongoing: dict[str, Transaction] = {}
         """The entries of ``transactions`` that have an open transaction."""
-        self.attempts: dict[str, None] = {}
+        self.once_attempts: dict[str, None] = {}
         """The ids in ``transactions`` that ``log.once`` has opened. The prefix alone does not tell, because
         releases before 1.5 let any producer use it.
         """
@@ -363,14 +363,14 @@ class TransactionsState:
 
     def has_committed_once(self, transactional_id: str) -> bool:
         """Return True for an id of ``log.once`` whose commit is decided and has not expired."""
-        if transactional_id in self.attempts:
+        if transactional_id in self.once_attempts:
             return self.transactions[transactional_id].phase is Phase.PREPARE_COMMIT
         return self.committed_once.find(transactional_id) is not None
 
     @property
     def once_id_count(self) -> int:
         """The number of ids of ``log.once`` that have committed, or that an attempt holds."""
-        return len(self.committed_once) + len(self.attempts)
+        return len(self.committed_once) + len(self.once_attempts)
 
     def known_commits(self) -> Iterator[tuple[int, int, int]]:
         """Yield the (producer id, epoch, number) of every committed transaction that is still remembered."""
@@ -389,7 +389,7 @@ class TransactionsState:
             return None
         if isinstance(command, CloseOnceId):
             name = command.transactional_id
-            if name not in self.attempts or name in self.ongoing:
+            if name not in self.once_attempts or name in self.ongoing:
                 return InvalidTransaction(f"cannot close {name!r}: it has no finished attempt")
             return None
         if isinstance(command, RemoveTransaction):
@@ -420,8 +420,8 @@ class TransactionsState:
             )
         if not _is_consistent(new):
             return InvalidTransaction(f"phase {new_phase.name} contradicts the other fields: {new}")
-        # ``attempts`` has the ids of ``log.once`` that a producer currently holds.
-        if name in self.attempts and new_phase is Phase.ONGOING and new.is_ending:
+        # ``once_attempts`` has the ids of ``log.once`` that a producer currently holds.
+        if name in self.once_attempts and new_phase is Phase.ONGOING and new.is_ending:
             return InvalidTransaction(f"the commit of {name!r} cannot begin a second transaction")
         return None
 
@@ -473,7 +473,7 @@ class TransactionsState:
             )
         self._put(transaction)
         if isinstance(command, OpenOnceId):
-            self.attempts[transaction.transactional_id] = None
+            self.once_attempts[transaction.transactional_id] = None
         return transaction
 
     def _close(self, name: str, now_ms: int) -> Transaction:
@@ -486,7 +486,7 @@ class TransactionsState:
         return msgspec.structs.replace(closed, phase=Phase.DEAD, ended=ended)
 
     def _remove(self, name: str) -> Transaction:
-        self.attempts.pop(name, None)
+        self.once_attempts.pop(name, None)
         return self.transactions.pop(name)
 
     def _put(self, transaction: Transaction) -> None:
@@ -507,7 +507,7 @@ class TransactionsState:
         copied.applied_index = self.applied_index
         copied.transactions = self.transactions.copy()
         copied.ongoing = self.ongoing.copy()
-        copied.attempts = self.attempts.copy()
+        copied.once_attempts = self.once_attempts.copy()
         copied.committed_once = self.committed_once.copy()
         return copied
 
@@ -526,7 +526,7 @@ class TransactionsState:
         if not self.once_id_count:  # Older releases can read this version.
             return msgspec.msgpack.encode(_Snapshot(_SNAPSHOT_VERSION, *common))
         digests, commits, buckets = self.committed_once.encode()
-        once = *common, list(self.attempts), digests, commits
+        once = *common, list(self.once_attempts), digests, commits
         if not buckets:  # Release 1.5 can read this version. Ids are packed only from feature level 12.
             return msgspec.msgpack.encode(_OnceSnapshot(_ONCE_SNAPSHOT_VERSION, *once))
         return msgspec.msgpack.encode(_PackedSnapshot(_PACKED_SNAPSHOT_VERSION, *once, dict(buckets)))
@@ -542,7 +542,7 @@ class TransactionsState:
         restored = cls()
         restored.applied_index = state.applied_index
         if isinstance(state, _OnceSnapshot):
-            restored.attempts = dict.fromkeys(state.attempts)
+            restored.once_attempts = dict.fromkeys(state.attempts)
             buckets = state.once_buckets if isinstance(state, _PackedSnapshot) else {}
             restored.committed_once = CommittedOnceIds.decode(state.once_digests, state.once_commits, buckets)
         # ``transactions`` must be ordered by last use, because the search for expired ids relies on that

@@ -49,21 +49,21 @@ class DiskWatchdog:
         self.on_change: Callable[[], None] = lambda: None
         self._in_flight: dict[object, tuple[int, str]] = {}
         """A (start time, description) pair for each disk operation in flight, oldest first. The start time is
-        a value of ``_ticks``, which counts seconds.
+        a value of ``_elapsed_seconds``, which counts seconds.
         """
-        self._ticks = 0
+        self._elapsed_seconds = 0
         """Elapsed seconds, counted by a timer instead of being read from a clock. A clock keeps running while
         the process is paused, so after a pause every read in flight would seem to have hung.
         """
         self._is_ticking = False
-        self._recent_until = -math.inf
+        self._relapse_window_end = -math.inf
         """The loop time until which a new problem counts as a relapse."""
         self._has_relapsed = False
 
     @property
     def is_unreliable(self) -> bool:
         """True if the disk has had several problems, the last of them recently."""
-        return self._has_relapsed and asyncio.get_running_loop().time() < self._recent_until
+        return self._has_relapsed and asyncio.get_running_loop().time() < self._relapse_window_end
 
     def begin(self, problem: str) -> Callable[[], object]:
         """Start watching an operation, and return the function to call when it has ended.
@@ -72,15 +72,15 @@ class DiskWatchdog:
             problem: What to report if the operation becomes overdue.
         """
         key = object()
-        self._in_flight[key] = self._ticks, problem
+        self._in_flight[key] = self._elapsed_seconds, problem
         self._schedule_tick()
         return lambda: self._in_flight.pop(key)
 
     async def retry_shortages(self, attempt: Callable[[], Awaitable[T]]) -> T:
         """Call ``attempt``, and repeat it while it fails for lack of file descriptors or memory."""
-        # ``_ticks`` counts seconds. From the first failure on, the operation is watched, so that a lasting
-        # shortage is reported.
-        first_tick = self._ticks
+        # ``_elapsed_seconds`` counts seconds. From the first failure on, the operation is watched, so that a
+        # lasting shortage is reported.
+        first_tick = self._elapsed_seconds
         stop_watching = None
 
         try:
@@ -88,7 +88,7 @@ class DiskWatchdog:
                 try:
                     return await attempt()
                 except StorageFailed as error:
-                    if not is_shortage(error) or self._ticks - first_tick > SHORTAGE_S_MAX:
+                    if not is_shortage(error) or self._elapsed_seconds - first_tick > SHORTAGE_S_MAX:
                         raise
                     if stop_watching is None:
                         stop_watching = self.begin(
@@ -106,7 +106,7 @@ class DiskWatchdog:
 
     def _tick(self) -> None:
         """Count one second, and report whether the oldest operation in flight is overdue."""
-        self._ticks += 1
+        self._elapsed_seconds += 1
         self._is_ticking = False
         self._schedule_tick()
 
@@ -114,7 +114,7 @@ class DiskWatchdog:
         problem = ""
         if oldest is not None:
             first_tick, description = oldest
-            if self._ticks - first_tick >= OVERDUE_S:
+            if self._elapsed_seconds - first_tick >= OVERDUE_S:
                 problem = description
 
         if problem != self.problem:
@@ -122,7 +122,7 @@ class DiskWatchdog:
             # A problem that begins soon after the previous one is a relapse, which marks the disk as
             # unreliable.
             if not self.problem:
-                self._has_relapsed = now < self._recent_until
-            self._recent_until = now + RELAPSE_S
+                self._has_relapsed = now < self._relapse_window_end
+            self._relapse_window_end = now + RELAPSE_S
             self.problem = problem
             self.on_change()

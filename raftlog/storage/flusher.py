@@ -51,7 +51,7 @@ _CACHE_ITEM_BYTES: Final = 112
 """The memory that one item of the ``Flusher._eviction_queue`` queue uses."""
 
 
-class _Hold(NamedTuple):
+class _PostponedFlush(NamedTuple):
     """The loop times at which the flush of a log first met an unreadable page, and at which it is retried."""
 
     since: float
@@ -84,7 +84,7 @@ class Flusher:
         self._on_unreadable = on_unreadable
         # The logs whose flush is postponed because the disk cannot read their segment's last page, by replica
         # id.
-        self._holds: dict[int, _Hold] = {}
+        self._postponed_flushes: dict[int, _PostponedFlush] = {}
 
         self._dirty_logs: dict[int, ReplicaLog] = {}
         self._eviction_queue: deque[tuple[ReferenceType[ReplicaLog], int]] = deque()
@@ -181,7 +181,7 @@ class Flusher:
         snapshot.
         """
         self._dirty_logs.pop(log.spec.replica_id, None)
-        self._holds.pop(log.spec.replica_id, None)
+        self._postponed_flushes.pop(log.spec.replica_id, None)
         tail = log.tail
         unflushed = tail.entries[max(0, log.flushed_index + 1 - tail.first_index) :]
         self.unflushed_bytes -= sum(len(entry.frame) for entry in unflushed)
@@ -284,14 +284,14 @@ class Flusher:
             target = log.flushable_index
             # The loop also ends while the flush is postponed because the disk cannot read the segment's last
             # page. A later flush then writes the remaining entries.
-            while log.flushed_index < target and not log.removed and not self._must_wait(log):
+            while log.flushed_index < target and not log.removed and not self._is_postponed(log):
                 try:
-                    await self._flush_some(log, target)
+                    await self._flush_next_batch(log, target)
                 except UnreadablePage as error:
                     if not log.removed:
-                        await self._hold_or_end_segment(log, error)
+                        await self._postpone_or_end_segment(log, error)
                 else:
-                    self._holds.pop(log.spec.replica_id, None)
+                    self._postponed_flushes.pop(log.spec.replica_id, None)
             if log.removed:
                 return
 
@@ -339,7 +339,7 @@ class Flusher:
                 segment.file = await self._disk.open(segment.path)
                 await self._seal(log, segment)
 
-    async def _flush_some(self, log: ReplicaLog, target: int) -> None:
+    async def _flush_next_batch(self, log: ReplicaLog, target: int) -> None:
         """Flush one size-limited batch of entries, all of which belong to the same segment."""
         first = log.flushed_index + 1
         segment = log.segment_of(first)
@@ -359,7 +359,7 @@ class Flusher:
         self.unflushed_bytes -= size
         self._unflushed_entries -= len(entries)
         # The flushed entries stay in memory as a cache, until newer ones evict them.
-        self._cache(log, entries[-1].index)
+        self._keep_as_cache(log, entries[-1].index)
 
         await self._seal_if_due(log, segment)
         if segment.end_position - segment.index_saved_position >= self._config.index_checkpoint_bytes:
@@ -439,7 +439,7 @@ class Flusher:
 
     def is_held(self, log: ReplicaLog) -> bool:
         """Return whether the log's flush is waiting for a page that the disk cannot read."""
-        return log.spec.replica_id in self._holds
+        return log.spec.replica_id in self._postponed_flushes
 
     @asynccontextmanager
     async def paused(self, log: ReplicaLog) -> AsyncIterator[None]:
@@ -455,11 +455,11 @@ class Flusher:
         """True if no flush may stay held, because the journal or the memory would fill up."""
         return self.is_behind or self._journal.files.must_release_oldest
 
-    def _must_wait(self, log: ReplicaLog) -> bool:
-        hold = self._holds.get(log.spec.replica_id)
+    def _is_postponed(self, log: ReplicaLog) -> bool:
+        hold = self._postponed_flushes.get(log.spec.replica_id)
         return hold is not None and asyncio.get_running_loop().time() < hold.retry_at and not self._is_urgent
 
-    async def _hold_or_end_segment(self, log: ReplicaLog, error: UnreadablePage) -> None:
+    async def _postpone_or_end_segment(self, log: ReplicaLog, error: UnreadablePage) -> None:
         """Decide how a flush continues after the disk could not read the segment's last page, so that nothing
         can be appended.
 
@@ -469,18 +469,18 @@ class Flusher:
         loop = asyncio.get_running_loop()
         replica_id = log.spec.replica_id
         segment = log.segment_of(log.flushed_index + 1)
-        hold = self._holds.get(replica_id)
+        hold = self._postponed_flushes.get(replica_id)
         is_empty = segment.last_index < segment.base_index
         now = loop.time()
 
         if hold is None:  # This is the first failure.
             await self._cut_off_unflushed_pages(log, segment, is_empty=is_empty)
             if not log.removed:
-                self._holds[replica_id] = _Hold(now, now)  # Retry at once.
+                self._postponed_flushes[replica_id] = _PostponedFlush(now, now)  # Retry at once.
         elif now - hold.since < HOLD_S_MAX and not self._is_urgent:
             # The delay equals the time waited so far, so it doubles with each retry.
             delay = max(now - hold.since, _HOLD_RETRY_S_MIN)
-            self._holds[replica_id] = _Hold(hold.since, now + delay)
+            self._postponed_flushes[replica_id] = _PostponedFlush(hold.since, now + delay)
             loop.call_later(delay, self.request_flush)
             if not is_empty:
                 # While the flush waits, report the segment for repair, and ask for a SEGMENT_END entry, which
@@ -490,7 +490,7 @@ class Flusher:
         elif is_empty:
             raise error  # A new file cannot be written either, so the disk has failed.
         else:
-            del self._holds[replica_id]
+            del self._postponed_flushes[replica_id]
             await self._end_segment(log, segment)
 
     async def _cut_off_unflushed_pages(self, log: ReplicaLog, segment: Segment, *, is_empty: bool) -> None:
@@ -529,7 +529,7 @@ class Flusher:
 
     # -- what stays in memory --------------------------------------------------------------------------------
 
-    def _cache(self, log: ReplicaLog, index: int) -> None:
+    def _keep_as_cache(self, log: ReplicaLog, index: int) -> None:
         """Add flushed entries to the broker's cache, and evict the oldest entries if the cache is full."""
         self._eviction_queue.append((ref(log), index))
         while self._eviction_queue and self.cached_bytes > self._config.cache_bytes:

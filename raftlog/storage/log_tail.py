@@ -49,14 +49,14 @@ class LogTail:
 
     __slots__ = (
         "base_offset",
-        "base_time",
         "ends",
         "entries",
         "first_index",
         "markers",
+        "max_evicted_timestamp",
+        "max_timestamps",
         "memory",
         "positions",
-        "times",
     )
 
     def __init__(
@@ -65,10 +65,10 @@ class LogTail:
         self.memory = memory
         self.first_index = first_index
         self.base_offset = base_offset
-        self.base_time = base_time
+        self.max_evicted_timestamp = base_time
         self.entries: list[Entry] = []
         self.ends = array("q")
-        self.times = array("q")
+        self.max_timestamps = array("q")
         self.positions = array("q")
         self.markers: list[int] = []
         """The indexes of the entries that are transaction markers, in ascending order."""
@@ -84,13 +84,13 @@ class LogTail:
     def append(self, entry: Entry, position: int) -> None:
         """Append the next entry. ``position`` is where it will be stored in its segment file."""
         entries = self.entries
-        times = self.times
+        times = self.max_timestamps
         if entry.index != self.first_index + len(entries):
             raise AssertionError(entry.index, self.last_index)
 
         # ``times`` holds the greatest timestamp so far, and ``ends`` the offset after each entry. Both
         # ascend, so that they can be searched by bisection.
-        last_time = times[-1] if times else self.base_time
+        last_time = times[-1] if times else self.max_evicted_timestamp
         if entry.kind == BATCH:
             base_offset, attributes, last_delta, time = unpack_batch_entry(entry.frame)
             end = base_offset + last_delta + 1
@@ -115,7 +115,7 @@ class LogTail:
         dropped = sum(len(entry.frame) for entry in self.entries[keep:])
         self.memory.bytes -= dropped + ENTRY_BYTES * (len(self.entries) - keep)
         del self.entries[keep:]
-        for values in (self.ends, self.times, self.positions):
+        for values in (self.ends, self.max_timestamps, self.positions):
             del values[keep:]
         del self.markers[bisect_left(self.markers, index) :]
         return dropped
@@ -127,10 +127,10 @@ class LogTail:
             return
         self.memory.bytes -= sum(len(entry.frame) for entry in self.entries[:count]) + ENTRY_BYTES * count
         self.base_offset = self.ends[count - 1]
-        self.base_time = self.times[count - 1]
+        self.max_evicted_timestamp = self.max_timestamps[count - 1]
         self.first_index += count
         del self.entries[:count]
-        for values in (self.ends, self.times, self.positions):
+        for values in (self.ends, self.max_timestamps, self.positions):
             del values[:count]
         del self.markers[: bisect_right(self.markers, index)]
 
@@ -190,8 +190,9 @@ class LogTail:
     def find_time(self, timestamp_ms: int) -> Entry | None:
         """Return the first batch with a timestamp of at least ``timestamp_ms``, or None."""
         # The binary search only gives the first candidate, so check each batch's own timestamp from there.
-        # ``times`` holds a running maximum, which may come from an older batch that is no longer in memory.
-        for slot in range(bisect_left(self.times, timestamp_ms), len(self.entries)):
+        # ``max_timestamps`` holds a running maximum, which may come from an older batch that is no longer in
+        # memory.
+        for slot in range(bisect_left(self.max_timestamps, timestamp_ms), len(self.entries)):
             entry = self.entries[slot]
             if entry.kind != BATCH:
                 continue

@@ -90,7 +90,7 @@ class ReplicaLog:
     __slots__ = (
         "__weakref__",
         "_allows_direct_writes",
-        "_direct_barrier",
+        "_appends_until_truncation_is_durable",
         "_direct_write_locations",
         "_memory",
         "_missing",
@@ -199,7 +199,7 @@ class ReplicaLog:
         # only a reference to it. These are the places of such entries, by index.
         self._direct_write_locations: dict[int, FrameLocation] = {}
         self._allows_direct_writes = True
-        self._direct_barrier = 0
+        self._appends_until_truncation_is_durable = 0
         """After Raft truncates the log, the number of pending appends that must complete before the
         truncation is durable.
 
@@ -323,12 +323,12 @@ class ReplicaLog:
             # This append truncates the log. Until it is durable, write large entries to the journal too. A
             # crash would undo the truncation, so the truncated entries must not be overwritten in their
             # segment yet.
-            self._direct_barrier = len(self._pending_appends) + 1
+            self._appends_until_truncation_is_durable = len(self._pending_appends) + 1
             next_index = self.tail.last_index + 1
         if first_index != next_index:
             raise AssertionError("an append leaves a gap", first_index, self.last_index)
 
-        may_write_directly = self._allows_direct_writes and not self._direct_barrier
+        may_write_directly = self._allows_direct_writes and not self._appends_until_truncation_is_durable
         direct_bytes = self.config.direct_bytes if may_write_directly else _NO_DIRECT_WRITES
         direct_segments = self._append_entries(entries, direct_bytes)
         self._pending_appends.append((first_index, entries[-1].index))
@@ -374,7 +374,7 @@ class ReplicaLog:
         for unused_segment in unused:
             self._reader.close_segment(unused_segment)
 
-        segment.limit = segment.append_position = segment.end_position
+        segment.full_at_position = segment.append_position = segment.end_position
         self.tail.truncate(first)
         self._append_entries(entries, _NO_DIRECT_WRITES)
         return unused
@@ -389,7 +389,7 @@ class ReplicaLog:
         segment = self.segments[-1]
         tail = self.tail
         for entry in entries:
-            if segment.append_position >= segment.limit:
+            if segment.append_position >= segment.full_at_position:
                 segment = self._begin_segment(entry.index)
             position = segment.append_position
             size = len(entry.frame)
@@ -401,7 +401,7 @@ class ReplicaLog:
                 self.confs.append((entry.index, decode_conf(entry.payload)))
             elif entry.kind == SEGMENT_END:
                 # This entry ends the segment early, so the next one begins a new segment.
-                segment.limit = segment.append_position
+                segment.full_at_position = segment.append_position
                 self.wants_segment_end = False
 
             if size >= direct_bytes:
@@ -443,7 +443,7 @@ class ReplicaLog:
             # overwrites it.
             self._truncated_segments.append(self.segments.pop())
         self.segments[-1].append_position = self.tail.position_of(index)
-        self.segments[-1].limit = self.spec.segment_bytes
+        self.segments[-1].full_at_position = self.spec.segment_bytes
 
         for large_index in [i for i in self._direct_write_locations if i >= index]:
             del self._direct_write_locations[large_index]
@@ -469,9 +469,11 @@ class ReplicaLog:
         if reached > self.durable_index:
             self.durable_index = reached
 
-        if self._direct_barrier:
-            self._direct_barrier = max(0, self._direct_barrier - count)
-            while self._truncated_segments and not self._direct_barrier:
+        if self._appends_until_truncation_is_durable:
+            self._appends_until_truncation_is_durable = max(
+                0, self._appends_until_truncation_is_durable - count
+            )
+            while self._truncated_segments and not self._appends_until_truncation_is_durable:
                 self._reader.close_segment(self._truncated_segments.pop())
 
     def close(self) -> None:
@@ -699,8 +701,8 @@ class ReplicaLog:
             offset = await self.volumes.find_time(timestamp_ms, self.start_offset, log_start)
             if offset is not None:
                 return offset
-        # ``base_time`` is the greatest timestamp of all entries that are no longer in memory.
-        if timestamp_ms > self.tail.base_time:
+        # ``max_evicted_timestamp`` is the greatest timestamp of all entries that are no longer in memory.
+        if timestamp_ms > self.tail.max_evicted_timestamp:
             return self._find_time_in_tail(timestamp_ms, limit_index)
 
         for slot in range(count_before_timestamp(self.segments, timestamp_ms), len(self.segments)):
@@ -744,8 +746,8 @@ class ReplicaLog:
         """
         tail = self.tail
         if limit_index < tail.first_index:
-            return tail.base_time
-        return tail.times[limit_index - tail.first_index]
+            return tail.max_evicted_timestamp
+        return tail.max_timestamps[limit_index - tail.first_index]
 
     def has_segment(self, segment: Segment) -> bool:
         """Return whether the segment is still a part of this log."""
@@ -783,7 +785,7 @@ class ReplicaLog:
         if self.bytes_since_snapshot >= self.config.snapshot_bytes:
             return True
         active = self.segments[-1]
-        if applied.index >= active.base_index and active.append_position < active.limit:
+        if applied.index >= active.base_index and active.append_position < active.full_at_position:
             # This is a shortcut for the ``is_segment_end`` check below. The entry is in the newest segment,
             # which is not full yet, so the entry cannot be the end of a segment.
             return False
@@ -942,7 +944,7 @@ class ReplicaLog:
         self.pending_snapshots.clear()
         self._missing = []
         self._direct_write_locations.clear()
-        self._direct_barrier = 0
+        self._appends_until_truncation_is_durable = 0
         return old_segments
 
     async def clear_amnesia(self) -> None:

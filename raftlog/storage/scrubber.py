@@ -56,7 +56,7 @@ _SAVE_INTERVAL_S: Final = 30.0
 _MAGIC: Final = b"RLOGSCRB"
 _VERSION: Final = 1
 
-_Place: TypeAlias = tuple[int, int, int]
+_ScrubPosition: TypeAlias = tuple[int, int, int]
 """The sort key that determines the order in which files are scrubbed: (replica id, kind of file, the file's
 log index or offset).
 """
@@ -73,14 +73,14 @@ class _Progress(msgspec.Struct, array_like=True):
     """When the latest scrub of the disk began."""
     finished_ms: int
     """When the last full scrub ended, or when the first one began if none has ended yet."""
-    checked: _Place | None = (-1, 0, 0)
+    checked: _ScrubPosition | None = (-1, 0, 0)
     """The last file that the current scrub has checked, or None if no scrub is running."""
 
 
 class _File(NamedTuple):
     """One file to check."""
 
-    place: _Place
+    place: _ScrubPosition
     path: str
     check: Callable[[], Awaitable[object]]
     repair: Callable[[], Awaitable[None] | None]
@@ -147,9 +147,9 @@ class Scrubber:
             urgent._paced.bytes_per_s = BYTES_PER_S_MAX
             for file in urgent._files_of(log):
                 if file.is_needed():
-                    await urgent._check(file)
+                    await urgent._check_and_repair(file)
 
-    async def _finish_pass(self, after: _Place) -> None:
+    async def _finish_pass(self, after: _ScrubPosition) -> None:
         """Check all files that sort after the place ``after``, which completes one scrub of the disk. The
         progress is saved regularly, so that a restart resumes from there.
         """
@@ -159,32 +159,32 @@ class Scrubber:
         save_at = loop.time()
         for file in self._files():
             if file.place > after and file.is_needed():
-                await self._check(file)
+                await self._check_and_repair(file)
                 progress.checked = file.place
                 if loop.time() >= save_at:
                     save_at = loop.time() + _SAVE_INTERVAL_S
                     # The pass also reads the files that were written after it began. At its first pace, a
                     # pass that began on a nearly empty disk would take weeks.
                     self._set_pace()
-                    await self._save()
+                    await self._save_progress()
 
         finished_ms = self._wall_ms()
         progress.checked = None
         progress.finished_ms = finished_ms
-        await self._save()
+        await self._save_progress()
 
     def _set_pace(self) -> None:
         size = sum(log.size_bytes for log in self._store.logs.values())
         self._paced.bytes_per_s = min(max(size / PASS_S, BYTES_PER_S_MIN), BYTES_PER_S_MAX)
 
-    async def _save(self) -> None:
+    async def _save_progress(self) -> None:
         data = encode_checked(_MAGIC, _VERSION, msgspec.msgpack.encode(self._progress))
         # Failing to save the progress, for example on a full disk, only means that some files are checked
         # again after a restart.
         with suppress(RaftlogError):
             await self._disk.replace_file(SCRUB_PATH, data)
 
-    async def _check(self, file: _File) -> None:
+    async def _check_and_repair(self, file: _File) -> None:
         try:
             await file.check()
         except (RaftlogError, OSError) as error:

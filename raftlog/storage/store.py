@@ -98,7 +98,7 @@ class BrokerStore:
         self._specs: dict[int, ReplicaSpec] = {}
         # The replicas that may have lost acknowledged entries: as they are now, and as the manifest last
         # stored them.
-        self._losses = self._stored_losses = SuspectReplicas()
+        self._suspect_replicas = self._stored_suspect_replicas = SuspectReplicas()
         self.damage = DamageRegistry(
             disk, config, logs=self.logs, reopen=self._reopen_replica, pause_flush=self._pause_flush
         )
@@ -336,14 +336,14 @@ class BrokerStore:
 
     async def seal(self, log: ReplicaLog, *, save_index: bool = False) -> None:
         """Flush the log's committed entries to its segments, which also seals the segments that are full.
-        Entries stay unflushed while the flush is held (:meth:`is_held`).
+        Entries stay unflushed while the flush is held (:meth:`is_flush_postponed`).
 
         Args:
             save_index: Also write the index file of the last segment, so that recovery need not scan it.
         """
         await self._flusher.flush(log, save_index=save_index)
 
-    def is_held(self, log: ReplicaLog) -> bool:
+    def is_flush_postponed(self, log: ReplicaLog) -> bool:
         """Return whether the log's flush is waiting for a page that the disk cannot read."""
         return self._flusher.is_held(log)
 
@@ -512,7 +512,7 @@ class BrokerStore:
         if not (manifest.doubtful or manifest.dropped_end):
             # Allow for a final SYNC_MARK, whose loss is harmless.
             self.recovered_position = max(scan.end, scan.write_end) + SYNC_MARK_BYTES
-        self._losses = await find_losses(self._disk, manifest, directory)
+        self._suspect_replicas = await find_losses(self._disk, manifest, directory)
 
         await self._open_logs(manifest, directory)
         self._create_journal_and_flusher(directory)
@@ -525,7 +525,7 @@ class BrokerStore:
         await self._store_manifest(dropped_end=dropped_end)
         # note_confirmed() overwrites the journal positions that the previous process left in shared memory.
         # They are the only evidence of lost writes, so the affected replicas must be in the manifest first.
-        self._journal.note_confirmed()
+        self._journal.publish_confirmed_positions()
         if dropped_end:
             await self._store_manifest()
         # Earlier builds kept this file as long as no sync had failed. It is no longer used.
@@ -595,7 +595,7 @@ class BrokerStore:
         """Map each journal file's sequence number to the last index that each replica still needs from it."""
         needed: dict[int, dict[int, int]] = {file.sequence: {} for file in directory.scan.files}
         for replica in directory.intact:
-            for sequence, index in replica.needed.items():
+            for sequence, index in replica.last_needed_index_by_file.items():
                 needed[sequence][replica.spec.replica_id] = index
         for damaged in self.damage.unrecovered.values():
             for entry in damaged.entries:
@@ -672,8 +672,8 @@ class BrokerStore:
         log.snapshot = replica.snapshot
         log.snapshots = replica.snapshots
         # An amnesiac replica may have lost acknowledged entries. If it is doubtful, that is only suspected.
-        log.amnesiac = replica.spec.replica_id in self._losses.amnesiac
-        log.is_doubtful = replica.spec.replica_id in self._losses.doubtful
+        log.amnesiac = replica.spec.replica_id in self._suspect_replicas.amnesiac
+        log.is_doubtful = replica.spec.replica_id in self._suspect_replicas.doubtful
 
         for index in replica.damaged_snapshots:
             self.damage.add_damaged_snapshot(replica.spec.replica_id, index)
@@ -821,11 +821,11 @@ class BrokerStore:
     async def clear_amnesia(self, log: ReplicaLog) -> None:
         """See :meth:`ReplicaLog.clear_amnesia`."""
         log.amnesiac = log.is_doubtful = False
-        self._losses = self._losses.without(log.spec.replica_id)
+        self._suspect_replicas = self._suspect_replicas.without(log.spec.replica_id)
         async with self._manifest_lock:
             # Thousands of replicas may catch up at once. Skip the write if another caller has already stored
             # this change while we waited for the lock.
-            if self.fault is None and self._stored_losses != self._losses:
+            if self.fault is None and self._stored_suspect_replicas != self._suspect_replicas:
                 await self._store_manifest()
 
     # -- inside ----------------------------------------------------------------------------------------------
@@ -838,7 +838,7 @@ class BrokerStore:
         the journal.
         """
         journal_sequence = self._journal.sequence
-        losses = self._losses
+        losses = self._suspect_replicas
         # More replicas may catch up during the write, so the losses are read only once.
         manifest = Manifest(
             disk_id=self._disk_id,
@@ -855,7 +855,7 @@ class BrokerStore:
         )
 
         await store_manifest(self._disk, manifest)
-        self._stored_losses = losses
+        self._stored_suspect_replicas = losses
 
     def _pause_flush(self, log: ReplicaLog) -> AbstractAsyncContextManager[None]:
         return self._flusher.paused(log)

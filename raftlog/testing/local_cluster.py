@@ -84,8 +84,8 @@ class LocalCluster:
             raise ValueError(f"a cluster must have at least one broker, got {brokers}")
         config = None if config is None else BrokerConfig.model_validate(config)
 
-        self._count = brokers
-        self._temporary = data_dir is None
+        self._broker_count = brokers
+        self._is_data_dir_temporary = data_dir is None
         self.data_dir = Path(data_dir) if data_dir is not None else Path(tempfile.mkdtemp(prefix="raftlog-"))
         self._config = _with_kafka_port(config) if kafka else config
 
@@ -162,7 +162,7 @@ class LocalCluster:
             await self._start_one(broker_id)
         await self._wait_until_ready()
 
-        for number in range(self._count - len(members)):
+        for number in range(self._broker_count - len(members)):
             await self._add_empty_broker(number)
         await self._wait_until_ready()
 
@@ -175,7 +175,7 @@ class LocalCluster:
         """
         on_disk = [int(path.name.removeprefix("broker-")) for path in self.data_dir.glob("broker-*")]
         identities = {
-            broker_id: await self._identity(broker_id) for broker_id in {*on_disk, *range(self._count)}
+            broker_id: await self._identity(broker_id) for broker_id in {*on_disk, *range(self._broker_count)}
         }
         # When recovering, skip brokers without an identity file: they have lost their data or never existed.
         if any(identities.values()):
@@ -201,7 +201,7 @@ class LocalCluster:
     def _start_controller(self) -> None:
         client = ClusterClient(real_runtime(), self.bootstrap, "controller", role="controller")
         controller = Controller(
-            client, _LocalProcesses(self.data_dir, self._brokers), Policy(brokers=self._count)
+            client, _LocalProcesses(self.data_dir, self._brokers), Policy(brokers=self._broker_count)
         )
         self._controller_task = asyncio.get_running_loop().create_task(controller.run())
         self._controller_client = client
@@ -285,7 +285,7 @@ class LocalCluster:
                     self._thread.join(_START_TIMEOUT_S)
                     self._loop = self._thread = None
         finally:
-            if self._temporary:
+            if self._is_data_dir_temporary:
                 shutil.rmtree(self.data_dir, ignore_errors=True)
 
     async def _stop_all(self) -> None:

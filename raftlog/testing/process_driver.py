@@ -119,8 +119,8 @@ class ProcessDriver:
         self._part.follow_clock(self._now_ms)
 
         # These count the input and output records of each topic, which gives the records their offsets.
-        self._read = Counter[str]()
-        self._written = Counter[str]()
+        self._input_counts = Counter[str]()
+        self._output_counts = Counter[str]()
 
     @property
     def now_ms(self) -> int:
@@ -177,7 +177,7 @@ class ProcessDriver:
         (given,) = _checked(
             [Output(value, encoded_key, topic=topic, headers=headers, timestamp_ms=timestamp_ms)]
         )
-        self._part.input_of(topic).receive([self._record_of(given, self._read)], self._now_ms)
+        self._part.input_of(topic).receive([self._record_of(given, self._input_counts)], self._now_ms)
         return self._run()
 
     def advance_clock(self, span: Span) -> list[Record[bytes]]:
@@ -244,7 +244,7 @@ class ProcessDriver:
             # ``early_items`` has the early results, which a real worker adds to its next commit.
             for item in step.items[partition] + early_items(partition):
                 destination = self.late if item.kind == "late" else self.outputs
-                destination.extend(self._record_of(output, self._written) for output in item.outputs)
+                destination.extend(self._record_of(output, self._output_counts) for output in item.outputs)
             if step.failure is not None:
                 error = step.failure.error
                 errors.append(error.error if isinstance(error, FailedResult) else error)

@@ -146,7 +146,7 @@ def encode(value: Any) -> bytes:
         if data.count(b"null") != none_count:
             _check_finite(value, to_plain)
     except (TypeError, ValueError) as error:
-        raise _naming_field(error, value, encode_finite) from error
+        raise _error_with_field_path(error, value, encode_finite) from error
     return data
 
 
@@ -182,7 +182,7 @@ def _check_finite(value: Any, convert: Callable[[Any], Any]) -> None:
             pending += part
 
 
-def _naming_field(error: Exception, value: Any, check: Callable[[Any], object]) -> Exception:
+def _error_with_field_path(error: Exception, value: Any, check: Callable[[Any], object]) -> Exception:
     """Return an error that names the innermost part of ``value`` for which ``check`` raises."""
     path = ""
     parts = iter(_parts_of(value))
@@ -232,7 +232,7 @@ def encode_model(model: Any, value: Any) -> bytes:
         # pydantic rejects bytes that are not valid UTF-8, without naming the field. Find the field.
         if "utf-8" not in str(error):
             raise
-        raise _naming_field(error, value.model_dump(), _check_text) from error
+        raise _error_with_field_path(error, value.model_dump(), _check_text) from error
 
     # With ser_json_inf_nan="constants", pydantic writes NaN and Infinity without quotes, which is not JSON.
     has_constants = (data.find(b"NaN") >= 0 or data.find(b"Infinity") >= 0) and not _is_json(data)
@@ -242,7 +242,7 @@ def encode_model(model: Any, value: Any) -> bytes:
         try:
             _check_dumped(dumped)
         except ValueError as error:
-            raise _naming_field(error, dumped, _check_dumped) from error
+            raise _error_with_field_path(error, dumped, _check_dumped) from error
 
     # Reading values back is slow, so only the first ones of each model are checked. Later ones are checked
     # only if they contain a masked secret. -1 means that the model has had its warning.

@@ -23,7 +23,7 @@ ARCHIVING: Final = (
         "replicas drop complete segments before these are in the archive",
         "raftlog.broker.partitions.partition_replica",
         "min(self.compaction.droppable_index, self.archiving.archived_droppable_index)",
-        "self.log.segments[-1].base_index - 1 if self.archiving.is_wanted else 0",
+        "self.log.segments[-1].base_index - 1 if self.archiving.should_archive_segments else 0",
         ("store away",),
         _PROFILE,
     ),

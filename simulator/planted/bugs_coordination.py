@@ -71,7 +71,7 @@ _CHECK_THEN_FENCE: Final = """
                 done(None, error)
 
         staged = self.check_serving()
-        is_decided = name in staged.attempts and staged.transactions[name].phase is Phase.PREPARE_COMMIT
+        is_decided = name in staged.once_attempts and staged.transactions[name].phase is Phase.PREPARE_COMMIT
         TransactionsState.has_committed_once = lambda state, name: False
         self.reply_when_confirmed(is_decided or staged.committed_once.find(name) is not None, None, fence)
 """
@@ -249,7 +249,7 @@ COORDINATION: Final = (
     Mutation(
         "stale and unknown members commit offsets",
         "raftlog.broker.coordinators.group_offsets",
-        "        raise stale_member(group_id, member_id, member)\n    for offset in offsets:",
+        "        raise stale_member_error(group_id, member_id, member)\n    for offset in offsets:",
         "        return\n    for offset in offsets:",
         _FAULTS,
         _PROFILE | {"pipeline": replace(_BUSY, stall=0.2, offset_committers=2)},
@@ -335,8 +335,9 @@ COORDINATION: Final = (
     _planted(
         "a client writes before adding the partition to its transaction",
         "raftlog.client.producer.transaction_manager",
-        "        if view not in self._enlisted_partitions:\n            return None\n        self._written",
-        "        self._written",
+        "        if view not in self._enlisted_partitions:\n            return None\n"
+        "        self._written_partitions",
+        "        self._written_partitions",
     ),
     _planted(
         "a fetch session forgets quiet partitions after an answer",
@@ -347,17 +348,17 @@ COORDINATION: Final = (
     _planted(
         "a fetch session misses what comes between two requests",
         "raftlog.broker.requests.fetch",
-        "if self._wanted.get(wanted.number) is wanted and self._is_ready_or_wait(wanted):",
-        "if self._poll is not None and self._is_ready_or_wait(wanted):",
+        "if self._partitions_by_number.get(wanted.number) is wanted and self._is_ready_or_wait(wanted):",
+        "if self._pending_fetch is not None and self._is_ready_or_wait(wanted):",
     ),
     _planted(
         "an answer is applied to a newer request",
         "raftlog.client.consumer.fetcher",
-        "            self._forget(pending)\n\n        if not is_assigned",
+        "            self._cancel_fetch(pending)\n\n        if not is_assigned",
         "            if is_assigned:\n"
         "                pending.buffer = buffer\n"
         "                return False\n"
-        "            self._forget(pending)\n"
+        "            self._cancel_fetch(pending)\n"
         "\n"
         "        if not is_assigned",
     ),

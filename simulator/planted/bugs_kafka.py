@@ -49,7 +49,7 @@ KAFKA: Final = (
     Mutation(
         "a Produce request overtakes one that waits for room",
         "raftlog.kafka.connection",
-        "while waiting and not self._is_blocked and not",
+        "while waiting and not self._has_blocked_produce and not",
         "while waiting and not",
         ("disk stall", "slow link"),
         _PROFILE

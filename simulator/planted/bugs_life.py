@@ -96,7 +96,7 @@ LIFE: Final = (
     _bug(
         "a deletion is answered while others may still acknowledge records",
         "broker.hosting.deleted_topics",
-        "while waiting := self._unaware_of(name):",
+        "while waiting := self._brokers_that_may_still_commit(name):",
         "while waiting := set():",
         _MADE_AGAIN,
     ),
@@ -155,7 +155,8 @@ LIFE: Final = (
         "        self._listed_s = asyncio.get_running_loop().time()\n",
         "        self._listed_s = asyncio.get_running_loop().time()\n"
         "        async for part in self._bucket.list(TAILS):\n"
-        "            self._garbage |= {it.name for it in part if it.modified_ms < listed[0].modified_ms}\n",
+        "            self._tails_to_delete |= "
+        "{it.name for it in part if it.modified_ms < listed[0].modified_ms}\n",
         _CLOCK,
     ),
     _bug(
@@ -168,7 +169,7 @@ LIFE: Final = (
     _bug(
         "a disk drops its copy without a look at the archive",
         "broker.archiving.volumes.archiver",
-        "self.upkeep.confirmed(droppable_index)",
+        "self.upkeep.limit_to_confirmed_index(droppable_index)",
         "droppable_index",
         _OBJECTS,
     ),

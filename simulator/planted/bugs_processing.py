@@ -64,7 +64,7 @@ PROCESSING: Final = (
     _in_outage(
         "a call that has exceeded its time limit counts as a call without outputs",
         "calling.call_watch",
-        "self.results.append(self.abandoned)",
+        "self.results.append(self.abandon_reason)",
         "self.results.append([])",
         Trouble(hangs=True),
         batch_size=None,
@@ -72,15 +72,15 @@ PROCESSING: Final = (
     Mutation(
         "a commit passes an unfinished call",
         "raftlog.processing.sources.partition_source",
-        "self._staged[place] = pending[0].record.offset, UNKNOWN_TERM",
-        "self._staged[place] = position",
+        "self._offsets_in_commit[place] = pending[0].record.offset, UNKNOWN_TERM",
+        "self._offsets_in_commit[place] = position",
         ("client crash",),
         _ALONE | {"processors": ProcessorsProfile(), "producers": 1},
     ),
     Mutation(
         "the batch that was taken ahead is polled a second time",
         "raftlog.processing.group_reader",
-        "core.assignment.undo = None",
+        "core.assignment.positions_before_take = None",
         "pass",
         ("client crash",),
         _ALONE | {"processors": ProcessorsProfile(batch_size=None, batch_records=2), "producers": 1},

@@ -49,8 +49,8 @@ QUEUES: Final = (
     _planted(
         "a new leader of a queue waits for no claims",
         "raftlog.broker.queues.deliveries",
-        "self._claims_below = claims_below\n",
-        "self._claims_below = 0\n",
+        "self._claimable_below = claims_below\n",
+        "self._claimable_below = 0\n",
         _CALM,
         ("leader transfer",),
     ),
@@ -70,7 +70,7 @@ QUEUES: Final = (
         "a broken connection ends no lease",
         "raftlog.broker.queues.task_queues",
         """                self._end_wait(session)
-                session.end_after(BROKEN_SESSION_MS, self._end)
+                session.end_after(BROKEN_SESSION_MS, self._end_session)
 
 """,
         """                self._end_wait(session)
@@ -117,23 +117,23 @@ QUEUES: Final = (
     _planted(
         "two tasks of a key are given out at once",
         "raftlog.broker.queues.key_order",
-        "        self.behind.update(Runs.of(behind))\n",
+        "        self.waiting_for_key.update(Runs.of(behind))\n",
         "",
         replace(_BUSY, is_ordered=True),
     ),
     _planted(
         "a new leader sends inherited results under an id of its own",
         "raftlog.broker.queues.result_writer",
-        "        self._inherited = len(outbox.results)\n",
-        "        self._inherited = 0\n",
+        "        self._inherited_count = len(outbox.results)\n",
+        "        self._inherited_count = 0\n",
         _RESULTS,
         ("leader transfer", "kill"),
     ),
     _planted(
         "a leader takes inherited results for written",
         "raftlog.broker.queues.result_writer",
-        '        self._written = 0\n        """',
-        '        self._written = len(outbox.results)\n        """',
+        '        self._sent_count = 0\n        """',
+        '        self._sent_count = len(outbox.results)\n        """',
         _RESULTS,
         ("leader transfer", "kill"),
     ),

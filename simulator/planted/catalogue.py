@@ -119,7 +119,7 @@ MUTATIONS: Final = (
     Mutation(
         "a busy broker is taken for a silent one",
         "raftlog.broker.replication.liveness",
-        "return peer.until_ms(self._now_ms()) if peer.pause_ms else peer.at_ms",
+        "return peer.until_ms(self._now_ms()) if peer.pause_ms else peer.last_heartbeat_ms",
         "return 0",
         ("kill",),
         {"work_seconds": 0.0025},
@@ -180,8 +180,9 @@ MUTATIONS: Final = (
     Mutation(
         "the journal confirms a sync before it happens",
         "raftlog.storage.journal.journal",
-        "self._disk.begin_commit(parts, partial(self._written, file, parts, write, now), write.sync)",
-        "self._disk.begin_commit(parts, bool, write.sync); self._written(file, parts, write, now, None)",
+        "self._disk.begin_commit(parts, partial(self._on_write_done, file, parts, write, now), write.sync)",
+        "self._disk.begin_commit(parts, bool, write.sync); "
+        "self._on_write_done(file, parts, write, now, None)",
     ),
     Mutation(
         "a large entry's segment is not synced with the journal",
@@ -267,7 +268,7 @@ MUTATIONS: Final = (
     Mutation(
         "a batch is acknowledged when it is appended",
         "raftlog.broker.partitions.partition_replica",
-        "self._in_flight[base_offset] = entry.index",
+        "self._unapplied_batch_indexes[base_offset] = entry.index",
         "done(Produced(base_offset, entry.leader_time_ms, self.machine.log_start), None)",
     ),
     Mutation(
@@ -323,8 +324,8 @@ MUTATIONS: Final = (
     Mutation(
         "retention removes records too early",
         "raftlog.broker.partitions.retention",
-        "count_older(segments, old_ms)",
-        "count_older(segments, old_ms + self.ms)",
+        "count_older(segments, expired_before_ms)",
+        "count_older(segments, expired_before_ms + self.ms)",
         ("fall behind", "kill"),
         _RETENTION,
     ),

@@ -161,7 +161,7 @@ def test_a_node_with_another_clusters_data_gets_a_broker_only_after_a_take_over(
         probed = asyncio.Event()
         processes = RayBrokerProcesses(ClusterSpec("c", None, str(tmp_path)), probed.set)
         processes.plan = FoundingPlan.new("c", range(3))
-        processes.nodes.predecessor = old.cluster_id if is_predecessor else ""
+        processes.nodes.replaced_cluster_id = old.cluster_id if is_predecessor else ""
         await processes.observe()
         await probed.wait()
         return await processes.observe()

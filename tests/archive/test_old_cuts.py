@@ -221,14 +221,14 @@ def test_the_start_of_a_clusters_ownership_of_the_archive_is_known(world: World)
         await world.make(2, [], RUNNING, "a")
         await world.make(3, [], TAKEOVER, "a")
         await world.clean()
-        assert world.kept.taken == 1
+        assert world.kept.takeover_cut_number == 1
         await world.make(4, [], TAKEOVER, "b")
         await world.make(5, [], TAKEOVER, "b")
         await world.clean()
-        assert world.kept.taken == 4
+        assert world.kept.takeover_cut_number == 4
         await world.make(6, [], TAKEOVER, "a")
         await world.clean()
-        assert world.kept.taken == 6
+        assert world.kept.takeover_cut_number == 6
 
     world.cluster.run(scenario())
 

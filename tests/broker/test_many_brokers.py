@@ -304,14 +304,14 @@ def test_a_reconcile_pass_requests_only_what_has_changed(monkeypatch):
     monkeypatch.setattr("raftlog.controller.observer._ROUND_ROBIN_POLLS", 2)
     with World(12, partitions=12) as world:
         cluster, asked, restored = world.cluster, [], []
-        report, restore = Observer._report, MetadataState.restore.__func__
+        report, restore = Observer._request_report, MetadataState.restore.__func__
 
         async def counted(self, broker_id):
             answer = await report(self, broker_id)
             asked.append((broker_id, None if answer is None else len(answer.leads)))
             return answer
 
-        monkeypatch.setattr(Observer, "_report", counted)
+        monkeypatch.setattr(Observer, "_request_report", counted)
         monkeypatch.setattr(
             MetadataState, "restore", classmethod(lambda *given: restored.append(1) or restore(*given))
         )

@@ -282,10 +282,10 @@ def test_leaders_propose_no_partition_command_above_the_level(
     staged = leader.check_serving()
     assert staged.producers
     with pytest.raises(NeedsUpgrade):
-        leader._command(staged, ExpireProducers(1 << 60))
+        leader._propose_command(staged, ExpireProducers(1 << 60))
     host.upgrade()
     host.wait(lambda: leader.host.feature_level == NEW_LEVEL)
-    leader._command(staged, ExpireProducers(1 << 60))
+    leader._propose_command(staged, ExpireProducers(1 << 60))
     host.wait(lambda: not any(host.replica(each).machine.producers for each in range(3)))
 
 

@@ -73,7 +73,7 @@ async def pages(
             found = []
             while not scan.is_at_end:
                 found.append([row async for rows in scan.rows(count) for row in rows])
-            assert scan.offsets_scanned == scan.total
+            assert scan.offsets_scanned == scan.total_offsets
             return found
         finally:
             await log.close()
@@ -86,7 +86,7 @@ def test_pages_contain_each_record_once_in_time_order(
     cluster: LocalCluster, count: int, many: bool, newest: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if many:  # take the code path for topics with many partitions
-        monkeypatch.setattr(record_scan, "PREFETCH_LANES_MAX", 0)
+        monkeypatch.setattr(record_scan, "PREFETCH_PARTITIONS_MAX", 0)
         monkeypatch.setattr(record_scan, "_COMBINED_FETCHES_MAX", 2)
     with cluster.log.consumer("mixed") as consumer:
         expected = [(r.timestamp_ms, r.partition, r.offset) for r in consumer.records(until="end")]
@@ -174,7 +174,7 @@ def test_offset_gaps_are_skipped_in_few_fetches(newest: bool, monkeypatch: pytes
     async def scan_all(log: FakeCompactedLog, wanted: Filter) -> list[int]:
         with ThreadPoolExecutor(1) as searcher:
             scan = Scan(None, wanted, newest, False, searcher)  # type: ignore[arg-type]
-            scan._committed = scan._uncommitted = log  # type: ignore[assignment]
+            scan._committed_offset_finder = scan._uncommitted_offset_finder = log  # type: ignore[assignment]
             await scan.begin([view], None, None)
             found = []
             while not scan.is_at_end:

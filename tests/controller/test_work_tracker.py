@@ -76,10 +76,10 @@ def test_incremental_state_equals_a_full_scan(seed):
         )
         whole = find_work(state, observed, broker_states(state, observed, 0, POLICY))
         work = agenda.work()
-        assert (work.moves, set(work.unconverged), work.held) == (
+        assert (work.moves, set(work.unconverged), work.replicas_by_broker) == (
             whole.moves,
             set(whole.unconverged),
-            whole.held,
+            whole.replicas_by_broker,
         )
         assert agenda.led() == observed.led
 

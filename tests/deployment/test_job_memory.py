@@ -34,8 +34,8 @@ def test_only_the_cause_of_a_shortage_is_killed(deployments, others, programs, k
     guard = MemoryGuard(lambda: jobs, call)
     deployments.loop.run_as("ray", guard.run())
     deployments.loop.run_for(5)
-    assert [*programs.keys() - used.keys()] == [*guard.reasons] == killed
-    for reason in guard.reasons.values():
+    assert [*programs.keys() - used.keys()] == [*guard.kill_reasons] == killed
+    for reason in guard.kill_reasons.values():
         assert "nearly out of memory (91% used): it used 23GB" in reason
 
 

@@ -48,7 +48,7 @@ def test_nothing_is_kept_for_deleted_topics(has_new_names: bool) -> None:
         assert not broker.queues._led_replicas
         for producer in churn.producers:
             assert len(producer._core._routes) <= 2
-            assert len(producer._core.sender._by_view) <= 2
+            assert len(producer._core.sender._queues_by_partition) <= 2
 
 
 @pytest.mark.slow

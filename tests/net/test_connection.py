@@ -127,12 +127,12 @@ def test_each_part_of_a_partial_response_frees_its_share_of_the_budget(world: Rp
         reply.part(produced(number), 300)
         assert server.in_flight_bytes == whole - 300 * (number + 1)
         world.until(lambda number=number: len(told) == number + 1)
-    assert connection._pending
+    assert connection._callbacks_by_correlation_id
     assert not reply.is_done
     reply.ok(produced(2))
     world.until(lambda: len(told) == 3)
     assert told == [(produced(number), None) for number in range(3)]
-    assert (server.in_flight_bytes, connection._pending) == (0, {})
+    assert (server.in_flight_bytes, connection._callbacks_by_correlation_id) == (0, {})
     with pytest.raises(AssertionError, match="after the final one"):
         reply.part(produced(3), 0)
 
@@ -167,7 +167,7 @@ def test_one_way_messages_arrive_in_order_and_are_not_answered(world: RpcWorld) 
         (ProduceRequest([ProducePartition(b"t" * 16, 0)], acks=0), b"batch"),
     ]
     world.loop.run_for(1.0)
-    assert not connection._pending
+    assert not connection._callbacks_by_correlation_id
 
 
 def test_frames_of_one_iteration_are_sent_together_and_a_single_one_immediately(world: RpcWorld) -> None:
@@ -217,7 +217,7 @@ def test_fields_of_a_newer_release_are_ignored_and_those_of_an_older_one_get_def
         (72, [[[topic, 6, None, [1]]], [], -1, False, "from the future"]),
     ):
         future = world.loop.create_future()
-        connection._pending[correlation] = partial(_settle, future)
+        connection._callbacks_by_correlation_id[correlation] = partial(_settle, future)
         connection._write(encode_head(Kind.REQUEST, 10, 1, correlation, fields), (), 0)
         world.until(future.done)
         assert future.result()[0].batches[0].base_offset == fields[0][0][1]
@@ -314,7 +314,7 @@ def test_an_unknown_rpc_fails_only_that_request(world: RpcWorld) -> None:
     connection = world.dial()
     connection._write(encode_head(Kind.REQUEST, 99, 1, 77, produce()), (), 0)
     future = world.loop.create_future()
-    connection._pending[77] = partial(_settle, future)
+    connection._callbacks_by_correlation_id[77] = partial(_settle, future)
     world.until(future.done)
     assert isinstance(future.exception(), IncompatibleVersion)
     assert server.in_flight_bytes == 0
@@ -331,7 +331,7 @@ def test_a_request_times_out_and_its_late_response_is_ignored(world: RpcWorld) -
     assert caught.value.indeterminate
     assert world.loop.time() - start == pytest.approx(2.0, abs=0.1)
     world.handler.release()
-    world.until(lambda: not connection._pending)
+    world.until(lambda: not connection._callbacks_by_correlation_id)
     world.handler.hold = False
     assert call(world, connection, 1, b"x") == b"x"
 
@@ -351,7 +351,7 @@ def test_a_cancelled_request_does_not_disturb_the_others(world: RpcWorld) -> Non
     first.cancel()
     world.until(second.done)
     assert second.result()[0].batches[0].base_offset == 2
-    world.until(lambda: not connection._pending)
+    world.until(lambda: not connection._callbacks_by_correlation_id)
 
 
 # -- the end of a connection ---------------------------------------------------------------------------------

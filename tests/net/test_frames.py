@@ -108,7 +108,7 @@ def test_garbage_is_either_rejected_or_treated_as_incomplete(chunks: list[bytes]
         receive(parser, chunks)
     except ProtocolError:
         return
-    assert parser._partial is None or len(parser._partial) <= 1000
+    assert parser._partial_frame is None or len(parser._partial_frame) <= 1000
 
 
 def test_a_frame_is_byte_for_byte_as_documented() -> None:
@@ -167,8 +167,8 @@ def test_the_frame_size_limit_is_exact() -> None:
 def test_memory_use_follows_the_received_bytes_and_not_the_announced_length() -> None:
     parser = FrameParser()
     receive(parser, [PREFIX.pack(60 << 20, Kind.REQUEST, 1, 1, 0, 0, 0) + b"x"])
-    assert parser._partial is not None
-    assert len(parser._partial) == PREFIX_BYTES + 1
+    assert parser._partial_frame is not None
+    assert len(parser._partial_frame) == PREFIX_BYTES + 1
     assert len(parser.buffer()) == GROWTH_BYTES, (
         "the buffer should grow by a limited step, not to the announced size"
     )

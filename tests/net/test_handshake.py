@@ -77,7 +77,7 @@ def test_input_before_authentication_is_rejected_or_parses_to_a_valid_message(
     with pytest.raises((AuthenticationFailed, ProtocolError)):
         acceptor.verify(mac, dialer=True)
     with contextlib.suppress(AuthenticationFailed, IncompatibleVersion):
-        acceptor.agree()
+        acceptor.check_peer_and_choose_version()
 
 
 def test_both_sides_learn_the_peers_identity(world: RpcWorld) -> None:
@@ -353,7 +353,7 @@ def test_a_replayed_handshake_is_rejected(world: RpcWorld) -> None:
     world.serve()
     world.dial()
     overheard = world.handler.opened[0]._handshake
-    hello = msgspec.Raw(overheard._theirs)
+    hello = msgspec.Raw(overheard._peer_hello)
     proof = Proof(overheard._mac(dialer=True, ours=False))
     raw = world.dial_raw("eve")
     raw.transport.write(encode_head(Kind.HELLO, 0, HANDSHAKE_VERSION, 0, hello))
@@ -371,12 +371,12 @@ def test_a_proof_for_one_direction_is_rejected_in_the_other() -> None:
     encode = msgspec.msgpack.encode
     dialer.receive_hello(encode(acceptor.hello))
     acceptor.receive_hello(encode(dialer.hello))
-    acceptor.verify(encode(dialer.proof(dialer=True)), dialer=True)
-    dialer.verify(encode(acceptor.proof(dialer=False)), dialer=False)
+    acceptor.verify(encode(dialer.proof(of_dialer=True)), dialer=True)
+    dialer.verify(encode(acceptor.proof(of_dialer=False)), dialer=False)
     with pytest.raises(AuthenticationFailed):
-        dialer.verify(encode(dialer.proof(dialer=True)), dialer=False)
+        dialer.verify(encode(dialer.proof(of_dialer=True)), dialer=False)
     with pytest.raises(AuthenticationFailed):
-        acceptor.verify(encode(acceptor.proof(dialer=False)), dialer=True)
+        acceptor.verify(encode(acceptor.proof(of_dialer=False)), dialer=True)
 
 
 def test_an_error_is_sent_even_if_its_details_cannot_be_encoded(world: RpcWorld) -> None:

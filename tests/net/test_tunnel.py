@@ -285,7 +285,7 @@ def test_a_client_that_violates_the_protocol_is_disconnected(world: TunnelWorld,
 
 
 async def _number(world: TunnelWorld, name: bytes) -> int:
-    return world.tunnels._open[name]._expected
+    return world.tunnels._open[name]._expected_number
 
 
 async def _send(world: TunnelWorld, message: Message) -> None:

@@ -88,7 +88,7 @@ def test_a_loaded_entry_waits_for_room_in_the_window() -> None:
     assert leader.ready().loads == (LoadRequest(3, 4, 100),)
     leader.on_loaded(3, log[3:5])
     assert progress.next == 6
-    assert progress.window_needed == 0
+    assert progress.next_entry_bytes == 0
 
 
 def test_a_failed_load_is_retried_at_the_next_response() -> None:

@@ -35,7 +35,7 @@ def acknowledges_before_the_sync(patch: pytest.MonkeyPatch) -> None:
 
 def votes_before_the_sync(patch: pytest.MonkeyPatch) -> None:
     def assign(self: Durability) -> list[Any]:
-        messages, self.unassigned = self.unassigned, []
+        messages, self.messages_without_write = self.messages_without_write, []
         return list(messages)
 
     patch.setattr(Durability, "assign", assign)

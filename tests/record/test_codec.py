@@ -214,7 +214,7 @@ def test_records_without_a_time_have_batches_of_their_own(large: int) -> None:
     """
     builder = BatchBuilder(1 << 20)
     assert builder.append(NO_TIMESTAMP, None, b"v" * large) == 0
-    assert builder.direct is None, (
+    assert builder.unchecked_append is None, (
         "the fast append path should be disabled, because it does not check for missing timestamps"
     )
     assert builder.append(5, None, b"") is None

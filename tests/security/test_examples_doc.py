@@ -108,7 +108,9 @@ def test_all_four_users_can_do_their_work(example):
         getattr(example, user)()
     replicas = [each for broker in example.cluster._brokers.values() for each in broker.replicas]
     (videos,) = (each for each in replicas if each.log.spec.topic == "videos")
-    assert videos.machine.queues.queue("render").keeps, "retention should keep the queue's unfinished tasks"
+    assert videos.machine.queues.queue("render").protects_from_retention, (
+        "retention should keep the queue's unfinished tasks"
+    )
 
 
 @pytest.mark.parametrize("right", RIGHTS, ids=" ".join)

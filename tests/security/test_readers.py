@@ -215,14 +215,14 @@ def test_queue_of_a_read_only_user_does_not_hold_back_retention(world, operation
     set_acls(world.cluster, *READER, *([acl(operation, Resource.TOPIC, TOPIC)] if operation else []))
     for number in range(3):
         assert world.refusal(creations(world, f"ann-{number}")[number]) is None
-        assert world.queue(f"ann-{number}").keeps == (operation is not None)
+        assert world.queue(f"ann-{number}").protects_from_retention == (operation is not None)
 
 
 def test_queue_keeps_holding_back_retention_when_a_read_only_user_opens_it(world):
     assert not world.call(world.ann, world.open())[0].keeps
     assert world.call(world.root, world.open())[0].keeps
     assert world.call(world.ann, world.open(action=MOVE))[0].keeps
-    assert world.queue().keeps
+    assert world.queue().protects_from_retention
 
 
 def test_one_user_cannot_exhaust_the_queues(world, monkeypatch):
@@ -269,7 +269,7 @@ def test_broker_stops_reading_for_a_client_that_does_not_read_responses(world, k
     request = rpc.FetchRequest(1_000, 1 << 20, [rpc.FetchPartition(world.topic_id, 0, 0)])
     world.cluster.run(called(served.pause_writing), node=broker_name(0))
     # Resume reading, as if the following requests had arrived before the broker paused.
-    served._pauses.resume(served._pauses.reasons)
+    served._read_pauses.resume(served._read_pauses.reasons)
     asked = [
         world.ask(world.ann, request if kind == "fetch" else world.take(f"w{number}", 1, wait_ms=9_000))
         for number in range(3)

@@ -28,7 +28,7 @@ def test_records_that_members_fail_are_dead_lettered() -> None:
 
 @pytest.mark.slow
 def test_missing_dead_letters_are_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def write_none(*_: object) -> None:
+    async def write_none(*_: object, **__: object) -> None:
         """Drop the dead letters. This is the planted bug."""
 
     monkeypatch.setattr(dead_letters, "write_dead_letters", write_none)

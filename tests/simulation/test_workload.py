@@ -116,7 +116,7 @@ def promises_not_held_back(patch: Patch) -> None:
     """Send votes and similar messages before the term and the vote are synced."""
 
     def assign(self: Durability) -> list[Any]:
-        messages, self.unassigned = self.unassigned, []
+        messages, self.messages_without_write = self.messages_without_write, []
         return messages
 
     patch.setattr(Durability, "assign", assign)

@@ -67,7 +67,7 @@ def test_the_clock_leaps_only_when_restarted_processors_have_read_their_input() 
 def test_a_consent_must_be_gone_by_the_second_visit_after_its_record_expired(monkeypatch, is_removed) -> None:
     monkeypatch.setattr("simulator.year.run.draw_visits", lambda *_: [Visit(1), Visit(20), Visit(30)])
     if not is_removed:
-        monkeypatch.setattr(LossReports, "_is_due", lambda *_: False)
+        monkeypatch.setattr(LossReports, "_is_recheck_due", lambda *_: False)
     result = run_once(Profile(0, year=YearProfile(workloads=("damage",))))
     if is_removed:
         assert (result.verdict, result.text) == (Verdict.GOOD, "")

@@ -107,10 +107,10 @@ def test_reopening_a_queue_leaves_it_unchanged(queue: Group) -> None:
     accepted(queue, done(0, 1, 4))
     accepted(queue, SettleTasks(WORKERS, (), ((2, 1, 0),)))
     accepted(queue, OpenQueue(WORKERS, 9, keeps=False, moves=False))
-    assert (of(queue).start, of(queue).keeps, of(queue).returned) == (2, True, {2: (1, 0)})
+    assert (of(queue).start, of(queue).protects_from_retention, of(queue).returned) == (2, True, {2: (1, 0)})
     accepted(queue, OpenQueue(WORKERS, 1, keeps=False, moves=True))
     assert (of(queue).start, list(of(queue).done), of(queue).returned) == (1, [], {})
-    assert of(queue).keeps
+    assert of(queue).protects_from_retention
 
 
 def test_queues_that_keep_their_tasks_hold_back_retention(queue: Group) -> None:

@@ -249,7 +249,7 @@ class _TimelineWriter:
         if changes.commands or metadata.missing or metadata.data_loss is not DataLoss.KEPT:
             await self._begin_new_timeline(metadata, changes.commands)
 
-        for topic_id, index, replica_id, broker_id in changes.created:
+        for topic_id, index, replica_id, broker_id in changes.empty_replicas:
             await self._create_empty(
                 changes.image, topic_id=topic_id, index=index, replica_id=replica_id, broker_id=broker_id
             )
@@ -373,7 +373,7 @@ class MetadataChanges:
         self.commands: list[Command] = []
         self.image = loss.image.copy()
         # The (topic id, partition, replica id, broker id) of each empty replica that has to be created.
-        self.created: list[tuple[bytes, int, int, int]] = []
+        self.empty_replicas: list[tuple[bytes, int, int, int]] = []
         if not loss.lost and not loss.groups:
             return
 
@@ -432,7 +432,7 @@ class MetadataChanges:
             self._complete_partition(group)
 
         (replica_id,) = self.image.partition(group.topic_id, group.partition).wanted
-        self.created.append((group.topic_id, group.partition, replica_id, broker_id))
+        self.empty_replicas.append((group.topic_id, group.partition, replica_id, broker_id))
 
     def _alter(self, group: GroupAssessment, replicas: list[tuple[int, int]]) -> None:
         epoch = self.image.controller_epoch

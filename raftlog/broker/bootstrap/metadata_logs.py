@@ -101,7 +101,7 @@ async def read_metadata_log(disk: Disk) -> MetadataLog:
         # unreadable log.
         if replica is None and identity.incarnation:
             return MetadataLog(identity.metadata_replica)
-        log = await _describe(disk, identity, replica)
+        log = await _summarise_replica(disk, identity, replica)
         is_amnesiac = identity.metadata_replica in store.amnesiac
         return msgspec.structs.replace(log, is_amnesiac=is_amnesiac, synced_ends=store.synced_ends)
     except IncompatibleVersion:
@@ -111,7 +111,7 @@ async def read_metadata_log(disk: Disk) -> MetadataLog:
         return MetadataLog(identity.metadata_replica)
 
 
-async def _describe(disk: Disk, identity: Identity, replica: RecoveredReplica | None) -> MetadataLog:
+async def _summarise_replica(disk: Disk, identity: Identity, replica: RecoveredReplica | None) -> MetadataLog:
     """Summarise a stopped broker's replica of the metadata group: where its log ends, whether it may vote and
     campaign, and the cluster's settings after all of its entries.
     """

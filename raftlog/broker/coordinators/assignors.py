@@ -40,16 +40,16 @@ PreviousAssignments: TypeAlias = Mapping[str, Assignment]
 Assignor: TypeAlias = Callable[[Subscriptions, Topics, PreviousAssignments], dict[str, Assignment]]
 
 
-def uniform(members: Subscriptions, topics: Topics, held: PreviousAssignments) -> dict[str, Assignment]:
+def uniform(members: Subscriptions, topics: Topics, previous: PreviousAssignments) -> dict[str, Assignment]:
     """Compute the balanced assignment that moves the fewest partitions.
 
     Args:
         members: Each member's subscription. The result has an assignment for every member.
         topics: The existing topics. Subscriptions to other topics are ignored.
-        held: The previous assignment, which must not list a partition twice. Partitions that no longer exist,
-            or whose owner no longer subscribes to them, are ignored.
+        previous: The previous assignment, which must not list a partition twice. Partitions that no longer
+            exist, or whose owner no longer subscribes to them, are ignored.
     """
-    builder = _AssignmentBuilder(members, topics, held)
+    builder = _AssignmentBuilder(members, topics, previous)
     if builder.has_equal_subscriptions:
         builder.trim_to_quotas()
         builder.assign_unowned()
@@ -60,19 +60,23 @@ def uniform(members: Subscriptions, topics: Topics, held: PreviousAssignments) -
     return builder.result()
 
 
-def sticky(members: Subscriptions, topics: Topics, held: PreviousAssignments) -> dict[str, Assignment]:
+def sticky(members: Subscriptions, topics: Topics, previous: PreviousAssignments) -> dict[str, Assignment]:
     """Compute an assignment that moves a partition only if a member would otherwise have none.
 
     The arguments are as for :func:`uniform`.
     """
-    builder = _AssignmentBuilder(members, topics, held)
+    builder = _AssignmentBuilder(members, topics, previous)
     builder.assign_unowned()
     builder.supply_idle_members()
     return builder.result()
 
 
-def consecutive(members: Subscriptions, topics: Topics, held: PreviousAssignments) -> dict[str, Assignment]:
-    """Compute the "range" assignment. The arguments are as for :func:`uniform`, but ``held`` is ignored."""
+def consecutive(
+    members: Subscriptions, topics: Topics, previous: PreviousAssignments
+) -> dict[str, Assignment]:
+    """Compute the "range" assignment. The arguments are as for :func:`uniform`, but ``previous`` is
+    ignored.
+    """
     assignments: dict[str, Assignment] = {name: {} for name in members}
     for name, (topic_id, count) in sorted(topics.items(), key=lambda item: item[1]):  # By topic id.
         subscribers = sorted(member for member, subscribed in members.items() if name in subscribed)
@@ -95,15 +99,15 @@ class _AssignmentBuilder:
     Members are numbered in the order of their ids, which makes the result deterministic.
     """
 
-    def __init__(self, members: Subscriptions, topics: Topics, held: PreviousAssignments) -> None:
-        """Start from the previous assignment ``held``, without the partitions that no longer exist or whose
-        owner no longer subscribes to their topic.
+    def __init__(self, members: Subscriptions, topics: Topics, previous: PreviousAssignments) -> None:
+        """Start from the previous assignment ``previous``, without the partitions that no longer exist or
+        whose owner no longer subscribes to their topic.
         """
-        self._names = sorted(members)
+        self._member_ids = sorted(members)
         self._topics = sorted((topic_id, count) for topic_id, count in topics.values())
         by_name = {name: topic_id for name, (topic_id, _) in topics.items()}
         self._topics_by_member = [
-            {by_name[topic] for topic in members[name] if topic in by_name} for name in self._names
+            {by_name[topic] for topic in members[name] if topic in by_name} for name in self._member_ids
         ]
         self.has_equal_subscriptions = all(
             subscribed == self._topics_by_member[0] for subscribed in self._topics_by_member
@@ -114,8 +118,8 @@ class _AssignmentBuilder:
         subscribes to the topic.
         """
         self._partitions_by_member: list[dict[bytes, set[int]]] = []
-        for number, name in enumerate(self._names):
-            self._keep_previous_partitions(number, held.get(name, {}))
+        for number, name in enumerate(self._member_ids):
+            self._keep_previous_partitions(number, previous.get(name, {}))
         self._partition_counts = [sum(map(len, assigned.values())) for assigned in self._partitions_by_member]
 
     def _keep_previous_partitions(self, number: int, previous: Assignment) -> None:
@@ -134,7 +138,7 @@ class _AssignmentBuilder:
     def result(self) -> dict[str, Assignment]:
         return {
             name: assignment_from_keys((topic, part) for topic, parts in assigned.items() for part in parts)
-            for name, assigned in zip(self._names, self._partitions_by_member, strict=True)
+            for name, assigned in zip(self._member_ids, self._partitions_by_member, strict=True)
         }
 
     def _assign(self, key: Key, to: int) -> None:
@@ -155,12 +159,12 @@ class _AssignmentBuilder:
         If the partitions do not divide evenly, some members may keep one extra. Those are the members that
         have the most partitions now, which minimises the number of moves.
         """
-        if not self._names:
+        if not self._member_ids:
             return
         wanted = sum(count for topic_id, count in self._topics if topic_id in self._topics_by_member[0])
-        share, remainder = divmod(wanted, len(self._names))
+        share, remainder = divmod(wanted, len(self._member_ids))
         most_loaded_first = sorted(
-            range(len(self._names)), key=lambda member: -self._partition_counts[member]
+            range(len(self._member_ids)), key=lambda member: -self._partition_counts[member]
         )
         for rank, number in enumerate(most_loaded_first):
             quota = share + (rank < remainder)
@@ -244,7 +248,7 @@ class _AssignmentBuilder:
 
         This cheap step does most of the balancing.
         """
-        count = len(self._names)
+        count = len(self._member_ids)
         moved = True
         while moved:
             moved = False
@@ -271,7 +275,7 @@ class _AssignmentBuilder:
         A negative cycle is a chain of partition moves between members that lowers the total cost, by
         improving the balance or by returning partitions to their previous owners.
         """
-        member_count = len(self._names)
+        member_count = len(self._member_ids)
         # Balance comes first: one unit of its cost outweighs the cost of all possible moves.
         scale = 1 + 2 * (sum(self._partition_counts) + 1)
         move_costs = [self._move_costs(source) for source in range(member_count)]
@@ -333,7 +337,7 @@ class _AssignmentBuilder:
         paths into cycles: shifting one partition's load from member u to member v is the cycle extra, u, …,
         v, extra.
         """
-        extra_node = len(self._names)
+        extra_node = len(self._member_ids)
         edges: list[list[tuple[int, int]]] = []
         for source, load in enumerate(self._partition_counts):
             # Gaining a partition raises the square of the member's load by 2 * load + 1.

@@ -171,9 +171,9 @@ class _Member:
     """When :meth:`ClassicGroupCoordinator.expire` next checks this member's session. The time is never later
     than ``deadline_ms``.
     """
-    join: Waiter | None = None
+    pending_join: Waiter | None = None
     """The member's JoinGroup request that is waiting for a response, if any."""
-    sync: Waiter | None = None
+    pending_sync: Waiter | None = None
     """The member's SyncGroup request that is waiting for a response, if any."""
     mixed_group_epoch: int | None = None
     """The member's epoch from before the group switched back to the classic protocol, or None.
@@ -190,7 +190,7 @@ class _Member:
 
     @property
     def is_waiting(self) -> bool:
-        return self.join is not None or self.sync is not None
+        return self.pending_join is not None or self.pending_sync is not None
 
 
 @dataclass(slots=True, eq=False)
@@ -234,9 +234,9 @@ class _Group:
         if name.instance_id is not None:
             member = self.find_instance(name.instance_id)
             if member is not None and name.member_id != member.member_id:
-                raise fenced(self.group_id, name.instance_id)
+                raise fenced_instance_error(self.group_id, name.instance_id)
         if member is None:
-            raise unknown_member(self.group_id, name.member_id)
+            raise unknown_member_error(self.group_id, name.member_id)
         return member
 
     def check_protocols(self, request: JoinRequest) -> None:
@@ -293,7 +293,7 @@ class _Group:
         group = ClassicGroup(self.protocol_type, self.protocol, self.leader, is_assigned, rows)
         return PutClassicGroup(self.group_id, self.generation, group)
 
-    def joined(self, member: _Member) -> Joined:
+    def build_join_response(self, member: _Member) -> Joined:
         """Build the response to a member's JoinGroup request."""
         members = self.rows() if member.member_id == self.leader else ()
         return Joined(
@@ -305,7 +305,7 @@ class _Group:
             members=members,
         )
 
-    def synced(self, member: _Member) -> Synced:
+    def build_sync_response(self, member: _Member) -> Synced:
         return Synced(self.protocol_type, self.protocol, member.assignment)
 
 
@@ -316,16 +316,16 @@ class _DecisionBuilder:
         self.staged = staged
         self.group = group
         self.now_ms = now_ms
-        self.has_changed = False
+        self.must_log_group = False
         """True if the group's new state must be logged."""
         self.answers: list[tuple[Waiter, Answer]] = []
 
-    def answer(self, waiter: Waiter | None, answer: Answer) -> None:
+    def respond(self, waiter: Waiter | None, answer: Answer) -> None:
         if waiter is not None:
             self.answers.append((waiter, answer))
 
     def outcome(self) -> Outcome:
-        command = self.group.command() if self.has_changed else None
+        command = self.group.command() if self.must_log_group else None
         return Outcome(self.group.group_id, command, tuple(self.answers))
 
 
@@ -399,7 +399,7 @@ class ClassicGroupCoordinator:
             raise member_id_required(member_id)
 
         group.pending_member_ids.pop(member_id, None)
-        self._add(step, member_id, request, waiter)
+        self._add_member(step, member_id, request, waiter)
 
     def sync(self, staged: GroupsState, request: SyncRequest, waiter: Waiter, now_ms: int) -> Outcome:
         """Handle SyncGroup, with which a member requests its assignment and the leader supplies all
@@ -408,7 +408,7 @@ class ClassicGroupCoordinator:
         Raises:
             GroupRefusal: The request is rejected, and nothing was changed.
         """
-        group, member = self._find(request.group_id, request.name, request.generation)
+        group, member = self._find_group_and_member(request.group_id, request.name, request.generation)
         for requested, actual in (
             (request.protocol_type, group.protocol_type),
             (request.protocol, group.protocol),
@@ -419,26 +419,27 @@ class ClassicGroupCoordinator:
                     f"the group uses protocol {actual!r}, but the request has {requested!r}",
                 )
         if group.phase is Phase.JOINING:
-            raise rebalancing(group.group_id)
+            raise rebalance_in_progress_error(group.group_id)
 
         step = _DecisionBuilder(staged, group, now_ms)
         self._renew_session(group, member, now_ms)
         group.unsynced.discard(member.member_id)
         if group.phase is Phase.STABLE:
-            step.answer(waiter, group.synced(member))
+            step.respond(waiter, group.build_sync_response(member))
             return step.outcome()
 
-        step.answer(member.sync, rebalancing(group.group_id))  # end an older, superseded request
-        member.sync = waiter
-        # The group leader's request has the assignments, and so ends the wait of all members. ``has_changed``
-        # makes the group be logged before the responses are sent.
+        # End an older, superseded request.
+        step.respond(member.pending_sync, rebalance_in_progress_error(group.group_id))
+        member.pending_sync = waiter
+        # The group leader's request has the assignments, and so ends the wait of all members.
+        # ``must_log_group`` makes the group be logged before the responses are sent.
         if member.member_id == group.leader:
             group.phase = Phase.STABLE
-            step.has_changed = True
+            step.must_log_group = True
             for other in group.members.values():
                 other.assignment = request.assignments.get(other.member_id, b"")
-                step.answer(other.sync, group.synced(other))
-                other.sync = None
+                step.respond(other.pending_sync, group.build_sync_response(other))
+                other.pending_sync = None
         return step.outcome()
 
     def heartbeat(self, group_id: str, name: MemberName, generation: int, now_ms: int) -> None:
@@ -447,10 +448,10 @@ class ClassicGroupCoordinator:
         Raises:
             GroupRefusal: The sender is not a member, or must rejoin ("rebalance_in_progress").
         """
-        group, member = self._find(group_id, name, generation)
+        group, member = self._find_group_and_member(group_id, name, generation)
         self._renew_session(group, member, now_ms)
         if group.phase is Phase.JOINING:
-            raise rebalancing(group_id)
+            raise rebalance_in_progress_error(group_id)
 
     def leave(
         self, staged: GroupsState, group_id: str, names: Sequence[MemberName], now_ms: int
@@ -482,7 +483,7 @@ class ClassicGroupCoordinator:
             except GroupRefusal as refused:
                 results.append(refused)
 
-        self._remove(step, leaving)
+        self._remove_members(step, leaving)
         return results, step.outcome()
 
     def withdraw(self, staged: GroupsState, group_id: str, waiter: Waiter, now_ms: int) -> Outcome:
@@ -494,11 +495,11 @@ class ClassicGroupCoordinator:
         group = self._groups.get(group_id) or _Group(group_id)
         step = _DecisionBuilder(staged, group, now_ms)
         for member in group.members.values():
-            if waiter in (member.join, member.sync):
-                member.join = member.sync = None
+            if waiter in (member.pending_join, member.pending_sync):
+                member.pending_join = member.pending_sync = None
                 self._renew_session(group, member, now_ms)
                 if not member.knows_id:
-                    self._remove(step, [member])
+                    self._remove_members(step, [member])
                 break
         return step.outcome()
 
@@ -512,16 +513,18 @@ class ClassicGroupCoordinator:
         if generation < 0 and not staged.members(group_id):
             return
         if not name.member_id and name.instance_id is None:
-            raise unknown_member(group_id, name.member_id)
-        group, member = self._find(group_id, name, generation)
+            raise unknown_member_error(group_id, name.member_id)
+        group, member = self._find_group_and_member(group_id, name, generation)
         self._renew_session(group, member, now_ms)
         if group.phase is Phase.SYNCING:
-            raise rebalancing(group_id)
+            raise rebalance_in_progress_error(group_id)
 
-    def _find(self, group_id: str, name: MemberName, generation: int) -> tuple[_Group, _Member]:
+    def _find_group_and_member(
+        self, group_id: str, name: MemberName, generation: int
+    ) -> tuple[_Group, _Member]:
         group = self._groups.get(group_id)
         if group is None:
-            raise unknown_member(group_id, name.member_id)
+            raise unknown_member_error(group_id, name.member_id)
         member = group.find(name)
         if generation not in (group.generation, member.mixed_group_epoch):
             raise refusal(
@@ -533,7 +536,9 @@ class ClassicGroupCoordinator:
 
     # -- joining ---------------------------------------------------------------------------------------------
 
-    def _add(self, step: _DecisionBuilder, member_id: str, request: JoinRequest, waiter: Waiter) -> None:
+    def _add_member(
+        self, step: _DecisionBuilder, member_id: str, request: JoinRequest, waiter: Waiter
+    ) -> None:
         """Add a new member to the group."""
         group = step.group
         now_ms = step.now_ms
@@ -567,11 +572,12 @@ class ClassicGroupCoordinator:
         _update(member, request)
         self._renew_session(group, member, step.now_ms)
         if group.phase is Phase.JOINING or has_changed or is_leader_of_stable_group:
-            step.answer(member.join, rebalancing(group.group_id))  # end an older, superseded request
-            member.join = waiter
+            # End an older, superseded request.
+            step.respond(member.pending_join, rebalance_in_progress_error(group.group_id))
+            member.pending_join = waiter
             self._begin_join_phase(step)
         else:
-            step.answer(waiter, group.joined(member))
+            step.respond(waiter, group.build_join_response(member))
 
     def _replace_static_member(
         self, step: _DecisionBuilder, former: _Member, request: JoinRequest, waiter: Waiter
@@ -583,8 +589,8 @@ class ClassicGroupCoordinator:
         group = step.group
         member = _new_member(f"{request.name.instance_id}-{self._new_suffix()}", request, None)
         member.assignment = former.assignment
-        for old_waiter in (former.join, former.sync):
-            step.answer(old_waiter, fenced(group.group_id, str(former.instance_id)))
+        for old_waiter in (former.pending_join, former.pending_sync):
+            step.respond(old_waiter, fenced_instance_error(group.group_id, str(former.instance_id)))
 
         # The new entry keeps the old one's place in the order of joining.
         members = [member if other is former else other for other in group.members.values()]
@@ -603,12 +609,12 @@ class ClassicGroupCoordinator:
             and group.choose_protocol() == group.protocol
         )
         if group.phase is not Phase.STABLE or not is_unchanged:
-            member.join = waiter
+            member.pending_join = waiter
             self._begin_join_phase(step)
             return
 
-        step.has_changed = True
-        step.answer(waiter, _joined_without_rebalance(group, member, request, former_leader))
+        step.must_log_group = True
+        step.respond(waiter, _joined_without_rebalance(group, member, request, former_leader))
 
     def _begin_join_phase(self, step: _DecisionBuilder) -> None:
         """Start a rebalance by entering the JOINING phase, which waits for every member's JoinGroup.
@@ -618,13 +624,13 @@ class ClassicGroupCoordinator:
         group = step.group
         if group.phase is not Phase.JOINING:
             for member in group.members.values():
-                step.answer(member.sync, rebalancing(group.group_id))
-                member.sync = None
+                step.respond(member.pending_sync, rebalance_in_progress_error(group.group_id))
+                member.pending_sync = None
             group.unsynced.clear()
             group.phase = Phase.JOINING
             group.first_join_ms = None
             self._set_phase_deadline(group, step.now_ms + group.rebalance_timeout_ms())
-        are_all_here = all(member.join is not None for member in group.members.values())
+        are_all_here = all(member.pending_join is not None for member in group.members.values())
         if group.first_join_ms is None and not group.pending_member_ids and are_all_here:
             self._end_join_phase(step)
 
@@ -635,21 +641,21 @@ class ClassicGroupCoordinator:
         """
         group = step.group
         staged = step.staged
-        # ``member.join`` is the member's waiting JoinGroup request, or None if it has not rejoined.
+        # ``member.pending_join`` is the member's waiting JoinGroup request, or None if it has not rejoined.
         group.members = {
             name: member
             for name, member in group.members.items()
-            if member.join is not None or member.instance_id is not None
+            if member.pending_join is not None or member.instance_id is not None
         }
 
         known = staged.groups.get(group.group_id)
         # The group has switched to the KIP-848 protocol meanwhile.
         if known is not None and known.members:
             for waiter in self.release_group(group.group_id):
-                step.answer(waiter, rebalancing(group.group_id))
+                step.respond(waiter, rebalance_in_progress_error(group.group_id))
             return
 
-        joined = [member for member in group.members.values() if member.join is not None]
+        joined = [member for member in group.members.values() if member.pending_join is not None]
         # Only static members are left, and none of them has rejoined. Keep waiting.
         if group.members and not joined:
             self._set_phase_deadline(group, step.now_ms + group.rebalance_timeout_ms())
@@ -659,7 +665,7 @@ class ClassicGroupCoordinator:
         # group with the same name.
         group.generation = (known.epoch if known is not None else staged.epoch_floor) + 1
         group.first_join_ms = None
-        step.has_changed = True
+        step.must_log_group = True
         if not joined:
             self._become_empty(group)
             return
@@ -669,7 +675,7 @@ class ClassicGroupCoordinator:
     def _begin_sync_phase(self, step: _DecisionBuilder, joined: list[_Member]) -> None:
         """Choose the group's leader and protocol, and respond to the members that have joined."""
         group = step.group
-        if group.leader not in group.members or group.members[group.leader].join is None:
+        if group.leader not in group.members or group.members[group.leader].pending_join is None:
             group.leader = joined[0].member_id
         group.protocol = group.choose_protocol()
         group.phase = Phase.SYNCING
@@ -682,8 +688,8 @@ class ClassicGroupCoordinator:
             # generation replaces it.
             member.mixed_group_epoch = None
         for member in joined:
-            step.answer(member.join, group.joined(member))
-            member.join = None
+            step.respond(member.pending_join, group.build_join_response(member))
+            member.pending_join = None
             member.knows_id = True
             self._renew_session(group, member, step.now_ms)
 
@@ -694,7 +700,7 @@ class ClassicGroupCoordinator:
         if not group.pending_member_ids:
             self._groups.pop(group.group_id, None)
 
-    def _remove(self, step: _DecisionBuilder, members: Iterable[_Member]) -> None:
+    def _remove_members(self, step: _DecisionBuilder, members: Iterable[_Member]) -> None:
         """Remove members that have left or expired, which makes the others rejoin."""
         group = step.group
         removed = [
@@ -702,8 +708,8 @@ class ClassicGroupCoordinator:
         ]
         for member in removed:
             group.unsynced.discard(member.member_id)
-            for waiter in (member.join, member.sync):
-                step.answer(waiter, unknown_member(group.group_id, member.member_id))
+            for waiter in (member.pending_join, member.pending_sync):
+                step.respond(waiter, unknown_member_error(group.group_id, member.member_id))
         if not removed:
             return
         # ``first_join_ms`` is set only while a group that was empty is gathering its first members.
@@ -877,7 +883,7 @@ class ClassicGroupCoordinator:
         if member.is_waiting:
             member.deadline_ms = step.now_ms + member.session_timeout_ms
         if member.deadline_ms <= step.now_ms:
-            self._remove(step, [member])
+            self._remove_members(step, [member])
         else:
             self._schedule_member(step.group, member)
 
@@ -895,7 +901,7 @@ class ClassicGroupCoordinator:
         if group.phase is Phase.JOINING:
             self._end_join_phase(step)
         else:
-            self._remove(step, [group.members[name] for name in sorted(group.unsynced)])
+            self._remove_members(step, [group.members[name] for name in sorted(group.unsynced)])
 
 
 def check_join(request: JoinRequest) -> None:
@@ -929,7 +935,7 @@ def _joined_without_rebalance(
     group: _Group, member: _Member, request: JoinRequest, former_leader: str
 ) -> Joined:
     """Build the response for a restarted static member, which must not compute a new assignment."""
-    response = group.joined(member)
+    response = group.build_join_response(member)
     is_group_leader = bool(response.members)  # Only the leader's response lists the members.
     if not is_group_leader:
         return response
@@ -949,7 +955,7 @@ def _new_member(member_id: str, request: JoinRequest, waiter: Waiter | None) -> 
         session_timeout_ms=request.session_timeout_ms,
         rebalance_timeout_ms=request.rebalance_timeout_ms,
         protocols=request.protocols,
-        join=waiter,
+        pending_join=waiter,
     )
 
 
@@ -979,24 +985,24 @@ def _topics_of(member: _Member, group: _Group) -> object:
 
 def _waiters(group: _Group) -> Iterator[Waiter]:
     for member in group.members.values():
-        for waiter in (member.join, member.sync):
+        for waiter in (member.pending_join, member.pending_sync):
             if waiter is not None:
                 yield waiter
 
 
-def unknown_member(group_id: str, member_id: str) -> GroupRefusal:
+def unknown_member_error(group_id: str, member_id: str) -> GroupRefusal:
     """Create the error for a sender that is not a classic member of the group."""
     return refusal("unknown_member_id", f"{member_id!r} is not a member of group {group_id!r}")
 
 
-def fenced(group_id: str, instance_id: str) -> GroupRefusal:
+def fenced_instance_error(group_id: str, instance_id: str) -> GroupRefusal:
     """Create the error for a static member that another client has replaced."""
     return refusal(
         "fenced_instance_id", f"another client has taken the place of {instance_id!r} in group {group_id!r}"
     )
 
 
-def rebalancing(group_id: str) -> GroupRefusal:
+def rebalance_in_progress_error(group_id: str) -> GroupRefusal:
     """Create the error that tells a member to rejoin the group."""
     return refusal("rebalance_in_progress", f"group {group_id!r} is rebalancing: join again")
 

@@ -25,7 +25,7 @@ from raftlog.broker.coordinators.classic_group_coordinator import (
     Synced,
     SyncRequest,
     Waiter,
-    rebalancing,
+    rebalance_in_progress_error,
 )
 from raftlog.broker.coordinators.group_offsets import Decision, GroupRefusal
 from raftlog.broker.coordinators.group_update import TopicView
@@ -100,7 +100,7 @@ class ClassicGroups:
         """
         waiters = self._coordinator.release_group(group_id)
         if waiters:
-            answers = [(waiter, rebalancing(group_id)) for waiter in waiters]
+            answers = [(waiter, rebalance_in_progress_error(group_id)) for waiter in waiters]
             self._replica.reply_when_confirmed(None, None, partial(_complete_waiters, answers))
 
     def adopt_group(self, staged: GroupsState, group_id: str, epochs: Mapping[str, int]) -> None:
@@ -120,7 +120,9 @@ class ClassicGroups:
         self._replica.check_level(_FEATURE_CHECK_COMMAND)
         while self._is_mixed(request.group_id):
             decided = await self._handle_in_mixed_group(
-                lambda staged, now_ms, view: self._replica.classic_members.join(staged, request, now_ms, view)
+                lambda staged, now_ms, view: self._replica.mixed_group_coordinator.join(
+                    staged, request, now_ms, view
+                )
             )
             if not any(isinstance(command, BecomeClassicGroup) for command in decided.commands):
                 return decided.answer
@@ -139,7 +141,9 @@ class ClassicGroups:
         """
         if self._is_mixed(request.group_id):
             decided = await self._handle_in_mixed_group(
-                lambda staged, now_ms, view: self._replica.classic_members.sync(staged, request, now_ms, view)
+                lambda staged, now_ms, view: self._replica.mixed_group_coordinator.sync(
+                    staged, request, now_ms, view
+                )
             )
             return decided.answer
         synced: Synced = await self._decide_and_wait(
@@ -157,7 +161,7 @@ class ClassicGroups:
         # A mixed group uses the KIP-848 protocol, but still has classic members.
         if self._is_mixed(group_id):
             decided = await self._handle_in_mixed_group(
-                lambda staged, now_ms, view: self._replica.classic_members.heartbeat(
+                lambda staged, now_ms, view: self._replica.mixed_group_coordinator.heartbeat(
                     staged, group_id, name, generation, now_ms, view
                 )
             )
@@ -189,7 +193,7 @@ class ClassicGroups:
         """
         if self._is_mixed(group_id):
             decided = await self._handle_in_mixed_group(
-                lambda staged, now_ms, view: self._replica.classic_members.leave(
+                lambda staged, now_ms, view: self._replica.mixed_group_coordinator.leave(
                     staged, group_id, names, view
                 )
             )
@@ -258,7 +262,7 @@ class ClassicGroups:
         """Raise unless this member, of either protocol, may commit offsets now."""
         known = staged.groups.get(group_id)
         if name.member_id in staged.classic_members.get(group_id, {}):
-            self._replica.classic_members.check_commit(
+            self._replica.mixed_group_coordinator.check_commit(
                 staged, group_id, name, generation, self._replica.now_ms()
             )
         elif known is not None and known.members:

@@ -87,7 +87,7 @@ from raftlog.broker.coordinators.group_offsets import (
     offset_row,
     raise_if_error,
     refusal,
-    stale_member,
+    stale_member_error,
 )
 from raftlog.broker.coordinators.group_update import GroupUpdate, TopicView, from_classic
 from raftlog.broker.coordinators.topic_patterns import resolve, restrict
@@ -213,7 +213,7 @@ class GroupCoordinator:
         instance_id: str | None = None,
         protocols: Protocols | None = None,
         allows_mixed_groups: bool = True,
-        present: Collection[str] | None = None,
+        classic_member_ids: Collection[str] | None = None,
         is_delayed: bool = False,
     ) -> Decision[GroupHeartbeatResponse]:
         """Handle a heartbeat, with which a member joins, stays in or leaves a group.
@@ -226,7 +226,7 @@ class GroupCoordinator:
             protocols: The supported assignors, if the sender is a classic member whose JoinGroup is being
                 handled as a heartbeat (``mixed_groups.py``).
             allows_mixed_groups: True if members of both protocols may share a group.
-            present: The ids of a classic group's current members. See :func:`from_classic`.
+            classic_member_ids: The ids of a classic group's current members. See :func:`from_classic`.
             is_delayed: True if the heartbeat arrived earlier and is decided again. Its sender may be dead.
 
         Raises:
@@ -236,7 +236,11 @@ class GroupCoordinator:
             GroupNotEmpty: The group has classic members and cannot become a mixed group.
         """
         update = self._begin_group_update(
-            staged, request, view, allows_mixed_groups=allows_mixed_groups, present=present
+            staged,
+            request,
+            view,
+            allows_mixed_groups=allows_mixed_groups,
+            classic_member_ids=classic_member_ids,
         )
         group = update.group
         # This is the static member that has the sender's instance id now, if any. It is *away* if it has left
@@ -251,7 +255,7 @@ class GroupCoordinator:
             if request.member_epoch == LEAVE_STATIC_EPOCH:
                 return self._leave_temporarily(update, instance_id, now_ms)
             if static_holder.is_away and request.member_epoch != JOIN_EPOCH:
-                raise stale_member(
+                raise stale_member_error(
                     request.group_id, request.member_id, group.members[static_holder.member_id]
                 )
 
@@ -260,7 +264,7 @@ class GroupCoordinator:
         is_classic_request = protocols is not None
         if member is not None and is_classic_request != (request.member_id in update.classic_members):
             # The request uses a different group protocol than the member joined with.
-            raise stale_member(request.group_id, request.member_id, None)
+            raise stale_member_error(request.group_id, request.member_id, None)
 
         if protocols is not None:
             update.set_classic_member(request.member_id, protocols)
@@ -274,13 +278,13 @@ class GroupCoordinator:
         elif request.member_epoch == JOIN_EPOCH:
             member = self._join(update, request, host, view)
         else:
-            raise stale_member(request.group_id, request.member_id, None)
+            raise stale_member_error(request.group_id, request.member_id, None)
 
         if update.was_classic:
             self._restart_converted_sessions(update, now_ms)
         self.renew_session(group.group_id, member, now_ms, connection)
         if not is_delayed:
-            self.note_arrival(group.group_id, member.member_id)
+            self.record_heartbeat_arrival(group.group_id, member.member_id)
         return self._decide_response(update, member, request)
 
     def _restart_converted_sessions(self, update: GroupUpdate, now_ms: int) -> None:
@@ -309,11 +313,11 @@ class GroupCoordinator:
         if request.member_epoch == member.epoch and request.revision == member.revision:
             return self._handle_current_heartbeat(update, member, request, view)
         if not is_known_epoch or request.revision > member.revision:
-            raise stale_member(request.group_id, request.member_id, member)
+            raise stale_member_error(request.group_id, request.member_id, member)
         # The heartbeat follows a lost response, or is a late duplicate. It must not release a partition.
         return member
 
-    def note_arrival(self, group_id: str, member_id: str) -> None:
+    def record_heartbeat_arrival(self, group_id: str, member_id: str) -> None:
         """Record that a request has just arrived from a member, which answers all earlier roll calls."""
         session = self._sessions[group_id, member_id]
         session.last_arrival = next(self._arrivals)
@@ -324,11 +328,13 @@ class GroupCoordinator:
         session = self._sessions.get((request.group_id, request.member_id))
         return request.roll_call > (0 if session is None else session.roll_call)
 
-    def _find_silent_owners(self, update: GroupUpdate, member: Member, since: int) -> Iterator[SilentOwner]:
+    def _find_silent_owners(
+        self, update: GroupUpdate, member: Member, since_arrival: int
+    ) -> Iterator[SilentOwner]:
         """Yield the other members that own partitions of this member's topics and may be dead.
 
         The coordinator numbers all heartbeats in the order of their arrival. First come the owners that have
-        sent nothing after the heartbeat number ``since``, and then the static members that have left
+        sent nothing after the heartbeat number ``since_arrival``, and then the static members that have left
         temporarily (are away).
         """
         away = dict.fromkeys(static.member_id for static in update.static.values() if static.is_away)
@@ -337,7 +343,7 @@ class GroupCoordinator:
             if member_id in away or member_id == member.member_id:
                 continue
             session = self._sessions.get((update.group.group_id, member_id))
-            if session is None or session.last_arrival <= since:
+            if session is None or session.last_arrival <= since_arrival:
                 silent.append(member_id)
 
         topics = [name for name in sorted(resolve(member.topics, update.topics)) if name in update.topics]
@@ -415,7 +421,7 @@ class GroupCoordinator:
         view: TopicView,
         *,
         allows_mixed_groups: bool,
-        present: Collection[str] | None,
+        classic_member_ids: Collection[str] | None,
     ) -> GroupUpdate:
         """Start an update of the request's group. If a member is joining a classic group, convert the
         group.
@@ -431,7 +437,7 @@ class GroupCoordinator:
                 f"{shell_command('raftlog upgrade', cluster=UNKNOWN_CLUSTER)}",
                 members=sorted(classic.members),
             )
-        update = from_classic(staged, request.group_id, view, present)
+        update = from_classic(staged, request.group_id, view, classic_member_ids)
         update.assignor = request.assignor
         return update
 
@@ -493,7 +499,7 @@ class GroupCoordinator:
     ) -> Decision[GroupHeartbeatResponse]:
         if member_id not in update.members:
             return Decision((), _LEAVE_RESPONSE)
-        return Decision(update.without([member_id], view), _LEAVE_RESPONSE)
+        return Decision(update.remove_members([member_id], view), _LEAVE_RESPONSE)
 
     def _leave_temporarily(
         self, update: GroupUpdate, instance_id: str, now_ms: int
@@ -542,18 +548,18 @@ class GroupCoordinator:
             heappush(self._timers, (session.due_ms, *key))
 
     def start_rejoin_timeout(
-        self, group_id: str, member_id: str, now_ms: int, *, is_next: bool = False
+        self, group_id: str, member_id: str, now_ms: int, *, replaces_deadline: bool = False
     ) -> None:
         """Set the deadline by which a classic-protocol member must send its next JoinGroup or SyncGroup.
 
         The member gets its rebalance timeout, counted from now.
 
         Args:
-            is_next: True if the member has just sent JoinGroup, and gets a new deadline for SyncGroup. If
-                False, an existing deadline is kept.
+            replaces_deadline: True if the member has just sent JoinGroup, and gets a new deadline for
+                SyncGroup. If False, an existing deadline is kept.
         """
         session = self._sessions[group_id, member_id]
-        if session.rejoin_deadline_ms is None or is_next:
+        if session.rejoin_deadline_ms is None or replaces_deadline:
             session.rejoin_deadline_ms = now_ms + session.rebalance_timeout_ms
             heappush(self._timers, (session.due_ms, group_id, member_id))
 
@@ -606,7 +612,7 @@ class GroupCoordinator:
         return tuple(
             command
             for group_id, names in expired.items()
-            for command in GroupUpdate.of(staged, group_id).without(names, view)
+            for command in GroupUpdate.of(staged, group_id).remove_members(names, view)
         )
 
     def _has_missed_deadline(self, session: _Session, member: Member, now_ms: int) -> bool:
@@ -721,7 +727,7 @@ def _check_instance(
         if len(instance_id) > CLIENT_CHARS_MAX:
             raise ConfigError(f"an instance id must have at most {CLIENT_CHARS_MAX} characters")
         if not is_joining:
-            raise stale_member(request.group_id, member_id, None)
+            raise stale_member_error(request.group_id, member_id, None)
     elif static.member_id != member_id:
         # ``protocols`` is given only if the sender uses the classic protocol.
         has_left = static.is_away or protocols is not None or static.member_id in update.classic_members

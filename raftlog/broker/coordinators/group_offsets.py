@@ -91,7 +91,7 @@ def commit(staged: GroupsState, request: OffsetCommitRequest) -> Decision[Empty]
     epoch = request.member_epoch
     # ``order`` is the sequence number that raftlog's own client gives its commits, or 0 if there is none.
     order = request.order
-    new_offsets = _new_offsets(group_id, request.offsets)
+    new_offsets = _validate_offsets(group_id, request.offsets)
     _check_member(staged, group_id, request.member_id, epoch, request.offsets)
 
     committed = staged.offsets.get(group_id, {})
@@ -108,8 +108,8 @@ def commit(staged: GroupsState, request: OffsetCommitRequest) -> Decision[Empty]
 
     if not order and group_id not in staged.classic:
         # This commit comes from raftlog's own client, but has no sequence number (``order`` is 0). Store it
-        # with the lowest number, 1, because ``is_native`` would mistake a stored 0 for a commit from a Kafka
-        # client.
+        # with the lowest number, 1, because ``has_native_client_offsets`` would mistake a stored 0 for a
+        # commit from a Kafka client.
         order = 1
     return Decision((PutOffsets(group_id, new_offsets, epoch, order),) if new_offsets else (), EMPTY)
 
@@ -119,7 +119,7 @@ def restore(request: RestoreOffsetsRequest) -> Decision[Empty]:
 
     The usual membership checks are unnecessary, because no member can have fetched these offsets yet.
     """
-    new = _new_offsets(request.group_id, request.offsets)
+    new = _validate_offsets(request.group_id, request.offsets)
     command = PutOffsets(request.group_id, new, order=int(request.is_native))
     return Decision((command,) if new else (), EMPTY)
 
@@ -139,7 +139,7 @@ def put(
         UnstableOffsets: An open transaction has a pending offset for a partition whose offset would be
             deleted.
     """
-    new = _new_offsets(group_id, (offset for offset in offsets if offset.offset >= 0))
+    new = _validate_offsets(group_id, (offset for offset in offsets if offset.offset >= 0))
     commands: list[Command] = [PutOffsets(group_id, new, epoch)] if new else []
     known = staged.offsets.get(group_id, {})
     removed = [(offset.topic_id, offset.partition) for offset in offsets if offset.offset < 0]
@@ -175,7 +175,7 @@ def stage(staged: GroupsState, request: StageOffsetsRequest) -> Decision[Empty]:
     group_id = request.group_id
     producer_id = request.producer_id
     order = request.order
-    new = _new_offsets(group_id, request.offsets)
+    new = _validate_offsets(group_id, request.offsets)
     _check_member(staged, group_id, request.member_id, request.member_epoch, request.offsets)
     raise_if_error(staged.check(StageOffsets(group_id, producer_id, request.producer_epoch, new)))
 
@@ -205,7 +205,7 @@ def stage_numbered_offsets(
         ConfigError: As for :func:`commit`.
         ProducerFenced, InvalidTransaction: The transaction has ended.
     """
-    new = _new_offsets(group_id, offsets)
+    new = _validate_offsets(group_id, offsets)
     command = StageOffsets(group_id, *transaction, new, member_epoch=epoch)
     if number:
         command = StageNumberedOffsets(group_id, *transaction, new, member_epoch=epoch, number=number)
@@ -278,7 +278,7 @@ def check_epoch(staged: GroupsState, group_id: str, member_id: str, epoch: int) 
     """Raise StaleMember unless the member exists and has this epoch."""
     member = staged.group(group_id).members.get(member_id)
     if member is None or member.epoch != epoch:
-        raise stale_member(group_id, member_id, member)
+        raise stale_member_error(group_id, member_id, member)
 
 
 def subscribed_topic_ids(staged: GroupsState, group_id: str, find: FindTopic) -> set[bytes] | None:
@@ -317,7 +317,7 @@ def _is_kept(staged: GroupsState, group_id: str, topic_id: bytes, image: Metadat
     return is_behind or image.topic_by_id(topic_id) is not None
 
 
-def is_native(staged: GroupsState, group_id: str) -> bool:
+def has_native_client_offsets(staged: GroupsState, group_id: str) -> bool:
     """Return whether raftlog's own client has committed any of the group's current offsets.
 
     Only that client gives its commits sequence numbers.
@@ -393,7 +393,7 @@ def _expiry_limit_ms(
     # The groups of raftlog's own consumers may have a longer retention, so repeat the test with their
     # limit. That limit can be negative, and ``max`` keeps a group with members from being skipped then.
     limit_ms = before_ms
-    if native_before_ms is not None and is_native(staged, group_id):
+    if native_before_ms is not None and has_native_client_offsets(staged, group_id):
         limit_ms = native_before_ms
     return None if group.empty_since_ms > max(limit_ms, 0) else limit_ms
 
@@ -436,7 +436,7 @@ def check_id(what: str, name: str) -> None:
         raise ConfigError(f"a {what} id must have 1 to {ID_LENGTH_MAX} characters, got {len(name)}")
 
 
-def stale_member(group_id: str, member_id: str, member: Member | None) -> StaleMember:
+def stale_member_error(group_id: str, member_id: str, member: Member | None) -> StaleMember:
     """Create the error for a request with the wrong member epoch. ``member`` is None for an unknown
     member.
     """
@@ -473,7 +473,7 @@ def _check_member(
 
     member = group.members.get(member_id) if group is not None else None
     if member is None or member.epoch != member_epoch:
-        raise stale_member(group_id, member_id, member)
+        raise stale_member_error(group_id, member_id, member)
     for offset in offsets:
         if not member.holds((offset.topic_id, offset.partition)):
             raise StaleMember(
@@ -499,7 +499,7 @@ def _drop_superseded_offsets(
     )
 
 
-def _new_offsets(group_id: str, offsets: Iterable[GroupOffset]) -> tuple[NewOffset, ...]:
+def _validate_offsets(group_id: str, offsets: Iterable[GroupOffset]) -> tuple[NewOffset, ...]:
     """Validate the offsets of a commit request, and convert them to the form in which they are logged."""
     check_id("group", group_id)
     new: list[NewOffset] = []

@@ -240,7 +240,7 @@ class GroupUpdate:
                 held.update(keys_of(other.revoking))
         return held
 
-    def without(self, member_ids: Iterable[str], view: TopicView) -> tuple[Command, ...]:
+    def remove_members(self, member_ids: Iterable[str], view: TopicView) -> tuple[Command, ...]:
         """Remove members and return the resulting commands.
 
         Their partitions become free at once, and their offset commits are rejected.
@@ -259,9 +259,9 @@ class GroupUpdate:
         """
         added = tuple(NewOffset(*key, 0) for key in self._added_partitions if key not in self._committed)
         begun = (PutOffsets(self.group.group_id, added),) if added else ()
-        return (*begun, *self._changes())
+        return (*begun, *self._group_change_commands())
 
-    def _changes(self) -> tuple[Command, ...]:
+    def _group_change_commands(self) -> tuple[Command, ...]:
         """Return the one command that logs the changes to the group, or no command if nothing has changed.
 
         The type of the command depends on whether static members or members of the classic protocol are
@@ -340,15 +340,15 @@ def owned_partitions(member: Member) -> Assignment:
 
 
 def from_classic(
-    staged: GroupsState, group_id: str, view: TopicView, present: Collection[str] | None = None
+    staged: GroupsState, group_id: str, view: TopicView, current_member_ids: Collection[str] | None = None
 ) -> GroupUpdate:
     """Start an update that converts a classic group to a mixed group.
 
     The classic members keep their partitions until they learn of their new assignment.
 
     Args:
-        present: The ids of the members that are still in the group, or None for all logged members. The two
-            can differ, because a departure is only logged once the others have rejoined.
+        current_member_ids: The ids of the members that are still in the group, or None for all logged
+            members. The two can differ, because a departure is only logged once the others have rejoined.
 
     Raises:
         GroupNotEmpty: The members assign something other than topic partitions.
@@ -369,7 +369,11 @@ def from_classic(
         already_claimed.update(claimed)
         return claimed
 
-    members = {name: member for name, member in classic.members.items() if present is None or name in present}
+    members = {
+        name: member
+        for name, member in classic.members.items()
+        if current_member_ids is None or name in current_member_ids
+    }
     assigned = {name: take(assigned_partitions(member.assignment)) for name, member in members.items()}
     for name, member in members.items():
         subscription = _convertible_subscription(group_id, classic, member, members)

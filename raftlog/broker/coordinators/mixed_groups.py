@@ -38,10 +38,10 @@ from raftlog.broker.coordinators.classic_group_coordinator import (
     SyncRequest,
     check_group_size,
     check_join,
-    fenced,
+    fenced_instance_error,
     member_id_required,
-    rebalancing,
-    unknown_member,
+    rebalance_in_progress_error,
+    unknown_member_error,
     unsupported_protocols,
 )
 from raftlog.broker.coordinators.consumer_protocol import CONSUMER, read_subscription, write_assignment
@@ -122,7 +122,7 @@ class MixedGroupCoordinator:
         # The member has to send SyncGroup next. The response names no group leader, so that no member
         # computes an assignment. ``is_next`` replaces the deadline for JoinGroup with a new one for
         # SyncGroup.
-        self._coordinator.start_rejoin_timeout(group_id, member_id, now_ms, is_next=True)
+        self._coordinator.start_rejoin_timeout(group_id, member_id, now_ms, replaces_deadline=True)
         joined = Joined(
             generation=decided.answer.member_epoch,
             protocol_type=CONSUMER,
@@ -143,7 +143,7 @@ class MixedGroupCoordinator:
         if name.member_id and name.instance_id is not None:
             static_member = staged.static.get(group_id, {}).get(name.instance_id)
             if static_member is not None and static_member.member_id != name.member_id:
-                raise fenced(group_id, name.instance_id)
+                raise fenced_instance_error(group_id, name.instance_id)
 
         member_id = name.member_id or f"{name.instance_id or request.client_id}-{self._new_suffix()}"
         # A new dynamic member first gets only its id, and then joins again with it (KIP-394).
@@ -175,7 +175,7 @@ class MixedGroupCoordinator:
         # keep.
         if member.epoch < group.epoch and member.state != MemberState.UNREVOKED:
             self._coordinator.start_rejoin_timeout(group_id, member.member_id, now_ms)
-            raise rebalancing(group_id)
+            raise rebalance_in_progress_error(group_id)
         self._coordinator.clear_rejoin_timeout(group_id, member.member_id)
 
         names = {topic_id: name for name, (topic_id, _) in group.topics.items()}
@@ -207,7 +207,7 @@ class MixedGroupCoordinator:
         if not _must_rejoin(update, member):
             return Decision((), None, has_update=False)
         self._coordinator.start_rejoin_timeout(group_id, member.member_id, now_ms)
-        return Decision(update.commands(), rebalancing(group_id))
+        return Decision(update.commands(), rebalance_in_progress_error(group_id))
 
     def leave(
         self, staged: GroupsState, group_id: str, names: Sequence[MemberName], view: TopicView
@@ -226,7 +226,7 @@ class MixedGroupCoordinator:
                 results.append(None)
             except GroupRefusal as refused:
                 results.append(refused)
-        commands = GroupUpdate.of(staged, group_id).without(leaving, view) if leaving else ()
+        commands = GroupUpdate.of(staged, group_id).remove_members(leaving, view) if leaving else ()
         return Decision(commands, results)
 
     def check_commit(
@@ -248,7 +248,7 @@ class MixedGroupCoordinator:
                 f"{generation} as in the request: rejoin the group",
             )
         self._coordinator.renew_session(group_id, member, now_ms)
-        self._coordinator.note_arrival(group_id, member.member_id)
+        self._coordinator.record_heartbeat_arrival(group_id, member.member_id)
         return member
 
 
@@ -275,10 +275,10 @@ def _member_id(staged: GroupsState, group_id: str, name: MemberName, members: Co
     if name.instance_id is not None:
         known: StaticMember | None = staged.static.get(group_id, {}).get(name.instance_id)
         if known is not None and member_id not in ("", known.member_id):
-            raise fenced(group_id, name.instance_id)
+            raise fenced_instance_error(group_id, name.instance_id)
         member_id = "" if known is None else known.member_id
     if member_id not in members:
-        raise unknown_member(group_id, name.member_id)
+        raise unknown_member_error(group_id, name.member_id)
     return member_id
 
 

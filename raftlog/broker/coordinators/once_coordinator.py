@@ -105,7 +105,7 @@ class OnceCoordinator(TransactionCoordinator):
 
         if state.has_committed_once(transactional_id):
             return Decision()
-        if transactional_id not in state.attempts and state.once_id_count >= ids_max:
+        if transactional_id not in state.once_attempts and state.once_id_count >= ids_max:
             raise TooManyOnceIds(
                 f"cannot begin {transactional_id!r}: its coordinator already holds {state.once_id_count:,} "
                 "ids of log.once, which is its share of once_ids_max"
@@ -146,7 +146,7 @@ class OnceCoordinator(TransactionCoordinator):
         An attempt is also kept for its transaction timeout, so that a very short expiry does not fence blocks
         that have yet to send their first record.
         """
-        attempts = map(state.transaction, state.attempts)
+        attempts = map(state.transaction, state.once_attempts)
         return [
             RemoveTransaction(attempt.transactional_id)
             for attempt in attempts
@@ -195,7 +195,7 @@ class OnceCoordinator(TransactionCoordinator):
         # so that no attempt holds it.
         if _is_closed(state, transactional_id):
             raise _lost_id_error(state, transactional_id)
-        if transactional_id in state.attempts:
+        if transactional_id in state.once_attempts:
             attempt = state.transaction(transactional_id)
             if attempt.phase is Phase.EMPTY and self._predates_forced_recovery(attempt):
                 # The recovery may have lost this attempt's earlier enlistments. It would then commit only
@@ -237,7 +237,7 @@ class OnceCoordinator(TransactionCoordinator):
         # late or a retry.
         if _is_closed(state, transactional_id):
             return _end_closed(state, transactional_id, identity, commit)
-        is_attempt = transactional_id in state.attempts
+        is_attempt = transactional_id in state.once_attempts
         decision = super().end(
             state,
             now_ms,
@@ -265,7 +265,7 @@ class OnceCoordinator(TransactionCoordinator):
     ) -> Command | None:
         """Mark a transaction as complete. If an attempt has ended its own transaction, close its id."""
         command = super().complete(state, now_ms, transactional_id, identity, number)
-        if command is None or transactional_id not in state.attempts:
+        if command is None or transactional_id not in state.once_attempts:
             return command
         ended = state.transaction(transactional_id).ended
         assert ended is not None, "only a transaction that has ended can be completed"

@@ -56,7 +56,7 @@ class ShareMember:
     epoch: int = 0
     previous_epoch: int = 0
     assigned: Assignment = field(default_factory=dict)
-    ends_ms: int = 0
+    session_deadline_ms: int = 0
 
 
 @dataclass(slots=True)
@@ -96,7 +96,7 @@ class ShareGroups:
         group = self._groups.get(group_id)
         if group is None:
             return None
-        gone = [member.member_id for member in group.members.values() if member.ends_ms <= now_ms]
+        gone = [member.member_id for member in group.members.values() if member.session_deadline_ms <= now_ms]
         self._remove(group_id, group, gone)
         return group if group.members else None
 
@@ -161,7 +161,7 @@ class ShareGroups:
         member.client_id = request.client_id
         member.host = request.host
         member.rack = request.rack or member.rack
-        member.ends_ms = now_ms + request.session_ms
+        member.session_deadline_ms = now_ms + request.session_ms
 
         topics = member.topics if request.topics is None else tuple(sorted({*request.topics}))
         if topics != member.topics or member.member_id not in group.members:

@@ -18,35 +18,35 @@ class TimeReports:
     """Keeps each partition's watermark and count of late records, also after its worker has ended."""
 
     def __init__(self) -> None:
-        self._partitions: dict[int, tuple[PartitionTime, float]] = {}
-        self._counts: dict[str, tuple[TimeStatus, float]] = {}
+        self._reports_by_partition: dict[int, tuple[PartitionTime, float]] = {}
+        self._reports_by_worker: dict[str, tuple[TimeStatus, float]] = {}
         """The counts of each worker that has reported recently, from the oldest report to the newest."""
 
     def add(self, worker: str, status: TimeStatus, now: float) -> None:
         """Record a worker's report.
 
-        ``_partitions`` keeps the latest report about each partition, and ``_counts`` the record counts of
-        each worker. Both are stored with their time of arrival.
+        ``_reports_by_partition`` keeps the latest report about each partition, and ``_reports_by_worker`` the
+        record counts of each worker. Both are stored with their time of arrival.
         """
         if self._was_rewound(status):
-            self._counts.clear()  # The workers' earlier counts are void.
+            self._reports_by_worker.clear()  # The workers' earlier counts are void.
 
         for time in status.partitions:
             name = time.waiting_for and time.waiting_for[:_NAME_CHARS_MAX]
-            self._partitions[time.partition] = replace(time, waiting_for=name), now
+            self._reports_by_partition[time.partition] = replace(time, waiting_for=name), now
 
-        # Keep ``_counts`` ordered from the oldest report to the newest. Then drop reports from its front
-        # while they are too old or too many.
-        self._counts.pop(worker, None)
-        self._counts[worker] = replace(status, partitions=[]), now
-        for name, (_, reported_at) in list(self._counts.items()):
-            if now - reported_at < RECENT_S and len(self._counts) <= _WORKERS_MAX:
+        # Keep ``_reports_by_worker`` ordered from the oldest report to the newest. Then drop reports from its
+        # front while they are too old or too many.
+        self._reports_by_worker.pop(worker, None)
+        self._reports_by_worker[worker] = replace(status, partitions=[]), now
+        for name, (_, reported_at) in list(self._reports_by_worker.items()):
+            if now - reported_at < RECENT_S and len(self._reports_by_worker) <= _WORKERS_MAX:
                 break
-            del self._counts[name]
+            del self._reports_by_worker[name]
 
     def _was_rewound(self, status: TimeStatus) -> bool:
         """Return whether a partition's number of late records has dropped, which only a rewind causes."""
-        previous_counts = {index: time.late.count for index, (time, _) in self._partitions.items()}
+        previous_counts = {index: time.late.count for index, (time, _) in self._reports_by_partition.items()}
         return any(
             time.late.count < previous_counts[time.partition]
             for time in status.partitions
@@ -56,7 +56,7 @@ class TimeReports:
     def describe(self, now: float) -> TimeStatus:
         """Return the status of the whole processor."""
         partitions = []
-        for _, (time, reported_at) in sorted(self._partitions.items()):
+        for _, (time, reported_at) in sorted(self._reports_by_partition.items()):
             if now - reported_at < REPORT_EXPIRY_S:
                 partitions.append(time)
             else:
@@ -64,10 +64,12 @@ class TimeReports:
                 # waiting.
                 partitions.append(replace(time, waiting_for=None, is_held_back=False, is_ahead=False))
 
-        recent = [status for status, reported_at in self._counts.values() if now - reported_at < RECENT_S]
+        recent = [
+            status for status, reported_at in self._reports_by_worker.values() if now - reported_at < RECENT_S
+        ]
         total = sum((time.late for time in partitions), LateRecords())
         # Workers of release 1.4 count only for themselves, and not for each partition.
-        late_count = total.count or sum(status.late for status, _ in self._counts.values())
+        late_count = total.count or sum(status.late for status, _ in self._reports_by_worker.values())
         return TimeStatus(
             partitions=partitions,
             late=late_count,

@@ -229,7 +229,9 @@ class TransactionCoordinator:
         # Abort the open transaction first. The error makes the caller retry once the abort is complete.
         if old.phase is Phase.ONGOING:
             cause = Cause.FENCED if expected is None else Cause.PRODUCER
-            abort = self._prepare(old, now_ms, commit=False, cause=cause, new_producer_id=new_producer_id)
+            abort = self._prepare_to_end(
+                old, now_ms, commit=False, cause=cause, new_producer_id=new_producer_id
+            )
             return Decision(abort, error=_concurrent_transactions_error(old))
 
         identity = self._next_identity(old, new_producer_id)
@@ -244,7 +246,7 @@ class TransactionCoordinator:
             ended = Ended(expected, commit=False)
         # ``before`` is the outcome of the transaction before ``ended``. It serves only retries of end
         # requests, and is dropped here.
-        new = self._changed(
+        new = self._updated_transaction(
             old, now_ms, identity=identity, phase=Phase.EMPTY, timeout_ms=timeout_ms, ended=ended, before=None
         )
         return Decision(_put_command(new), identity)
@@ -315,7 +317,7 @@ class TransactionCoordinator:
         if (all_partitions, all_groups) == (old.partitions, old.groups):
             return Decision()
         check_groups(all_groups)
-        new = self._changed(
+        new = self._updated_transaction(
             old,
             now_ms,
             phase=Phase.ONGOING,
@@ -377,7 +379,7 @@ class TransactionCoordinator:
             # have not run out.
             if commit and next_participants is not None and identity.epoch < EPOCH_MAX:
                 return self._commit_and_begin(old, now_ms, next_participants, topics_version)
-            prepare = self._prepare(old, now_ms, commit, Cause.PRODUCER, new_producer_id)
+            prepare = self._prepare_to_end(old, now_ms, commit, Cause.PRODUCER, new_producer_id)
             return Decision(prepare, prepare.transaction.identity)
 
         # No transaction is open, so there is nothing to commit.
@@ -418,7 +420,7 @@ class TransactionCoordinator:
             # The epoch stays the same, so ``number`` tells the epoch's transactions apart. The participants
             # move to ``ended`` until they have their markers. Only the last outcome is remembered, and not
             # the one ``before`` it.
-            new = self._changed(
+            new = self._updated_transaction(
                 old,
                 now_ms,
                 number=old.number + 1,
@@ -484,12 +486,12 @@ class TransactionCoordinator:
         """End a producer epoch in which no transaction has begun."""
         ended = Ended(old.identity, commit=False, cause=cause)
         identity = self._next_identity(old, new_producer_id)
-        new = self._changed(
+        new = self._updated_transaction(
             old, now_ms, identity=identity, phase=Phase.COMPLETE_ABORT, ended=ended, before=None
         )
         return Decision(_put_command(new), identity)
 
-    def _prepare(
+    def _prepare_to_end(
         self, old: Transaction, now_ms: int, commit: bool, cause: Cause, new_producer_id: int | None
     ) -> PutTransaction:
         """Return the command that commits or aborts an open transaction, and moves its id to the next epoch.
@@ -507,7 +509,7 @@ class TransactionCoordinator:
             identity = self._next_identity(old, new_producer_id)
         phase = Phase.PREPARE_COMMIT if commit else Phase.PREPARE_ABORT
         return _put_command(
-            self._changed(
+            self._updated_transaction(
                 old,
                 now_ms,
                 identity=identity,
@@ -524,7 +526,7 @@ class TransactionCoordinator:
     ) -> Decision:
         """Commit the open transaction, and begin the next one."""
         identity = Identity(old.identity.producer_id, old.identity.epoch + 1)
-        new = self._changed(
+        new = self._updated_transaction(
             old,
             now_ms,
             identity=identity,
@@ -568,7 +570,7 @@ class TransactionCoordinator:
     def _timeline(self) -> int:
         return self.term // TERMS_PER_TIMELINE
 
-    def _changed(self, old: Transaction, now_ms: int, **fields: object) -> Transaction:
+    def _updated_transaction(self, old: Transaction, now_ms: int, **fields: object) -> Transaction:
         if fields.get("identity", old.identity) != old.identity:
             fields["number"] = 0
         new = replace(old, update_ms=max(now_ms, old.update_ms), coordinator_epoch=self.term, **fields)
@@ -611,7 +613,9 @@ class TransactionCoordinator:
         phase = old.phase
         if phase is not Phase.ONGOING:
             phase = Phase.COMPLETE_COMMIT if ended.commit else Phase.COMPLETE_ABORT
-        return _put_command(self._changed(old, now_ms, phase=phase, ended=_without_participants(ended)))
+        return _put_command(
+            self._updated_transaction(old, now_ms, phase=phase, ended=_without_participants(ended))
+        )
 
     # -- time and operators ----------------------------------------------------------------------------------
 
@@ -652,7 +656,7 @@ class TransactionCoordinator:
             raise _concurrent_transactions_error(old)
         if old.phase is Phase.ONGOING:
             return Decision(
-                self._prepare(old, now_ms, commit=False, cause=cause, new_producer_id=new_producer_id)
+                self._prepare_to_end(old, now_ms, commit=False, cause=cause, new_producer_id=new_producer_id)
             )
         if cause is Cause.TIMEOUT:
             return Decision()

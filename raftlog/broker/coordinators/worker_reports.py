@@ -90,18 +90,18 @@ class Processor:
         self.reported_at = now
         self.started_at = now
         """When the processor last went from having no workers to having one."""
-        self._ending = _Received(WorkerReport(LOST), now)
+        self._last_worker_end = _Received(WorkerReport(LOST), now)
         """How the last worker ended."""
         # The number of records that were deleted before a worker could read them, and how many of those are
         # reported as a loss in the metadata.
         self._skipped = _SumOfWorkers()
         self._skipped_stored = _SumOfWorkers()
         self._failed_at = -math.inf
-        self._failing = WorkerReport()
+        self._latest_error_report = WorkerReport()
         """The report that has the latest error."""
         self._error_at = -math.inf
         # The watermarks and late records, or None if the processor does not use event time.
-        self._times: TimeReports | None = None
+        self._event_time_reports: TimeReports | None = None
         self._has_scattered_keys = False
         """Whether any worker has found the same record key in more than one partition. The flag is reset when
         the processor (a ``log.process`` call) is started again.
@@ -143,15 +143,15 @@ class Processor:
     def _record_event_time(self, request: ReportWorkerRequest, now: float) -> None:
         """Record the watermarks and late records, which only a processor that uses event time reports."""
         if request.time is None:
-            self._times = None
+            self._event_time_reports = None
         else:
-            self._times = self._times or TimeReports()
-            self._times.add(request.worker, request.time, now)
+            self._event_time_reports = self._event_time_reports or TimeReports()
+            self._event_time_reports.add(request.worker, request.time, now)
 
     def _record_error(self, report: WorkerReport, now: float) -> None:
         """Keep the most recent error of any worker."""
         if report.error is not None and now - report.error_age_s >= self._error_at:
-            self._failing = report
+            self._latest_error_report = report
             self._error_at = now - report.error_age_s
 
     def expire(self, now: float) -> None:
@@ -161,13 +161,13 @@ class Processor:
             if now - oldest.at < REPORT_EXPIRY_S:
                 return
             del self.workers[name]
-            if oldest.at >= self._ending.at:
+            if oldest.at >= self._last_worker_end.at:
                 self._end(LOST, oldest.at)
 
     def _end(self, state: str, at: float) -> None:
         if at - self._failed_at < _SHUTDOWN_S:
             state = FAILED
-        self._ending = _Received(WorkerReport(state), at)
+        self._last_worker_end = _Received(WorkerReport(state), at)
 
     def describe(self, now: float) -> ProcessorRow:
         """Describe the processor. Its state is that of the worker which is worst off."""
@@ -180,7 +180,7 @@ class Processor:
         # Start from the worst worker's report, or from how the last worker ended if none is running. Then
         # fill in the fields that describe the processor as a whole. A ``doubt`` is a warning about a probable
         # mistake in the user's program.
-        summary = max(reports, key=_severity, default=self._ending.as_of(now))
+        summary = max(reports, key=_severity, default=self._last_worker_end.as_of(now))
         summary = replace(
             summary,
             has_scattered_keys=self._has_scattered_keys,
@@ -195,11 +195,14 @@ class Processor:
             # The processor has been working only since the last of its workers resumed or started.
             summary = replace(summary, for_s=min(report.for_s for report in reports))
 
-        error_age_s = 0.0 if self._failing.error is None else now - self._error_at
+        error_age_s = 0.0 if self._latest_error_report.error is None else now - self._error_at
         summary = replace(
-            summary, error=self._failing.error, frames=self._failing.frames, error_age_s=error_age_s
+            summary,
+            error=self._latest_error_report.error,
+            frames=self._latest_error_report.frames,
+            error_age_s=error_age_s,
         )
-        time = None if self._times is None else self._times.describe(now)
+        time = None if self._event_time_reports is None else self._event_time_reports.describe(now)
         return ProcessorRow(self.setup, summary, workers, time)
 
 
@@ -244,7 +247,7 @@ class WorkerReports:
             ConfigError, InvalidTopic: The report is invalid.
             Busy: The broker already remembers too many running workers.
         """
-        _check(request)
+        _check_report(request)
         processor = self.find(request.group_id, now)
         is_known = processor is not None and request.worker in processor.workers
         if not is_known and request.report.state not in ENDED_STATES:
@@ -302,7 +305,7 @@ class WorkerReports:
         self.forget(first_to_end)
 
 
-def _check(request: ReportWorkerRequest) -> None:
+def _check_report(request: ReportWorkerRequest) -> None:
     """Raise ConfigError or InvalidTopic if a worker's report has a value that is malformed or too large. The
     broker keeps reports in memory, so their size has to be limited.
     """

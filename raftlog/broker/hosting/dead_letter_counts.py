@@ -58,24 +58,26 @@ class _DeadLetterOffsets:
         self.replica: Final = replica
         self.start = start
         self._finder = TaskFinder(replica, QueueState(start, keeps=False))
-        self._found: dict[Origin, Runs] = {}
+        self._offsets_by_origin: dict[Origin, Runs] = {}
         self._latest_origin = _UNKNOWN
 
     async def read_from(self, start: int, image: MetadataState) -> None:
         """Forget the dead letters below ``start``, and scan the log for new ones."""
         self.start = start
-        for offsets in self._found.values():
+        for offsets in self._offsets_by_origin.values():
             offsets.remove(0, start)
-        self._found = {origin: offsets for origin, offsets in self._found.items() if offsets}
-        self._finder.unread.remove(0, start)
+        self._offsets_by_origin = {
+            origin: offsets for origin, offsets in self._offsets_by_origin.items() if offsets
+        }
+        self._finder.unscanned.remove(0, start)
 
         # The finder comes from task queues. The offsets that it calls tasks are those of real records, as
         # opposed to markers and aborted records. The work for one call is limited, and the next call
         # continues.
         for _ in range(_READS_MAX):
             end = self.replica.machine.last_stable_offset
-            first = self._finder.first(start, end)
-            if first is None or sum(map(len, self._found.values())) >= _RANGES_MAX:
+            first = self._finder.first_unscanned(start, end)
+            if first is None or sum(map(len, self._offsets_by_origin.values())) >= _RANGES_MAX:
                 return
             frames = await self._finder.read(first)
             scanned = self._finder.classify(frames, first, end)
@@ -99,7 +101,9 @@ class _DeadLetterOffsets:
             try:
                 records = decode_batch(batch, "", 0, check=False)
             except CorruptBatch:
-                self._found.setdefault(_UNKNOWN, Runs()).add(header.base_offset, header.next_offset)
+                self._offsets_by_origin.setdefault(_UNKNOWN, Runs()).add(
+                    header.base_offset, header.next_offset
+                )
                 continue
 
             for record in records:
@@ -107,10 +111,10 @@ class _DeadLetterOffsets:
                     origin = _origin_of(record)
                     # Limit the number of origins that are kept in memory, by counting further ones without
                     # their group.
-                    if origin not in self._found and len(self._found) >= _ORIGINS_MAX:
+                    if origin not in self._offsets_by_origin and len(self._offsets_by_origin) >= _ORIGINS_MAX:
                         source, _ = origin
                         origin = (source, "") if source in image.topics else _UNKNOWN
-                    self._found.setdefault(origin, Runs()).add(record.offset, record.offset + 1)
+                    self._offsets_by_origin.setdefault(origin, Runs()).add(record.offset, record.offset + 1)
                     self._latest_origin = origin
 
     def count(self, origin_of: Callable[[Origin], Origin | None]) -> Counter[Origin]:
@@ -125,11 +129,11 @@ class _DeadLetterOffsets:
         """
         replica = self.replica
         counts = Counter[Origin]()
-        for named, offsets in self._found.items():
+        for named, offsets in self._offsets_by_origin.items():
             if (origin := origin_of(named)) is not None:
                 counts[origin] += self._count_unfinished(offsets, origin)
 
-        unread = Runs(self._finder.unread.within(0, replica.machine.last_stable_offset))
+        unread = Runs(self._finder.unscanned.within(0, replica.machine.last_stable_offset))
         if unread and (origin := origin_of(self._latest_origin)) is not None:
             total = offsets_between(replica.first_offset, replica.committed_offset)
             record_share = max(total - replica.markers, 0) / max(total, 1)

@@ -58,7 +58,7 @@ class CustomDeadLetterTopics:
         self._host = host
         self._registered_at: dict[AlterQueueRequest, float] = {}
 
-    def missing(self, named: Iterable[tuple[str, str | None]]) -> list[AlterQueueRequest]:
+    def registrations_to_send(self, named: Iterable[tuple[str, str | None]]) -> list[AlterQueueRequest]:
         """Return the requests that register the custom dead-letter topics among ``named``, except those that
         were sent recently.
 
@@ -99,7 +99,7 @@ class CustomDeadLetterTopics:
         """Register the dead-letter topics in these (source topic, dead-letter topic) pairs, unless that was
         done recently. Return whether any was registered. After a failure, the next call tries again.
         """
-        requests = self.missing(named)
+        requests = self.registrations_to_send(named)
         if not requests:
             return False
         now = asyncio.get_running_loop().time()

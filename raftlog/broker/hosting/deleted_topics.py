@@ -105,7 +105,7 @@ class DeletedTopics:
         self._metadata_trusted_until_s = 0.0
         # The metadata's ``deletion_revision`` when the replicas were last checked for deleted topics.
         self._deletion_revision = 0
-        self._closed: dict[bytes, asyncio.Task[None]] = {}
+        self._write_blocked_topics: dict[bytes, asyncio.Task[None]] = {}
         """The topics that reject writes because they are about to be deleted. Each topic id maps to the
         asyncio task that will allow writes again after a timeout.
         """
@@ -160,15 +160,15 @@ class DeletedTopics:
             # Catch up with the metadata before accepting writes again, because the topic's deletion may be
             # committed but not yet applied on this broker.
             await catch_up()
-            del self._closed[topic_id]
+            del self._write_blocked_topics[topic_id]
 
-        if topic_id in self._closed:
-            self._closed[topic_id].cancel()
-        self._closed[topic_id] = self._host.spawn(reopen())
+        if topic_id in self._write_blocked_topics:
+            self._write_blocked_topics[topic_id].cancel()
+        self._write_blocked_topics[topic_id] = self._host.spawn(reopen())
 
     def check_writable(self, topic_id: bytes) -> None:
         """Raise Busy if the topic is about to be deleted, or may have been deleted already."""
-        if topic_id in self._closed:
+        if topic_id in self._write_blocked_topics:
             raise Busy("the topic accepts no records now, because it is about to be deleted")
         self.check_current()
 
@@ -207,7 +207,7 @@ class DeletedTopics:
         backoff_s = _PAUSE_MIN_S
         # Keep probing the brokers that may not have applied the deletion, for as long as they could still
         # commit records together.
-        while waiting := self._unaware_of(name):
+        while waiting := self._brokers_that_may_still_commit(name):
             if self._loop.time() >= deadline:
                 brokers = ", ".join(map(str, sorted(waiting)))
                 raise Busy(
@@ -217,11 +217,11 @@ class DeletedTopics:
                     indeterminate=True,
                 )
             await asyncio.gather(*map(self._probe, waiting))
-            if self._unaware_of(name):
+            if self._brokers_that_may_still_commit(name):
                 await asyncio.sleep(backoff_s)
                 backoff_s = min(2 * backoff_s, _PAUSE_MAX_S)
 
-    def _unaware_of(self, name: str) -> set[int]:
+    def _brokers_that_may_still_commit(self, name: str) -> set[int]:
         """Return the brokers that can still commit records to a deleted topic of this name."""
         unaware: set[int] = set()
         for index, topic in list(self._host.image.deletions.values()):

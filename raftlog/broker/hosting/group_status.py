@@ -53,7 +53,7 @@ would be costly, since it may be in the archive.
 _LAST_COMMIT_S: Final = 60.0
 """If a group commits this long after its processor's last report, something else is reading for it now."""
 
-_Place: TypeAlias = tuple[bytes, int]
+_PartitionKey: TypeAlias = tuple[bytes, int]
 T = TypeVar("T")
 
 
@@ -82,7 +82,9 @@ class GroupStatus:
         self._host = host
         self._dead_letter_topics = dead_letter_topics
         self.reports: Final = WorkerReports()
-        self._known: WeakKeyDictionary[GroupReplica, dict[str, dict[_Place, _Position]]] = WeakKeyDictionary()
+        self._cached_positions: WeakKeyDictionary[GroupReplica, dict[str, dict[_PartitionKey, _Position]]] = (
+            WeakKeyDictionary()
+        )
         """The positions that were last computed, by coordinator and group."""
 
     async def describe(self, replica: GroupReplica, wanted: Iterable[str] | None) -> list[GroupStatusRow]:
@@ -92,17 +94,19 @@ class GroupStatus:
             NotLeader: The replica is not the coordinator.
         """
         replica.check_leading()
-        names = self._names(replica, wanted)
+        names = self._known_group_names(replica, wanted)
         positions = await _for_each(names, lambda name: self._positions(replica, name))
         await asyncio.gather(self._find_unread(positions), self._register_dead_letter_topics(names))
         # The leaders may just have reported that a queue no longer exists.
-        names = self._names(replica, names)
-        rows = await _for_each(names, lambda name: self._row(replica, name, positions[name], _now()))
+        names = self._known_group_names(replica, names)
+        rows = await _for_each(
+            names, lambda name: self._build_status_row(replica, name, positions[name], _now())
+        )
         return list(rows.values())
 
-    def _names(self, replica: GroupReplica, wanted: Iterable[str] | None) -> list[str]:
-        """Return the sorted names of the ``wanted`` groups that this coordinator knows, or of all its groups
-        if ``wanted`` is None.
+    def _known_group_names(self, replica: GroupReplica, requested: Iterable[str] | None) -> list[str]:
+        """Return the sorted names of the ``requested`` groups that this coordinator knows, or of all its
+        groups if ``requested`` is None.
 
         A group is known from the replicated state, or from the reports of a processor (a ``log.process``
         call). What is cached about groups that no longer exist is dropped.
@@ -113,7 +117,7 @@ class GroupStatus:
         count = 1 if topic is None else len(topic.partitions)
         # The reports cover the groups of all coordinators on this broker, so keep only the names that hash to
         # this partition.
-        candidates = {*machine.groups, *self.reports.groups()} if wanted is None else set(wanted)
+        candidates = {*machine.groups, *self.reports.groups()} if requested is None else set(requested)
         names = [
             name
             for name in sorted(candidates)
@@ -128,7 +132,7 @@ class GroupStatus:
         return names
 
     def _forget_positions_of_deleted_groups(self, replica: GroupReplica) -> None:
-        cached = self._known.setdefault(replica, {})
+        cached = self._cached_positions.setdefault(replica, {})
         for name in cached.keys() - replica.machine.groups.keys() - set(self.reports.groups()):
             del cached[name]
 
@@ -147,7 +151,7 @@ class GroupStatus:
         else:
             is_deleted = name not in replica.machine.groups
 
-        if is_replaced or is_deleted or not _existing(self._host.image, processor.setup.sources):
+        if is_replaced or is_deleted or not _existing_topics(self._host.image, processor.setup.sources):
             self.reports.forget(name)
 
     def _is_queue_deleted(self, replica: GroupReplica, name: str, processor: Processor) -> bool:
@@ -155,7 +159,7 @@ class GroupStatus:
 
         The coordinator does not store queues, so it has no other way to tell.
         """
-        positions = self._known.get(replica, {}).get(name, {}).values()
+        positions = self._cached_positions.get(replica, {}).get(name, {}).values()
         return bool(positions) and all(
             position.search_from == NO_QUEUE and position.checked_at > processor.reported_at
             for position in positions
@@ -165,17 +169,17 @@ class GroupStatus:
         """Return the topics that a group reads now or, if nothing reads for it, has offsets in."""
         image = self._host.image
         if processor is not None:
-            return _existing(image, processor.setup.sources)
+            return _existing_topics(image, processor.setup.sources)
         if not machine.members(name):
             ids = sorted({topic_id for topic_id, _ in machine.offsets.get(name, ())})
             return [topic for topic in map(image.topic_by_id, ids) if topic is not None]
         classic = machine.classic.get(name)
         if classic is None or not classic.members:
-            return _existing(image, machine.groups[name].topics)
+            return _existing_topics(image, machine.groups[name].topics)
         subscriptions = (subscribed_topics(member.subscription) or () for member in classic.members.values())
-        return _existing(image, (topic for topics in subscriptions for topic in topics))
+        return _existing_topics(image, (topic for topics in subscriptions for topic in topics))
 
-    def _positions(self, replica: GroupReplica, name: str) -> dict[_Place, _Position]:
+    def _positions(self, replica: GroupReplica, name: str) -> dict[_PartitionKey, _Position]:
         """Return the group's position in each partition, reusing what is known if it has not moved."""
         if name.endswith(DEAD_LETTER_GROUP_SUFFIX):
             return {}  # older releases used such a group to record which dead letters were retried
@@ -187,8 +191,8 @@ class GroupStatus:
         now = _now()
         processor = self.reports.find(name, now)
         offsets = replica.machine.offsets.get(name, {})
-        cached_positions = self._known[replica].get(name, {})
-        positions: dict[_Place, _Position] = {}
+        cached_positions = self._cached_positions[replica].get(name, {})
+        positions: dict[_PartitionKey, _Position] = {}
         for topic in self._topics(replica.machine, name, processor):
             for place in ((topic.topic_id, index) for index in range(len(topic.partitions))):
                 current = _current_position(replica, processor, offsets.get(place), now)
@@ -198,22 +202,22 @@ class GroupStatus:
                 cached = cached_positions.get(place)
                 positions[place] = cached if cached and cached.committed == current.committed else current
 
-        self._known[replica][name] = positions
+        self._cached_positions[replica][name] = positions
         return positions
 
-    async def _find_unread(self, positions: dict[str, dict[_Place, _Position]]) -> None:
+    async def _find_unread(self, positions: dict[str, dict[_PartitionKey, _Position]]) -> None:
         """Update the positions from the partitions' leaders. If a leader does not respond, keep what is
         known, so that an alert does not clear by mistake.
         """
         now = _now()
-        to_check: dict[_Place, dict[str, _Position]] = {}
+        to_check: dict[_PartitionKey, dict[str, _Position]] = {}
         for name, group_positions in positions.items():
             for place, position in group_positions.items():
                 if _needs_check(position, now):
                     to_check.setdefault(place, {})[name] = position
         slots = asyncio.Semaphore(_CONCURRENT_REQUESTS_MAX)
 
-        async def ask(place: _Place) -> None:
+        async def ask(place: _PartitionKey) -> None:
             consumers = [position for position in to_check[place].values() if position.committed is not None]
             queues = {
                 name: position for name, position in to_check[place].items() if position.committed is None
@@ -225,7 +229,7 @@ class GroupStatus:
                 async with slots:
                     response = await self._host.router.send_to_leader(place, request, retry_for_s=_TIMEOUT_S)
                 for position, oldest in zip([*consumers, *queues.values()], response.found, strict=True):
-                    _update(position, oldest)
+                    _update_position(position, oldest)
 
         # The least recently checked partitions go first, in case there is not enough time for all.
         order = sorted(
@@ -241,8 +245,8 @@ class GroupStatus:
             (source, setup.dead_letters) for setup in setups for source in setup.sources
         )
 
-    def _row(
-        self, replica: GroupReplica, name: str, positions: dict[_Place, _Position], now: float
+    def _build_status_row(
+        self, replica: GroupReplica, name: str, positions: dict[_PartitionKey, _Position], now: float
     ) -> GroupStatusRow:
         """Build the status of one group: what reads for it, how long its oldest unread record in each
         partition has waited, and which topics have its dead letters.
@@ -257,7 +261,7 @@ class GroupStatus:
 
         # If the group belongs to a mirror of an external Kafka topic, begin with the partitions that the
         # mirror has yet to copy.
-        unread = list(_uncopied(replica, name, image, now - since))
+        unread = list(_mirror_backlog_rows(replica, name, image, now - since))
         time = None if described is None else described.time
         unread += _unread_rows(positions, time, presence, since, now)
 
@@ -290,7 +294,7 @@ async def _for_each(names: Iterable[str], compute: Callable[[str], T]) -> dict[s
     return results
 
 
-def _uncopied(
+def _mirror_backlog_rows(
     replica: GroupReplica, name: str, image: MetadataState, stall_s_max: float
 ) -> Iterator[UnreadRow]:
     """Yield the partitions in which a mirror is, or may be, behind the external Kafka topic that it copies.
@@ -348,7 +352,11 @@ def _needs_check(position: _Position, now: float) -> bool:
 
 
 def _unread_rows(
-    positions: dict[_Place, _Position], time: TimeStatus | None, presence: str, since: float, now: float
+    positions: dict[_PartitionKey, _Position],
+    time: TimeStatus | None,
+    presence: str,
+    since: float,
+    now: float,
 ) -> Iterator[UnreadRow]:
     """Yield, for each partition with unread records, the age of the oldest and the length of the stall.
 
@@ -387,14 +395,14 @@ def _presence_of_processor(processor: Processor, row: ProcessorRow, now: float) 
     return presence, now - row.summary.for_s
 
 
-def _update(position: _Position, oldest: OldestUnread) -> None:
+def _update_position(position: _Position, oldest: OldestUnread) -> None:
     now = _now()
     position.search_from = oldest.offset
     position.checked_at = now
     position.appended_at = None if oldest.age_ms < 0 else now - oldest.age_ms / 1000
 
 
-def _existing(image: MetadataState, names: Iterable[str]) -> list[Topic]:
+def _existing_topics(image: MetadataState, names: Iterable[str]) -> list[Topic]:
     return [image.topics[name] for name in sorted({*names}) if name in image.topics]
 
 

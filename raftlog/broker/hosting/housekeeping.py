@@ -83,7 +83,7 @@ async def follow_volumes(replicas: ReplicaTable) -> None:
     """
     while True:
         await asyncio.sleep(_INTERVAL_S)
-        await _work_once(replicas, lambda replica: replica.compaction.follow(), "compacted")
+        await _work_once(replicas, lambda replica: replica.compaction.fetch_listed_volumes(), "compacted")
 
 
 async def compact_partitions(replicas: ReplicaTable, losses: LossReports) -> None:

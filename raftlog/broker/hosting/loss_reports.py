@@ -92,18 +92,20 @@ class LossReports:
         """
         spec = replica.log.spec
         known_losses = self._host.image.known_losses_of(spec.topic_id, spec.partition)
-        await self._report(replica, known_losses)
+        await self._report_new_losses(replica, known_losses)
 
         archive_faults = replica.archive_faults if isinstance(replica, PartitionReplica) else frozenset()
-        if (known_losses or archive_faults) and self._is_due(replica, (known_losses, archive_faults)):
+        if (known_losses or archive_faults) and self._is_recheck_due(replica, (known_losses, archive_faults)):
             await self._remove_lapsed(replica, known_losses)
             for start, end in archive_faults:
                 if isinstance(replica, PartitionReplica) and await self._is_readable(replica, start, end):
                     replica.archive_faults -= {(start, end)}
 
-    async def _report(self, replica: AssignedReplica[Any], known: Sequence[KnownLoss]) -> None:
-        """Store a report in the metadata for each loss of this partition that is not among the ``known``
-        ones.
+    async def _report_new_losses(
+        self, replica: AssignedReplica[Any], known_losses: Sequence[KnownLoss]
+    ) -> None:
+        """Store a report in the metadata for each loss of this partition that is not among the
+        ``known_losses`` ones.
 
         A loss is a range of offsets that readers skip, or a transaction that counts as aborted because of
         such a range.
@@ -112,16 +114,16 @@ class LossReports:
         # The log may lack ranges that no reader has come to yet. ``skipped`` has those that readers have
         # actually skipped since the last report.
         lost = _lost_ranges(replica)
-        skipped = replica.skipped if isinstance(replica, PartitionReplica) else frozenset()
-        if not (lost or skipped or known):
+        skipped = replica.unreported_skipped_ranges if isinstance(replica, PartitionReplica) else frozenset()
+        if not (lost or skipped or known_losses):
             return
 
-        await self._store_reports(_find_unreported(replica, known, lost, skipped), wall_ms)
+        await self._store_reports(_find_unreported(replica, known_losses, lost, skipped), wall_ms)
 
         if isinstance(replica, PartitionReplica):
             # Remove only the ranges that were handled above, because readers may have skipped more in the
             # meantime.
-            replica.skipped -= skipped
+            replica.unreported_skipped_ranges -= skipped
 
     async def _store_reports(self, new: list[tuple[KnownLoss, str]], wall_ms: int) -> None:
         """Store each new loss with its report, in the form that the cluster's feature level allows."""
@@ -136,7 +138,7 @@ class LossReports:
                 await self._metadata.call(StoreLoss(DAMAGED, report, 1, wall_ms))
                 self._reported_before_upgrade.add(loss)
 
-    def _is_due(self, replica: AssignedReplica[Any], losses: object) -> bool:
+    def _is_recheck_due(self, replica: AssignedReplica[Any], losses: object) -> bool:
         now_ms = self._host.now_ms()
         last = self._backoffs.get(replica.replica_id)
         if last is None or last.losses != losses:

@@ -50,7 +50,7 @@ async def _first_record(
     offset = max(queue.start, replica.first_offset)
     for _ in range(_READS_MAX):
         end = replica.machine.last_stable_offset
-        first = finder.first(offset, end)
+        first = finder.first_unscanned(offset, end)
         if first is None:
             # An age of -1 means that no record was found. The offset then says how far the search has come.
             return OldestUnread(max(offset, end), -1)

@@ -135,10 +135,10 @@ class ReplicaRepair:
         self._has_skipped: set[int] = set()
         """The ids of the replicas whose current repair has given up some entries."""
         # The repairs that are waiting for entries which the disk cannot read, by replica id.
-        self._waits: dict[int, _Wait] = {}
-        self._blocked: dict[int, dict[int, BlockedRanges]] = {}
+        self._unreadable_waits: dict[int, _Wait] = {}
+        self._blocked_ranges_by_replica: dict[int, dict[int, BlockedRanges]] = {}
         """The ranges that cannot be given up yet, by replica id and the base index of their segment."""
-        self._dropped_below = 0
+        self._highest_peer_log_start = 0
         """The highest log start index reported by a peer that could not supply entries for the current
         repair.
 
@@ -161,9 +161,13 @@ class ReplicaRepair:
 
     def blocked_ranges(self, replica_id: int) -> list[BlockedRange]:
         """Return the damaged ranges that a replica keeps, because they may still be intact somewhere."""
-        return [blocked for file in self._blocked.get(replica_id, {}).values() for blocked in file.describe()]
+        return [
+            blocked
+            for file in self._blocked_ranges_by_replica.get(replica_id, {}).values()
+            for blocked in file.describe()
+        ]
 
-    def _log(self, level: int, event: str, replica_id: int, what: str) -> None:
+    def _log_repair_event(self, level: int, event: str, replica_id: int, what: str) -> None:
         """Log a structured event about a replica's repair, with the topic and partition if they are known."""
         broker_id = self._broker_id
         spec = self._damage.spec_of(replica_id)
@@ -184,9 +188,11 @@ class ReplicaRepair:
         )
 
     def _on_damage_found(self, replica_id: int) -> None:
-        self._log(logging.WARNING, "replica_damaged", replica_id, "a file is damaged or unreadable")
-        if wait := self._waits.get(replica_id):
-            self._waits[replica_id] = wait._replace(retry_at=0.0)
+        self._log_repair_event(
+            logging.WARNING, "replica_damaged", replica_id, "a file is damaged or unreadable"
+        )
+        if wait := self._unreadable_waits.get(replica_id):
+            self._unreadable_waits[replica_id] = wait._replace(retry_at=0.0)
         self._repair_requested.set()
         replica = self._replicas.by_id.get(replica_id)
         if replica is not None:
@@ -218,9 +224,9 @@ class ReplicaRepair:
 
     def _forget_finished_repairs(self) -> None:
         """Forget the state of the replicas that have been repaired or deleted in the meantime."""
-        for removed in self._blocked.keys() - set(self._damage.needing_repair):
-            del self._blocked[removed]
-            self._waits.pop(removed, None)
+        for removed in self._blocked_ranges_by_replica.keys() - set(self._damage.needing_repair):
+            del self._blocked_ranges_by_replica[removed]
+            self._unreadable_waits.pop(removed, None)
 
     async def repair_before_start(self, replica_id: int) -> None:
         """Repair a replica without which the broker cannot start.
@@ -244,7 +250,7 @@ class ReplicaRepair:
             await asyncio.sleep(_BACKOFF_MIN_S)
 
     async def _try_repair(self, replica_id: int) -> None:
-        wait = self._waits.get(replica_id)
+        wait = self._unreadable_waits.get(replica_id)
         is_early = wait is not None and asyncio.get_running_loop().time() < wait.retry_at
         if wait is not None and is_early and wait.known_losses == self._known_losses(replica_id):
             return
@@ -267,8 +273,8 @@ class ReplicaRepair:
 
     def _note_postponed(self, replica_id: int, postponed: dict[int, Exception | None]) -> None:
         """Record why some segments of a replica could not be repaired, for the status report."""
-        earlier = self._blocked.get(replica_id, {})
-        blocked = self._blocked[replica_id] = {
+        earlier = self._blocked_ranges_by_replica.get(replica_id, {})
+        blocked = self._blocked_ranges_by_replica[replica_id] = {
             key: earlier.get(key) or BlockedRanges(self._host) for key in postponed
         }
         errors = {key: error for key, error in postponed.items() if error is not None}
@@ -279,19 +285,19 @@ class ReplicaRepair:
             note = f"cannot be repaired now: {next(iter(errors.values()))}"
             if self._status_notes.get(replica_id) != note:
                 self._status_notes[replica_id] = note
-                self._log(logging.WARNING, "repair_waits", replica_id, note)
+                self._log_repair_event(logging.WARNING, "repair_waits", replica_id, note)
 
     async def _wait_for_disk(self, replica_id: int) -> None:
         """Schedule the next attempt to read a replica's unreadable records, and keep the replica usable in
         the meantime.
         """
         now = asyncio.get_running_loop().time()
-        wait = self._waits.get(replica_id)
+        wait = self._unreadable_waits.get(replica_id)
         since = now if wait is None else wait.since
         # The longer the fault has lasted, the less often the read is attempted.
         retry_at = now + min((now - since) / 4, _UNREADABLE_BACKOFF_MAX_S)
         # The known losses include users' consents, and are stored to notice when they change.
-        self._waits[replica_id] = _Wait(since, retry_at, self._known_losses(replica_id))
+        self._unreadable_waits[replica_id] = _Wait(since, retry_at, self._known_losses(replica_id))
 
         replica = self._replicas.by_id.get(replica_id)
         if replica is None:
@@ -318,8 +324,8 @@ class ReplicaRepair:
         repaired_count = 0
         # An unrecovered replica is one that could not be opened at the start, because of this damage.
         was_stopped = replica_id in self._damage.unrecovered
-        # These are the ranges that the replica skips as lost. ``_finish`` compares them, to log whether some
-        # are readable again.
+        # These are the ranges that the replica skips as lost. ``_finish_repair`` compares them, to log
+        # whether some are readable again.
         missing_before = self._damage.missing.get(replica_id)
         previous_message = ""
         while (damage := await self._damage.next_damage(replica_id, postponed)) is not None:
@@ -350,7 +356,9 @@ class ReplicaRepair:
         if not postponed:
             # A stopped replica counts as repaired even if no step succeeded just now: an earlier write may
             # have reached the disk although it was reported as failed.
-            self._finish(replica_id, is_changed=bool(repaired_count) or was_stopped, missing=missing_before)
+            self._finish_repair(
+                replica_id, is_changed=bool(repaired_count) or was_stopped, missing=missing_before
+            )
 
     async def _repair_once(self, spec: ReplicaSpec, damage: DamagedData) -> bool:
         """Repair one piece of damage, and return whether that succeeded."""
@@ -363,21 +371,21 @@ class ReplicaRepair:
         self.replace(spec, damage.message)
         return False
 
-    def _finish(
+    def _finish_repair(
         self, replica_id: int, *, is_changed: bool, missing: tuple[MissingRecords, ...] | None
     ) -> None:
         """End the repair of a replica, which skipped the ranges in ``missing`` when the repair began."""
         self._status_notes.pop(replica_id, None)
-        self._blocked.pop(replica_id, None)
-        has_waited = self._waits.pop(replica_id, None) is not None
+        self._blocked_ranges_by_replica.pop(replica_id, None)
+        has_waited = self._unreadable_waits.pop(replica_id, None) is not None
         if log := self._store.logs.get(replica_id):
             log.unreadable_offsets = Runs()
         if is_changed:
             if replica_id not in self._has_skipped:
                 self.completed += 1
-                self._log(logging.INFO, "replica_repaired", replica_id, "repaired")
+                self._log_repair_event(logging.INFO, "replica_repaired", replica_id, "repaired")
         elif has_waited or self._damage.missing.get(replica_id) != missing:
-            self._log(logging.INFO, "replica_repaired", replica_id, "is readable again")
+            self._log_repair_event(logging.INFO, "replica_repaired", replica_id, "is readable again")
         self._has_skipped.discard(replica_id)
         # If the replica was not running, it can be opened now. That includes a replica whose damage has
         # disappeared by itself.
@@ -387,10 +395,10 @@ class ReplicaRepair:
         """Record that the replica cannot be repaired, so that a new replica is requested in its place."""
         self._replicas.unrepairable.add(spec.replica_id)
         note = self._status_notes[spec.replica_id] = f"cannot be repaired: {why}"
-        self._log(logging.ERROR, "replica_beyond_help", spec.replica_id, note)
+        self._log_repair_event(logging.ERROR, "replica_beyond_help", spec.replica_id, note)
         self._on_change()
 
-    def _sources(self, spec: ReplicaSpec) -> list[int]:
+    def _connected_peer_brokers(self, spec: ReplicaSpec) -> list[int]:
         """Return the connected brokers that may have the missing data, in random order."""
         peers = self._peers
         topic = None if spec.internal else self._replicas.metadata.machine.topic_by_id(spec.topic_id)
@@ -455,7 +463,7 @@ class ReplicaRepair:
             return False
         self._has_skipped.add(spec.replica_id)
         what = f"continues without some records that no other replica has: {damage.message}"
-        self._log(logging.ERROR, "records_missing", spec.replica_id, what)
+        self._log_repair_event(logging.ERROR, "records_missing", spec.replica_id, what)
         replica = self._replicas.by_id.get(spec.replica_id)
         if replica is not None:
             replica.save_state()
@@ -493,28 +501,28 @@ class ReplicaRepair:
         last_index = patch.last_index
         # While entries are collected, this becomes the highest log start index of a peer that could not
         # supply them.
-        self._dropped_below = 0
+        self._highest_peer_log_start = 0
         self._status_notes.setdefault(spec.replica_id, f"being repaired: {damage.message}")
 
         try:
-            sources = self._sources(spec)
+            sources = self._connected_peer_brokers(spec)
             # Peers may have conflicting entries, and the first peer to be asked wins. Try each peer as the
             # first, until the checksums match.
             for first in range(max(1, len(sources))):
-                if await self._collect(spec, patch, sources[first:] + sources[:first]):
+                if await self._collect_verified_entries(spec, patch, sources[first:] + sources[:first]):
                     if self._damage.spec_of(spec.replica_id) is None:
                         return True  # The replica was deleted in the meantime, so there is nothing to write.
-                    return await self._apply(spec, patch, damage)
+                    return await self._write_patch(spec, patch, damage)
                 patch.discard_frames()
         finally:
             await patch.close()
 
         # If a peer has already deleted the entries, a replica that is not running can restart from that
         # peer's snapshot.
-        if self._dropped_below > index and self._replicas.by_id.get(spec.replica_id) is None:
+        if self._highest_peer_log_start > index and self._replicas.by_id.get(spec.replica_id) is None:
             return await self._restart_after_dropped_entries(spec, damage)
 
-        if self._dropped_below <= index and await self._salvage_or_skip(spec, damage):
+        if self._highest_peer_log_start <= index and await self._salvage_or_skip(spec, damage):
             return True
         self._status_notes[spec.replica_id] = (
             f"waits for a peer that has entries {index} to {last_index}: {damage.message}"
@@ -525,18 +533,19 @@ class ReplicaRepair:
         """Restart the log from the snapshot at which the peers' logs begin, and return whether that
         worked.
         """
-        is_restarted = await self._restart_from_peer_snapshot(spec, self._dropped_below - 1)
+        is_restarted = await self._restart_from_peer_snapshot(spec, self._highest_peer_log_start - 1)
         # False means that the restart has failed for good. None means that no peer sent the snapshot, so
         # a later attempt may succeed.
         if is_restarted is False:
             self.replace(
-                spec, f"the other replicas' logs begin at entry {self._dropped_below}: {damage.message}"
+                spec,
+                f"the other replicas' logs begin at entry {self._highest_peer_log_start}: {damage.message}",
             )
         elif is_restarted is None:
             self._status_notes[spec.replica_id] = f"waits for a peer's snapshot: {damage.message}"
         return bool(is_restarted)
 
-    async def _apply(self, spec: ReplicaSpec, patch: LogRepair, damage: BrokenLog) -> bool:
+    async def _write_patch(self, spec: ReplicaSpec, patch: LogRepair, damage: BrokenLog) -> bool:
         """Write the verified entries to their segments. Return False if the replica has to be replaced."""
         try:
             await patch.apply()
@@ -550,10 +559,12 @@ class ReplicaRepair:
         path = damage.segment.path
         first = damage.segment.last_index + 1
         what = f"rewrote {path} from a verified copy, beginning with entry {first}"
-        self._log(logging.WARNING, "segment_rewritten", spec.replica_id, what)
+        self._log_repair_event(logging.WARNING, "segment_rewritten", spec.replica_id, what)
         return True
 
-    async def _collect(self, spec: ReplicaSpec, patch: LogRepair, sources: list[int]) -> bool:
+    async def _collect_verified_entries(
+        self, spec: ReplicaSpec, patch: LogRepair, sources: list[int]
+    ) -> bool:
         """Fetch replacements for damaged log entries from this broker's memory or from the brokers in
         ``sources``, and add them to ``patch``.
 
@@ -575,11 +586,13 @@ class ReplicaRepair:
         """Add the next entries from the first broker that has them, and return whether any broker had."""
         for broker_id in sources:
             with suppress(CorruptFrame):  # This broker does not have the entries, or its copies are damaged.
-                await patch.add(await self._frames_of(broker_id, spec, patch.index, patch.prev_crc))
+                await patch.add(await self._request_frames(broker_id, spec, patch.index, patch.prev_crc))
                 return True
         return False
 
-    async def _frames_of(self, broker_id: int, spec: ReplicaSpec, index: int, prev_crc: int) -> memoryview:
+    async def _request_frames(
+        self, broker_id: int, spec: ReplicaSpec, index: int, prev_crc: int
+    ) -> memoryview:
         request = LogFramesRequest(spec.topic_id, spec.partition, index, prev_crc, FRAMES_BYTES_MAX)
         try:
             answer, payload = await self._router.send_for_payload(broker_id, request, timeout=_ASK_TIMEOUT_S)
@@ -588,7 +601,7 @@ class ReplicaRepair:
                 "broker %d: repair request to broker %d failed: %s", self._broker_id, broker_id, error
             )
             return memoryview(b"")
-        self._dropped_below = max(self._dropped_below, answer.first_index)
+        self._highest_peer_log_start = max(self._highest_peer_log_start, answer.first_index)
         return memoryview(payload)
 
     # -- snapshots -------------------------------------------------------------------------------------------
@@ -597,8 +610,8 @@ class ReplicaRepair:
         """Repair a snapshot, and return whether it was restored or is no longer needed."""
         self._status_notes[spec.replica_id] = f"being repaired: {damage.message}"
         for index in damage.indexes:
-            for broker_id in self._sources(spec):
-                data = await self._snapshot_of(broker_id, spec, index)
+            for broker_id in self._connected_peer_brokers(spec):
+                data = await self._download_snapshot(broker_id, spec, index)
                 try:
                     await self._damage.replace_snapshot(spec.replica_id, index, data)
                 except DamagedData:
@@ -624,11 +637,12 @@ class ReplicaRepair:
 
     async def _find_peers_log_start(self, spec: ReplicaSpec, index: int) -> int:
         """Return the highest log start index among the peers that lack the entry at ``index``, or 0."""
-        # A peer that lacks the requested entry responds with its first index, which ``_frames_of`` records.
-        self._dropped_below = 0
-        for broker_id in self._sources(spec):
-            await self._frames_of(broker_id, spec, index, prev_crc=0)
-        return self._dropped_below
+        # A peer that lacks the requested entry responds with its first index, which ``_request_frames``
+        # records.
+        self._highest_peer_log_start = 0
+        for broker_id in self._connected_peer_brokers(spec):
+            await self._request_frames(broker_id, spec, index, prev_crc=0)
+        return self._highest_peer_log_start
 
     async def _restart_from_peer_snapshot(self, spec: ReplicaSpec, index: int) -> bool | None:
         """Restart the log from the snapshot of a peer that has already dropped the missing entries.
@@ -638,8 +652,8 @@ class ReplicaRepair:
             snapshot, so a later attempt may still succeed.
         """
         begun: bool | None = None
-        for broker_id in self._sources(spec):
-            data = await self._snapshot_of(broker_id, spec, index)
+        for broker_id in self._connected_peer_brokers(spec):
+            data = await self._download_snapshot(broker_id, spec, index)
             try:
                 begun = await self._damage.start_after_snapshot(spec.replica_id, index, data)
             except DamagedData:
@@ -648,7 +662,7 @@ class ReplicaRepair:
                 break
         return begun
 
-    async def _snapshot_of(self, broker_id: int, spec: ReplicaSpec, index: int) -> bytes:
+    async def _download_snapshot(self, broker_id: int, spec: ReplicaSpec, index: int) -> bytes:
         """Download the snapshot at ``index`` from a peer, chunk by chunk.
 
         The result is empty or incomplete if the peer lacks the snapshot or the request fails. The caller

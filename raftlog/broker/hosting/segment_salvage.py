@@ -118,7 +118,7 @@ class SegmentSalvage:
             sources = [_PeerFile(host, broker_id, member, segment, damaged.end) for damaged in ranges]
             try:
                 copied = [
-                    await self._copy(source, damaged, writer)
+                    await self._copy_valid_entries(source, damaged, writer)
                     for source, damaged in zip(sources, ranges, strict=True)
                 ]
             except RaftlogError:
@@ -130,7 +130,9 @@ class SegmentSalvage:
                     ranges = await find_ranges()
         return ranges, silent, is_unreadable
 
-    async def _copy(self, source: _PeerFile, damaged: DamagedRange, writer: SegmentWriter) -> bool:
+    async def _copy_valid_entries(
+        self, source: _PeerFile, damaged: DamagedRange, writer: SegmentWriter
+    ) -> bool:
         """Copy a peer's valid entries into the damaged range of the file. Return whether any were copied."""
         lost = damaged.lost
         copied_end = 0
@@ -209,7 +211,7 @@ class SegmentSalvage:
             await store.seal(log)
             # A flush may be waiting for a page that the disk cannot read. The file may then lack entries that
             # this replica has, so the response must not say that they are gone.
-            is_flush_blocked = store.is_held(log)
+            is_flush_blocked = store.is_flush_postponed(log)
             if request.base_index < log.first_index:
                 raise Busy("the replica has already deleted, compacted or archived this segment")
             segment = log.segment_of(request.base_index)

@@ -200,7 +200,7 @@ class _ZoneQueues:
         return best_place
 
 
-def _choose_leaders(placement: list[list[int]], leaders: dict[int, int]) -> None:
+def _choose_leaders(placement: list[list[int]], leader_counts: dict[int, int]) -> None:
     """Put a preferred leader first in each partition's broker list, then balance the leaders along chains.
 
     A chain moves one leadership from a broker to a follower of that partition, then one from that follower to
@@ -209,60 +209,64 @@ def _choose_leaders(placement: list[list[int]], leaders: dict[int, int]) -> None
     of leaders among these replicas is more balanced (Harvey et al., "Semi-matchings for bipartite graphs and
     load balancing", 2003).
     """
-    # ``leaders`` counts the leaderships of each broker, and is updated in place. Start by giving each
+    # ``leader_counts`` counts the leaderships of each broker, and is updated in place. Start by giving each
     # partition to its least busy broker.
-    partitions_by_leader: dict[int, dict[int, list[int]]] = {broker_id: {} for broker_id in leaders}
+    partitions_by_leader: dict[int, dict[int, list[int]]] = {broker_id: {} for broker_id in leader_counts}
     for index, brokers in enumerate(placement):
-        least_busy = min(brokers, key=leaders.__getitem__)
+        least_busy = min(brokers, key=leader_counts.__getitem__)
         _make_preferred_leader(brokers, least_busy)
-        leaders[brokers[0]] += 1
+        leader_counts[brokers[0]] += 1
         partitions_by_leader[brokers[0]][index] = brokers
 
     # Collect the brokers from which no chain can improve the balance.
     balanced_brokers: set[int] = set()
-    while len(balanced_brokers) < len(leaders):
-        most = max(leaders[broker_id] for broker_id in leaders.keys() - balanced_brokers)
-        least = min(leaders.values())
+    while len(balanced_brokers) < len(leader_counts):
+        most = max(leader_counts[broker_id] for broker_id in leader_counts.keys() - balanced_brokers)
+        least = min(leader_counts.values())
         if most - least < 2:
             return
-        busiest = [broker_id for broker_id in leaders if leaders[broker_id] == most]
+        busiest = [broker_id for broker_id in leader_counts if leader_counts[broker_id] == most]
         for source in busiest:
             if source not in balanced_brokers:
-                _move_one_leadership(partitions_by_leader, leaders, source, balanced_brokers)
+                _move_one_leadership(partitions_by_leader, leader_counts, source, balanced_brokers)
 
 
 def _move_one_leadership(
-    led: dict[int, dict[int, list[int]]], leaders: dict[int, int], source: int, done: set[int]
+    partitions_by_leader: dict[int, dict[int, list[int]]],
+    leader_counts: dict[int, int],
+    source: int,
+    balanced_brokers: set[int],
 ) -> None:
     """Move one leadership away from ``source`` along the shortest chain that improves the balance.
 
     The chain is found by breadth-first search. If there is none, then no broker that the search reached can
-    start or be part of such a chain, so all of them are added to ``done``.
+    start or be part of such a chain, so all of them are added to ``balanced_brokers``.
 
     Args:
-        led: The partitions that each broker leads, by broker id and partition index.
-        leaders: The number of partitions that each broker leads, including those of other topics.
-        source: A broker that leads at least as many partitions as any other broker that is not in ``done``.
-        done: The brokers whose leaderships no longer change.
+        partitions_by_leader: The partitions that each broker leads, by broker id and partition index.
+        leader_counts: The number of partitions that each broker leads, including those of other topics.
+        source: A broker that leads at least as many partitions as any other broker that is not in
+            ``balanced_brokers``.
+        balanced_brokers: The brokers whose leaderships no longer change.
     """
     reached: dict[int, tuple[int, int] | None] = {source: None}  # broker -> (previous broker, partition)
     queue = deque([source])
     while queue:
         holder = queue.popleft()
-        for index, brokers in led[holder].items():
+        for index, brokers in partitions_by_leader[holder].items():
             for follower in brokers:
-                if follower in reached or follower in done:
+                if follower in reached or follower in balanced_brokers:
                     continue
 
                 reached[follower] = holder, index
-                if leaders[follower] <= leaders[source] - 2:
-                    leaders[source] -= 1
-                    leaders[follower] += 1
-                    _apply_chain(led, reached, follower)
+                if leader_counts[follower] <= leader_counts[source] - 2:
+                    leader_counts[source] -= 1
+                    leader_counts[follower] += 1
+                    _apply_chain(partitions_by_leader, reached, follower)
                     return
                 queue.append(follower)
 
-    done.update(reached)
+    balanced_brokers.update(reached)
 
 
 def _apply_chain(

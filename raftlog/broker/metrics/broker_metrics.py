@@ -107,11 +107,11 @@ class BrokerSampler:
         """
         samples = [
             Sample(c.LOOP_DELAY, (loop_delay_s,)),
-            *self._traffic(),
-            *self._replicas(),
-            *self._pending_work(),
-            *self._archive(),
-            *self._queues(),
+            *self._traffic_samples(),
+            *self._replica_samples(),
+            *self._resource_samples(),
+            *self._archive_samples(),
+            *self._queue_samples(),
             *self._tables(),
             *self._skipped_records(),
             *(sample for row in self._group_status for sample in status_samples(row, self._broker.image)),
@@ -120,7 +120,7 @@ class BrokerSampler:
 
     # -- traffic ---------------------------------------------------------------------------------------------
 
-    def _traffic(self) -> Iterator[Sample]:
+    def _traffic_samples(self) -> Iterator[Sample]:
         """Yield the metrics of the broker's traffic: records, errors, denials, transactions, elections and
         latencies.
         """
@@ -165,7 +165,7 @@ class BrokerSampler:
 
     # -- replicas --------------------------------------------------------------------------------------------
 
-    def _replicas(self) -> Iterator[Sample]:
+    def _replica_samples(self) -> Iterator[Sample]:
         """Yield the metrics that count this broker's replicas by their condition.
 
         Two of them compare with the previous sample, so that entries in flight and quick elections raise no
@@ -296,7 +296,7 @@ class BrokerSampler:
         for name, count in counts.items():
             yield Sample(c.QUEUE_FORGETTING_IDS, (count,), (name,))
 
-    def _queues(self) -> Iterator[Sample]:
+    def _queue_samples(self) -> Iterator[Sample]:
         """Yield the metrics of the task queues in the partitions that this broker leads: their tasks by
         state, their dead letters, and the tasks that have finished or failed.
         """
@@ -328,7 +328,7 @@ class BrokerSampler:
 
     # -- pending work ----------------------------------------------------------------------------------------
 
-    def _pending_work(self) -> Iterator[Sample]:
+    def _resource_samples(self) -> Iterator[Sample]:
         """Yield the metrics of the broker's resources and backlog: unwritten data, memory, files,
         connections, the lag of groups and disk space.
         """
@@ -360,7 +360,7 @@ class BrokerSampler:
         forecast_s = _WEEK_S if full_in_s is None else min(full_in_s, _WEEK_S)
         yield Sample(c.DISK_FULL, (forecast_s,))
 
-    def _archive(self) -> Iterator[Sample]:
+    def _archive_samples(self) -> Iterator[Sample]:
         """Yield the metrics of the archive. A broker without an archive reports zeros."""
         broker = self._broker
         archive = broker.archive
@@ -377,7 +377,7 @@ class BrokerSampler:
         participant = self._broker.cut_participant
         yield Sample(c.ARCHIVE_AGE, (participant.unsaved_s if archive else 0.0,))
         yield Sample(c.ARCHIVE_CUT_KNOWN, (int(participant.saved_s is not None),))
-        yield Sample(c.ARCHIVE_HOLD, (participant.held_s,))
+        yield Sample(c.ARCHIVE_HOLD, (participant.last_pause_s,))
         oldest_ms = broker.cut_maker.oldest_ms if broker.cut_maker else 0
         oldest_age_s = max(broker.wall_ms() - oldest_ms, 0) / 1000 if oldest_ms else 0
         yield Sample(c.ARCHIVE_OLDEST_POINT, (oldest_age_s,))

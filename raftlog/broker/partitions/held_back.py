@@ -48,10 +48,10 @@ class HeldBack:
         """The offset after the newest committed record that was noted."""
         self._since: dict[int, int] = {}
         """The log time since which the first open transaction has held back records, by its first offset."""
-        self._scanned = 0
+        self._scanned_offset = 0
         self._scan_end = machine.next_offset
         """The batches between these offsets were applied before the state was loaded, and are not noted."""
-        self._scanning = asyncio.Lock()
+        self._scan_lock = asyncio.Lock()
 
     @property
     def offsets(self) -> range:
@@ -65,7 +65,7 @@ class HeldBack:
         Batches that :meth:`scan` could not read count as committed.
         """
         stable = self._machine.last_stable_offset
-        unscanned_end = self._scan_end if self._scanned < self._scan_end else 0
+        unscanned_end = self._scan_end if self._scanned_offset < self._scan_end else 0
         return max(stable, self._committed_end, unscanned_end)
 
     def duration_ms(self, now_ms: int) -> int:
@@ -85,9 +85,9 @@ class HeldBack:
                 committed_end = last.base_offset + record_count
         elif not header.is_transactional:
             committed_end = header.next_offset
-        self._note(committed_end, entry.leader_time_ms)
+        self._record_committed_batch(committed_end, entry.leader_time_ms)
 
-    def _note(self, committed_end: int, time_ms: int) -> None:
+    def _record_committed_batch(self, committed_end: int, time_ms: int) -> None:
         self._committed_end = max(self._committed_end, committed_end)
         if self.offsets:
             first = next(iter(self._machine.open.values())).first_offset
@@ -102,8 +102,8 @@ class HeldBack:
         next call continues.
         """
         machine = self._machine
-        async with self._scanning:
-            while (start := max(self._scanned, machine.last_stable_offset)) < self._scan_end:
+        async with self._scan_lock:
+            while (start := max(self._scanned_offset, machine.last_stable_offset)) < self._scan_end:
                 try:
                     buffers = await self._read(start, _READ_BYTES)
                 except RaftlogError as error:
@@ -112,7 +112,7 @@ class HeldBack:
 
                 for buffer in buffers:
                     self._scan_batches(buffer)
-                if self._scanned <= start:  # only lost records are left
+                if self._scanned_offset <= start:  # only lost records are left
                     return
 
     def _scan_batches(self, buffer: Buffer) -> None:
@@ -121,6 +121,6 @@ class HeldBack:
         for frame, position in iter_frames(buffer, check=False):
             if frame.kind == BATCH:
                 header = BatchHeader.parse(buffer, position + FRAME_HEADER_BYTES)
-                self._scanned = header.next_offset
+                self._scanned_offset = header.next_offset
                 if machine.is_committed(header):
-                    self._note(header.next_offset, frame.leader_time_ms)
+                    self._record_committed_batch(header.next_offset, frame.leader_time_ms)

@@ -62,16 +62,18 @@ def check_responded(
     topic: Topic,
     spec: ReplicaSpec,
     damaged: Sequence[tuple[int, int]],
-    silent: Collection[int],
+    silent_replicas: Collection[int],
 ) -> None:
-    """Raise Busy if one of the ``silent`` replicas, which have not responded, may have the damaged ranges."""
+    """Raise Busy if one of the ``silent_replicas`` replicas, which have not responded, may have the damaged
+    ranges.
+    """
     hosts = topic.partitions[spec.partition].hosts
     damaged = _not_deleted(host, spec, damaged)
     # A replica need not be waited for if its disk is known to be lost, or an operator has given up its copy.
     awaited = sorted(
         {
             hosts[replica_id]
-            for replica_id in silent
+            for replica_id in silent_replicas
             if not _is_written_off(host, topic, spec, replica_id=replica_id, damaged=damaged)
         }
     )

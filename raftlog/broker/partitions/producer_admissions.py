@@ -69,7 +69,7 @@ class ProducerAdmissions:
         """Return whether this producer's batches may be appended without asking the coordinator."""
         return identity in self._admitted_producers
 
-    def is_asking(self, identity: Identity) -> bool:
+    def is_awaiting_coordinator(self, identity: Identity) -> bool:
         """Return whether a request to the coordinator about this producer is in flight."""
         return identity in self._waiting_by_producer
 

@@ -31,7 +31,7 @@ class RecordReplica(AssignedReplica[PartitionState]):
 
     host: PartitionHost
     settings: TopicConfig
-    skipped: frozenset[tuple[int, int]] = frozenset()
+    unreported_skipped_ranges: frozenset[tuple[int, int]] = frozenset()
     """The lost ranges that readers have skipped, until ``hosting/loss_reports.py`` has reported them."""
     archive_faults: frozenset[tuple[int, int]] = frozenset()
     """The ranges that reads have found missing or damaged in the archive, until they are readable again."""
@@ -49,7 +49,7 @@ class RecordReplica(AssignedReplica[PartitionState]):
         for start, end in log.missing_ranges():
             if start <= offset < end:
                 is_in_doubt = self._awaits_repair_at(offset)
-                if is_in_doubt and not self.is_accepted(start, end):
+                if is_in_doubt and not self.is_loss_accepted(start, end):
                     return None
                 return (start, end)
 
@@ -60,7 +60,7 @@ class RecordReplica(AssignedReplica[PartitionState]):
         self.archive_faults |= {span}
         # Only wrong bytes prove a loss, and their error has the detail "offsets". An object that is missing
         # may return, as a dropped mount does.
-        if "offsets" in error.details or self.is_accepted(*span):
+        if "offsets" in error.details or self.is_loss_accepted(*span):
             return span
         return None
 
@@ -87,7 +87,7 @@ class RecordReplica(AssignedReplica[PartitionState]):
         start, end = error.details.get("offsets", (volume.base_offset, volume.end_offset))
         return min(start, offset), end
 
-    def is_accepted(self, start: int, end: int) -> bool:
+    def is_loss_accepted(self, start: int, end: int) -> bool:
         """Return whether a user has accepted the loss of all offsets from ``start`` to ``end``."""
         return covers(ranges_of(self.known_losses, ACCEPTED), max(start, self.machine.log_start), end)
 
@@ -156,9 +156,9 @@ class RecordReplica(AssignedReplica[PartitionState]):
         Raises:
             NotLeader, Busy, NeedsUpgrade: nothing was proposed.
         """
-        self._command(self.check_leading(), command, done)
+        self._propose_command(self.check_leading(), command, done)
 
-    def _command(self, staged: PartitionState, command: Command, done: Done | None = None) -> None:
+    def _propose_command(self, staged: PartitionState, command: Command, done: Done | None = None) -> None:
         self.check_level(command)
         refusal = staged.check_command(command)
         ensure(refusal is None, refusal)

@@ -71,31 +71,32 @@ class Retention:
         return self.ms is not None or self.bytes is not None
 
     def start_offset(
-        self, segments: Sequence[Segment], old_ms: int | None, volumes: Sequence[StoredVolume] = ()
+        self, segments: Sequence[Segment], expired_before_ms: int | None, volumes: Sequence[StoredVolume] = ()
     ) -> int | None:
         """Return the offset below which whole segments and volume files can be deleted, or None if all must
         be kept.
 
         Args:
             segments: the log's segments, oldest first. Unsealed segments are always kept.
-            old_ms: the log time before which batches are expired, or None if there is no age limit.
+            expired_before_ms: the log time before which batches are expired, or None if there is no age
+                limit.
             volumes: the volume files that precede the segments, oldest first.
         """
-        if old_ms is None and self.bytes is None:
+        if expired_before_ms is None and self.bytes is None:
             return None
 
         remaining_bytes = sum_bytes(segments) + sum(volume.bytes for volume in volumes)
         deletable_end = None
         for volume in volumes:
             remaining_bytes -= volume.bytes
-            is_old = old_ms is not None and volume.last_batch_ms < old_ms
+            is_old = expired_before_ms is not None and volume.last_batch_ms < expired_before_ms
             exceeds_size_limit = self.bytes is not None and remaining_bytes >= self.bytes
             if not (is_old or exceeds_size_limit):
                 return deletable_end
             deletable_end = volume.end_offset
 
         deletable_segments = max(
-            0 if old_ms is None else count_older(segments, old_ms),
+            0 if expired_before_ms is None else count_older(segments, expired_before_ms),
             0 if self.bytes is None else count_beyond_size(segments, self.bytes),
         )
         return segments[deletable_segments - 1].end_offset if deletable_segments else deletable_end

@@ -30,7 +30,7 @@ class VolumeRetention:
         self._partition = partition
         self._log = partition.log
         self._volumes = partition.log.volumes
-        self._oldest_kept: Volume | None = None
+        self._bundle_with_oldest_record: Volume | None = None
         """The bundle (group of volume files) that held the oldest unexpired record at the last retention
         check.
         """
@@ -60,9 +60,13 @@ class VolumeRetention:
             volumes = await self._describe_stored()
             start = retention.start_offset(self._log.segments, old_ms, volumes) or 0
             oldest_kept = entry_at(self._volumes.listed, max(start, partition.machine.log_start))
-            if oldest_kept is None or not oldest_kept.is_bundle or oldest_kept == self._oldest_kept:
+            if (
+                oldest_kept is None
+                or not oldest_kept.is_bundle
+                or oldest_kept == self._bundle_with_oldest_record
+            ):
                 break
-            self._oldest_kept = oldest_kept
+            self._bundle_with_oldest_record = oldest_kept
 
         # The first volume that stays may still begin with expired records.
         if age_ms is not None and old_ms is not None and volumes and start < volumes[-1].end_offset:
@@ -84,7 +88,9 @@ class VolumeRetention:
         for entry in self._volumes.listed:
             if entry.base_offset >= end:
                 break
-            must_unbundle = entry.is_bundle and (entry.end_offset > end or entry == self._oldest_kept)
+            must_unbundle = entry.is_bundle and (
+                entry.end_offset > end or entry == self._bundle_with_oldest_record
+            )
             if must_unbundle:
                 volumes = await self._volumes.unbundle(entry, log_start)
             else:
@@ -110,7 +116,7 @@ class VolumeRetention:
             self._last_entry_ms_by_volume[volume] = last.leader_time_ms
         return self._last_entry_ms_by_volume[volume]
 
-    async def _find_expired(self, old_ms: int, due_ms: int) -> int:
+    async def _find_expired(self, expired_before_ms: int, search_if_older_than_ms: int) -> int:
         """Return the offset up to which the records in volume files have expired, for time-based retention.
 
         Compaction merges old records with new ones, so a file may never expire as a whole and has to be
@@ -118,9 +124,9 @@ class VolumeRetention:
         downloads.
 
         Args:
-            old_ms: Records with a log time before this have expired.
-            due_ms: A time before ``old_ms`` that limits how often the search runs. If the oldest record is
-                not older than this, the current log start offset is returned.
+            expired_before_ms: Records with a log time before this have expired.
+            search_if_older_than_ms: A time before ``expired_before_ms`` that limits how often the search
+                runs. If the oldest record is not older than this, the current log start offset is returned.
         """
         start = self._partition.machine.log_start
         if any(volume.is_archived for volume in self._volumes.listed):
@@ -133,13 +139,13 @@ class VolumeRetention:
         if cached_for_start != start:
             oldest_ms = (await self._batch_from(start)).leader_time_ms
             self._oldest_batch_cache = start, oldest_ms
-        if oldest_ms >= due_ms:
+        if oldest_ms >= search_if_older_than_ms:
             return start
 
         while start < end:  # binary search, since log times never decrease
             middle = (start + end) // 2
             batch = await self._batch_from(middle)
-            if batch.leader_time_ms < old_ms:
+            if batch.leader_time_ms < expired_before_ms:
                 start, _ = batch_fields(batch.frame)  # the offset after the batch
             else:
                 end = middle

@@ -46,7 +46,7 @@ async def salvage_volumes(partition: RecordReplica, transfer: VolumeTransfer) ->
     members, silent = survey
 
     damaged_ranges = [(volume.base_offset, volume.end_offset) for volume in damaged]
-    check_responded(host, topic, spec, damaged=damaged_ranges, silent=silent)
+    check_responded(host, topic, spec, damaged=damaged_ranges, silent_replicas=silent)
 
     unrestored, unreadable = await _restore_from_copies(partition, transfer, damaged, members)
 

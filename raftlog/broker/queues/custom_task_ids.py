@@ -148,7 +148,9 @@ def _task_of(producer: ProducerState) -> RecentBatch | None:
 def _has_ended_after(state: PartitionState, producer: ProducerState, wall_ms: int) -> bool:
     task = _task_of(producer)
     queues = state.queues.by_group.values()
-    return task is not None and any(queue.ends.ended_after_ms(task.base_offset) > wall_ms for queue in queues)
+    return task is not None and any(
+        queue.end_times.ended_after_ms(task.base_offset) > wall_ms for queue in queues
+    )
 
 
 def _unfinished_among_oldest(state: PartitionState, count: int) -> list[int]:
@@ -170,4 +172,6 @@ def _unfinished_among_oldest(state: PartitionState, count: int) -> list[int]:
 def _is_unfinished_task(state: PartitionState, producer: ProducerState) -> bool:
     task = _task_of(producer)
     queues = state.queues.by_group.values()
-    return task is not None and any(queue.keeps and not queue.is_done(task.base_offset) for queue in queues)
+    return task is not None and any(
+        queue.protects_from_retention and not queue.is_done(task.base_offset) for queue in queues
+    )

@@ -98,11 +98,11 @@ class DeliveryRules(NamedTuple):
 
     attempts_max: int
     """The broker finishes a task once it has had this many attempts."""
-    fills: bool = False
+    fills_last_batch: bool = False
     """True if a delivery may be extended to the end of its last record batch, even if the worker then gets
     more tasks than it asked for.
     """
-    exceeds: bool = True
+    first_batch_may_exceed: bool = True
     """Whether the first batch may exceed the worker's byte limit. Later batches must always fit."""
     write_dead_letters: Callable[[Runs], None] | None = None
     """A callback for tasks that have no attempts left. It writes them to the dead-letter topic and finishes
@@ -189,11 +189,11 @@ class Deliveries:
         )
 
         # Workers may still hold tasks below ``claims_below`` from a previous leader. Those tasks are withheld
-        # until ``_claims_end``, so that the workers can claim them. Each claim extends that time, up to a
-        # limit.
-        self._claims_below = claims_below
-        self._claims_end_max = since_ms + CLAIM_MS_MAX
-        self._claims_end = since_ms + CLAIM_MS
+        # until ``_claim_period_end_ms``, so that the workers can claim them. Each claim extends that time, up
+        # to a limit.
+        self._claimable_below = claims_below
+        self._claim_period_end_max_ms = since_ms + CLAIM_MS_MAX
+        self._claim_period_end_ms = since_ms + CLAIM_MS
         if claims_below:
             self._set_timer()
 
@@ -235,7 +235,7 @@ class Deliveries:
         state = self._replica.machine if staged is None else staged
         return state.queues.queue(self.group).life
 
-    def arrange(self, ordering: Ordering) -> None:
+    def set_ordering(self, ordering: Ordering) -> None:
         """Deliver the waiting tasks in this order from now on."""
         previous = self._ordering
         self._ordering = ordering
@@ -260,7 +260,7 @@ class Deliveries:
         self._finder.restart_scan(self._queue)
         # A task whose completion is not committed yet may become unfinished again, so its key and priority
         # are needed too.
-        self._finder.unread.update(self._finishing)
+        self._finder.unscanned.update(self._finishing)
 
         # The scan starts again, to read the keys and priorities that the new order needs.
         for state in (TaskState.FREE, TaskState.DELAYED, TaskState.BEHIND):
@@ -279,7 +279,7 @@ class Deliveries:
         return self._free_tasks.size + offsets_between(0, unread)
 
     @property
-    def free(self) -> int:
+    def free_count(self) -> int:
         """The number of tasks that have been scanned and can be delivered now."""
         return self._free_tasks.size
 
@@ -296,27 +296,27 @@ class Deliveries:
         If tasks are ordered or rate-limited by key, no task at all is delivered until workers have reported
         what they hold.
         """
-        return OFFSET_MAX - 1 if self._claims_below and self.keys is not None else self._claims_below
+        return OFFSET_MAX - 1 if self._claimable_below and self.keys is not None else self._claimable_below
 
     @property
     def _has_too_many_due_times(self) -> bool:
         return len(self._due_times) >= GAPS_MAX
 
-    async def scan(self, wanted: int) -> bool:
-        """Scan the log until ``wanted`` tasks are free or all committed records are scanned. With priorities,
-        scan all records. Return False if another call is needed to finish.
+    async def scan(self, free_tasks_wanted: int) -> bool:
+        """Scan the log until ``free_tasks_wanted`` tasks are free or all committed records are scanned. With
+        priorities, scan all records. Return False if another call is needed to finish.
 
         Raises:
-            NotLeader, StorageFailed, DamagedData: see :meth:`give`.
+            NotLeader, StorageFailed, DamagedData: see :meth:`lease_and_read`.
         """
         finder = self._finder
         for read_count in range(_READS_PER_SCAN_MAX):
             end = self._replica.machine.last_stable_offset
             # Tasks below ``_withheld_below`` are left for later, because workers may still hold them from a
             # previous leader.
-            start = finder.first(self._withheld_below, end)
+            start = finder.first_unscanned(self._withheld_below, end)
             # With priorities, the most urgent task may be anywhere in the log, so the scan never has enough.
-            has_enough = self._free_tasks.size >= wanted and self.priorities is None
+            has_enough = self._free_tasks.size >= free_tasks_wanted and self.priorities is None
             if start is None or has_enough or self._has_too_many_due_times or self._is_closed:
                 return True
 
@@ -331,7 +331,7 @@ class Deliveries:
                 continue
 
             # The queue may have been closed during the read, or another scan may have covered these offsets.
-            if self._is_closed or finder.first(self._withheld_below, end) != start:
+            if self._is_closed or finder.first_unscanned(self._withheld_below, end) != start:
                 continue
             scanned = finder.classify(frames, start, end)
             if scanned is None:
@@ -343,15 +343,15 @@ class Deliveries:
         """Take in what a scan has found: note priorities, delays and keys, and give each task its state."""
         queue = self._queue
         host = self._replica.host
-        # ``others`` are the offsets that hold no task, such as transaction markers.
-        self._table.move(self._table.outside(scanned.others, *_UNAVAILABLE), TaskState.NO_TASK)
+        # ``non_tasks`` are the offsets that hold no task, such as transaction markers.
+        self._table.move(self._table.outside(scanned.non_tasks, *_UNAVAILABLE), TaskState.NO_TASK)
 
         if self.priorities is not None:
             for priority, offsets in scanned.priorities.items():
                 self.priorities.add(priority, Runs.of(offsets))
 
         wall_ms = host.wall_ms()
-        for due_ms, offsets in scanned.due.items():
+        for due_ms, offsets in scanned.tasks_by_due_ms.items():
             if due_ms > wall_ms:
                 self._due_times.set(Runs.of(offsets), due_ms)
 
@@ -407,13 +407,13 @@ class Deliveries:
         queue = self._queue
         table = self._table
         assignable = table.outside(Runs(tasks.within(queue.start, OFFSET_MAX)), *_UNAVAILABLE)
-        assignable = assignable.without(queue.done).without(self._finder.unread)
+        assignable = assignable.without(queue.done).without(self._finder.unscanned)
 
         for times in (self._due_times, self._retry_times, self._key_rate_times):
             if delayed := times.among(assignable):
                 table.move(delayed, TaskState.DELAYED)
                 assignable.subtract(delayed)
-        if self.keys is not None and (behind := assignable.common(self.keys.behind)):
+        if self.keys is not None and (behind := assignable.common(self.keys.waiting_for_key)):
             table.move(behind, TaskState.BEHIND)
             assignable.subtract(behind)
         table.move(assignable, TaskState.FREE)
@@ -424,7 +424,7 @@ class Deliveries:
 
     def deliver_new_batch(self, worker: str, frame: Buffer, first: int, end: int, limit_ms: int) -> bool:
         """Lease all records of a newly committed batch to a worker, without a scan. For ``limit_ms``, see
-        :meth:`give`.
+        :meth:`lease_and_read`.
 
         Returns:
             False if this fast path does not apply, for example because older tasks are waiting, the records
@@ -435,12 +435,12 @@ class Deliveries:
         if (
             queue is None
             # A queue is full if it tracks too many failed tasks, or too many gaps between finished ones.
-            or _is_full(queue)
+            or _has_reached_tracking_limit(queue)
             or self.keys is not None
             or self.priorities is not None
             # Older tasks go first, whether they are already free or have not been scanned yet.
             or self._free_tasks
-            or self._finder.first(0, OFFSET_MAX) != first
+            or self._finder.first_unscanned(0, OFFSET_MAX) != first
             or machine.last_stable_offset < end
             or not has_only_due_tasks(frame)
         ):
@@ -451,15 +451,15 @@ class Deliveries:
         tasks = self._table.outside(Runs([(first, end)]), TaskState.ENDING, TaskState.STAGED)
         if tasks.size < end - first:
             return False
-        self._finder.unread.remove(first, end)
+        self._finder.unscanned.remove(first, end)
         self._table.lease(worker, tasks)
         self._set_time_limit(tasks, limit_ms)
         return True
 
-    async def give(
+    async def lease_and_read(
         self,
         worker: str,
-        room: int,
+        tasks_max: int,
         bytes_max: int,
         limit_ms: int,
         rules: DeliveryRules | None = None,
@@ -470,7 +470,7 @@ class Deliveries:
 
         Args:
             worker: the worker's id.
-            room: the maximum number of tasks to deliver.
+            tasks_max: the maximum number of tasks to deliver.
             bytes_max: a soft limit on the size of the records.
             limit_ms: how long the worker may hold the tasks, or 0 for no limit.
             rules: the delivery rules, or None for raftlog's own workers, which handle failed tasks
@@ -481,7 +481,7 @@ class Deliveries:
             NotLeader: leadership ended during the call.
             StorageFailed, DamagedData: the records cannot be read now.
         """
-        is_scan_complete = await self.scan(room)
+        is_scan_complete = await self.scan(tasks_max)
         # The scan is incomplete, and has found no free task, or a task with a higher priority may still be
         # unseen. Wake the queue, so that it calls again and the scan continues.
         if not is_scan_complete and (self.priorities is not None or not self._free_tasks):
@@ -492,7 +492,7 @@ class Deliveries:
 
         self.settler.flush()  # so that the attempt counts include tasks that were just returned
         attempts_max = 0 if rules is None else rules.attempts_max
-        picked = self._pick_for_worker(worker, room, rules, key_rate)
+        picked = self._pick_for_worker(worker, tasks_max, rules, key_rate)
         if not picked:
             return None
 
@@ -508,13 +508,13 @@ class Deliveries:
         is_read = False
         try:
             frames = await self._read_tasks(
-                picked, covered=reached, removed=compacted_away, bytes_max=bytes_max, rules=rules
+                picked, reached=reached, compacted_away=compacted_away, bytes_max=bytes_max, rules=rules
             )
             queue = self._queue  # raises if leadership was lost during the read
             is_read = True
-            # With ``fills``, the worker also gets the remaining free tasks of the last batch, which it
-            # receives anyway.
-            if rules is not None and rules.fills and frames and self.leases.get(worker) is lease:
+            # With ``fills_last_batch``, the worker also gets the remaining free tasks of the last batch,
+            # which it receives anyway.
+            if rules is not None and rules.fills_last_batch and frames and self.leases.get(worker) is lease:
                 rest = self._pick_rest_of_batch(picked, frames[-1], attempts_max)
                 self._table.lease(worker, rest)
                 reached.update(rest)
@@ -529,14 +529,16 @@ class Deliveries:
 
         return self._complete_delivery(queue, reached.common(lease), frames, limit_ms)
 
-    def _pick_for_worker(self, worker: str, room: int, rules: DeliveryRules | None, key_rate: float) -> Runs:
+    def _pick_for_worker(
+        self, worker: str, tasks_max: int, rules: DeliveryRules | None, key_rate: float
+    ) -> Runs:
         """Select the tasks for a delivery, after setting aside those that have no attempts left."""
         attempts_max = 0 if rules is None else rules.attempts_max
         write_dead_letters = None if rules is None else rules.write_dead_letters
         if write_dead_letters is not None:
             self._dead_letter_exhausted(attempts_max, write_dead_letters)
 
-        picked = self._pick_free_tasks(room, attempts_max)
+        picked = self._pick_free_tasks(tasks_max, attempts_max)
         if self.keys is not None and (key_rate or not self.keys.is_ordered):
             picked = self._apply_key_rate_limit(self.keys, picked, key_rate)
 
@@ -579,20 +581,20 @@ class Deliveries:
             self._table.lease(DEAD_LETTER_WRITER, exhausted)
             write_dead_letters(exhausted)
 
-    def _pick_free_tasks(self, room: int, attempts_max: int) -> Runs:
-        """Select up to ``room`` of the first free tasks. A task that may have crashed a worker is only
+    def _pick_free_tasks(self, tasks_max: int, attempts_max: int) -> Runs:
+        """Select up to ``tasks_max`` of the first free tasks. A task that may have crashed a worker is only
         selected alone.
         """
         queue = self._queue
         picked = Runs()
         end = OFFSET_MAX
         free = self._free_tasks
-        if _is_full(queue):
+        if _has_reached_tracking_limit(queue):
             # The queue tracks too many failed tasks, or too many gaps between finished ones. Deliver only
             # tasks in the range that is tracked already, so that the bookkeeping stops growing.
             end = max(queue.done.end, max(queue.returned, default=0) + 1)
         elif self.priorities is not None:
-            _, free = self.priorities.first(free, room)
+            _, free = self.priorities.first(free, tasks_max)
 
         for start, range_end in free.within(0, end):
             # A suspect is a task that must be delivered alone. Take it only if it comes first, and otherwise
@@ -603,8 +605,8 @@ class Deliveries:
                     picked.add(start, start + 1)
                     break
                 range_end = suspect
-            picked.add(start, min(range_end, start + room - picked.size))
-            if suspect is not None or picked.size >= room:
+            picked.add(start, min(range_end, start + tasks_max - picked.size))
+            if suspect is not None or picked.size >= tasks_max:
                 break
         return picked
 
@@ -662,18 +664,18 @@ class Deliveries:
         return sum(frame_length(buffer, position) - FRAME_HEADER_BYTES for buffer, position in batches)
 
     async def _read_tasks(
-        self, picked: Runs, covered: Runs, removed: Runs, bytes_max: int, rules: DeliveryRules | None
+        self, picked: Runs, reached: Runs, compacted_away: Runs, bytes_max: int, rules: DeliveryRules | None
     ) -> list[Buffer]:
         """Read and return the record batches that contain the tasks in ``picked``.
 
         Args:
-            covered: updated in place with the offsets that have been read.
-            removed: updated in place with the picked offsets whose records compaction has deleted.
+            reached: updated in place with the offsets that have been read.
+            compacted_away: updated in place with the picked offsets whose records compaction has deleted.
         """
         frames: list[Buffer] = []
         size = 0
         while size < bytes_max or not frames:
-            start = next((first for first, _ in picked.without(covered)), None)
+            start = next((first for first, _ in picked.without(reached)), None)
             if start is None:
                 break
 
@@ -686,18 +688,18 @@ class Deliveries:
                     continue
                 if batch_start > position:
                     # No batch has the offsets before this one, so compaction has removed them.
-                    for tasks in (covered, removed):
+                    for tasks in (reached, compacted_away):
                         tasks.update(Runs(picked.within(position, batch_start)))
                 if picked.overlaps(max(batch_start, position), batch_end):
                     length = frame_length(buffer, frame_position)
                     # The byte limit is strict for clients with delivery rules (Kafka share consumers), except
                     # perhaps for the first batch.
                     if rules is not None and size + length > bytes_max:
-                        may_exceed = rules.exceeds and not frames
+                        may_exceed = rules.first_batch_may_exceed and not frames
                         if not may_exceed:
                             return frames
                     frames.append(memoryview(buffer)[frame_position : frame_position + length])
-                    covered.update(Runs(picked.within(max(batch_start, position), batch_end)))
+                    reached.update(Runs(picked.within(max(batch_start, position), batch_end)))
                     size += length
                 position = batch_end
                 if position >= picked.end or size >= bytes_max:
@@ -742,22 +744,22 @@ class Deliveries:
 
     # -- workers ---------------------------------------------------------------------------------------------
 
-    def claim(self, worker: str, held: Sequence[tuple[int, PackedRuns]], limit_ms: int) -> Runs:
+    def claim(self, worker: str, claims_by_attempt: Sequence[tuple[int, PackedRuns]], limit_ms: int) -> Runs:
         """Restore the leases on the tasks that a worker says it holds, and restart their time limit.
 
-        Workers make such claims after a leader change or a reconnect. ``held`` gives the attempt number of
-        each task. A claim for an outdated attempt is rejected, so that a worker cannot take back a task that
-        was redelivered.
+        Workers make such claims after a leader change or a reconnect. ``claims_by_attempt`` gives the attempt
+        number of each task. A claim for an outdated attempt is rejected, so that a worker cannot take back a
+        task that was redelivered.
 
         Returns:
             The tasks whose claims were rejected.
 
         Raises:
-            ValueError: ``held`` contains an invalid set of offsets.
+            ValueError: ``claims_by_attempt`` contains an invalid set of offsets.
         """
         queue = self._queue
         end = self._replica.machine.next_offset
-        by_attempt, named = _unpack_claims(held)
+        by_attempt, named = _unpack_claims(claims_by_attempt)
 
         # Only unfinished tasks that the worker does not hold yet need a new lease.
         tasks = Runs(named.within(queue.start, end)).without(queue.done).without(self._table.of(worker))
@@ -769,10 +771,12 @@ class Deliveries:
 
         self._table.lease(worker, claimed)
         self._set_time_limit(claimed, limit_ms)
-        self.note_started(named.common(self._table.of(worker)))
+        self.record_started(named.common(self._table.of(worker)))
         # A new leader withholds the older tasks while claims are still arriving, so extend that period.
-        if self._claims_below:
-            self._claims_end = min(self._replica.host.now_ms() + CLAIM_MS, self._claims_end_max)
+        if self._claimable_below:
+            self._claim_period_end_ms = min(
+                self._replica.host.now_ms() + CLAIM_MS, self._claim_period_end_max_ms
+            )
         return rejected
 
     def _select_valid_claims(self, queue: QueueState, tasks: Runs, by_attempt: Mapping[int, Runs]) -> Runs:
@@ -785,12 +789,12 @@ class Deliveries:
         )
         return self._table.outside(claimed.without(self._table.leased), TaskState.NO_TASK)
 
-    def note_started(self, tasks: Runs) -> None:
+    def record_started(self, tasks: Runs) -> None:
         """Record that a worker has started these tasks."""
         if self.keys is not None:
-            self.keys.note_started(tasks)
+            self.keys.record_started(tasks)
 
-    def note_progress(self, worker: str, offset: int, fraction: float, note: str) -> None:
+    def record_progress(self, worker: str, offset: int, fraction: float, note: str) -> None:
         """Record the progress that a worker reports for one of its tasks."""
         if offset in self._table.of(worker) and (offset in self._progress or len(self._progress) < FILL_MAX):
             self._progress[offset] = fraction, note
@@ -849,7 +853,7 @@ class Deliveries:
             )
 
     @property
-    def counted(self) -> int:
+    def share_consumer_task_count(self) -> int:
         """The number of tasks held by workers that leave attempt counting to the broker."""
         return sum(self.leases[worker].size for worker in self._attempts_max if worker in self.leases)
 
@@ -896,13 +900,13 @@ class Deliveries:
         for worker, lost in self._table.end_leases(done).items():
             self._listener.lost(worker, self.partition, lost)
         self._table.move(done, TaskState.DONE)
-        self._finder.unread.subtract(done)
+        self._finder.unscanned.subtract(done)
         self._forget(done)
 
     def _forget(self, tasks: Runs) -> None:
         """Discard the timers, priorities and per-key state of tasks that will never be delivered again."""
         self._delivered_alone.subtract(tasks)
-        self.note_started(tasks)
+        self.record_started(tasks)
         self._after_lease(tasks)
         for times in (self._due_times, self._retry_times, self._key_rate_times):
             times.remove(tasks)
@@ -935,7 +939,7 @@ class Deliveries:
             self._retry_times.next_ms,
             self._key_rate_times.next_ms,
             self._lease_deadlines.next_ms,
-            self._claims_end if self._claims_below else None,
+            self._claim_period_end_ms if self._claimable_below else None,
         ]
         if self._due_times.next_ms is not None:
             # Due times are wall-clock times, and the others are monotonic.
@@ -957,8 +961,8 @@ class Deliveries:
         now_ms = host.now_ms()
         # Workers have had their time to claim the tasks that a previous leader gave them, so stop withholding
         # the older tasks.
-        if self._claims_below and now_ms >= self._claims_end:
-            self._claims_below = 0
+        if self._claimable_below and now_ms >= self._claim_period_end_ms:
+            self._claimable_below = 0
 
         overdue = self._lease_deadlines.take_overdue(now_ms)
         try:
@@ -1001,7 +1005,7 @@ class Deliveries:
         """The numbers of (waiting, running, delayed) tasks."""
         table = self._table
         end = self._replica.machine.last_stable_offset
-        unread = self._finder.count(0, end) - table.leased.common(self._finder.unread).size
+        unread = self._finder.count(0, end) - table.leased.common(self._finder.unscanned).size
         waiting = self._free_tasks.size + table[TaskState.BEHIND].size + offsets_between(0, max(unread, 0))
         return waiting, table.leased.size, table[TaskState.DELAYED].size
 
@@ -1010,7 +1014,7 @@ class Deliveries:
         """Whether the queue has reached a limit on its bookkeeping, so that only the oldest tasks are
         delivered.
         """
-        return _is_full(self._queue) or self._has_too_many_due_times
+        return _has_reached_tracking_limit(self._queue) or self._has_too_many_due_times
 
     def describe(self, offset: int) -> TaskRow:
         """Return the state of the task at this offset."""
@@ -1025,7 +1029,7 @@ class Deliveries:
                 state=FINISHED,
                 failed=failed_attempts,
                 is_recorded=queue.is_recorded(offset),
-                ended_after_ms=queue.ends.ended_after_ms(offset),
+                ended_after_ms=queue.end_times.ended_after_ms(offset),
             )
 
         if offset in self._table.leased:
@@ -1055,5 +1059,5 @@ def _unpack_claims(held: Sequence[tuple[int, PackedRuns]]) -> tuple[dict[int, Ru
     return by_attempt, named
 
 
-def _is_full(queue: QueueState) -> bool:
+def _has_reached_tracking_limit(queue: QueueState) -> bool:
     return len(queue.done) >= GAPS_MAX or len(queue.returned) >= FAILED_MAX

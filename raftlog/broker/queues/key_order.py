@@ -58,20 +58,20 @@ class KeyOrder:
     """
 
     __slots__ = (
+        "_key_queue_by_offset",
         "_key_queues",
         "_last_delivery_ms",
-        "_names",
         "_prune_threshold",
         "_unstarted",
-        "behind",
         "is_ordered",
+        "waiting_for_key",
     )
 
     def __init__(self, *, is_ordered: bool) -> None:
         self.is_ordered: Final = is_ordered
-        self.behind: Final = Runs()
+        self.waiting_for_key: Final = Runs()
         self._key_queues: dict[KeyQueueName, _KeyQueue] = {}
-        self._names: dict[int, KeyQueueName] = {}
+        self._key_queue_by_offset: dict[int, KeyQueueName] = {}
         """The (key, priority) of each unfinished task that is not waiting behind another."""
         self._last_delivery_ms: dict[bytes, float] = {}
         """When a task with each key was last delivered."""
@@ -94,28 +94,31 @@ class KeyOrder:
             priority = 0 if self.is_ordered else priorities.get(offset, 0)
             name = key, priority
             if not self.is_ordered and offset in unavailable:
-                self._names[offset] = name
-            elif self._join(name, offset):
+                self._key_queue_by_offset[offset] = name
+            elif self._join_key_queue(name, offset):
                 behind.append(offset)
-        self.behind.update(Runs.of(behind))
+        self.waiting_for_key.update(Runs.of(behind))
 
-    def _join(self, name: KeyQueueName, offset: int) -> bool:
+    def _join_key_queue(self, name: KeyQueueName, offset: int) -> bool:
         """Add a task to a per-key queue, and return whether it has to wait behind another task."""
         key_queue = self._key_queues.get(name)
         if key_queue is None:
             self._key_queues[name] = _KeyQueue(offset)
-            self._names[offset] = name
+            self._key_queue_by_offset[offset] = name
         elif key_queue.first != offset:
             key_queue.offsets.append(offset)
-            self._names.pop(offset, None)
+            self._key_queue_by_offset.pop(offset, None)
             return True
         return False
 
     def finish(self, tasks: Runs) -> Runs:
         """Remove these finished tasks, and return the tasks that have now become first for their keys."""
-        self.behind.subtract(tasks)
-        self.note_started(tasks)
-        successors = [self._leave(self._names.pop(offset), offset) for offset in tasks.among(self._names)]
+        self.waiting_for_key.subtract(tasks)
+        self.record_started(tasks)
+        successors = [
+            self._leave_key_queue(self._key_queue_by_offset.pop(offset), offset)
+            for offset in tasks.among(self._key_queue_by_offset)
+        ]
         return Runs.of(sorted(offset for offset in successors if offset is not None))
 
     def begin(self, tasks: Runs, now_ms: int, interval_ms: float) -> dict[int, int]:
@@ -129,17 +132,17 @@ class KeyOrder:
         """
         start_times: dict[int, int] = {}
         # Each task with a key belongs to a queue whose name is its (key, priority).
-        for offset in tasks.among(self._names):
-            name = self._names[offset]
+        for offset in tasks.among(self._key_queue_by_offset):
+            name = self._key_queue_by_offset[offset]
             key, _ = name
             last_ms = self._last_delivery_ms.get(key) if interval_ms else None
             if last_ms is not None and last_ms + interval_ms > now_ms:
                 # It is too early for this key. If another task is ahead in the key's queue, this one waits
                 # behind it, and gets its start time when it moves up. Otherwise it waits for the end of the
                 # interval.
-                if self._join(name, offset):
+                if self._join_key_queue(name, offset):
                     start_times[offset] = now_ms
-                    self.behind.add(offset, offset + 1)
+                    self.waiting_for_key.add(offset, offset + 1)
                 else:
                     start_times[offset] = math.ceil(last_ms + interval_ms)
                 continue
@@ -150,7 +153,7 @@ class KeyOrder:
                 # started.
                 self._unstarted[offset] = now_ms
             # Without key ordering, a delivered task no longer blocks its key, so the next one moves up.
-            if not self.is_ordered and (successor := self._leave(name, offset)) is not None:
+            if not self.is_ordered and (successor := self._leave_key_queue(name, offset)) is not None:
                 start_times[successor] = math.ceil(now_ms + interval_ms)
 
         if len(self._last_delivery_ms) > self._prune_threshold:
@@ -168,7 +171,7 @@ class KeyOrder:
         }
         self._prune_threshold = 2 * len(self._last_delivery_ms) + _LAST_DELIVERY_KEYS_MIN
 
-    def note_started(self, tasks: Runs) -> None:
+    def record_started(self, tasks: Runs) -> None:
         """Record that these tasks have started, so that they count for the rate limit even if they return."""
         for offset in tasks.among(self._unstarted):
             del self._unstarted[offset]
@@ -177,7 +180,7 @@ class KeyOrder:
         """Undo the effect on the rate limit of those returned tasks that never started."""
         for offset in tasks.among(self._unstarted):
             delivered_ms = self._unstarted.pop(offset)
-            name = self._names.get(offset)
+            name = self._key_queue_by_offset.get(offset)
             if name is None:
                 continue
             key, _ = name
@@ -185,7 +188,7 @@ class KeyOrder:
             if self._last_delivery_ms.get(key) == delivered_ms:
                 del self._last_delivery_ms[key]
 
-    def _leave(self, name: KeyQueueName, offset: int) -> int | None:
+    def _leave_key_queue(self, name: KeyQueueName, offset: int) -> int | None:
         """If this task is first in its per-key queue, remove it and return the task that takes its place, if
         any.
         """
@@ -193,10 +196,11 @@ class KeyOrder:
         if key_queue is None or key_queue.first != offset:
             return None
         while (following := key_queue.pop()) is not None:
-            if following in self.behind:  # A task that is no longer in ``behind`` was cancelled.
-                self.behind.remove(following, following + 1)
+            # A task that is no longer in ``waiting_for_key`` was cancelled.
+            if following in self.waiting_for_key:
+                self.waiting_for_key.remove(following, following + 1)
                 key_queue.first = following
-                self._names[following] = name
+                self._key_queue_by_offset[following] = name
                 return following
         del self._key_queues[name]
         return None

@@ -73,7 +73,7 @@ class _FileEstimate(NamedTuple):
     end_offset: int
     kept_bytes: float
     freed_bytes: float
-    fetched_bytes: int
+    download_bytes: int
     """The number of bytes that must be downloaded from the archive to rewrite this file."""
 
     @property
@@ -83,7 +83,7 @@ class _FileEstimate(NamedTuple):
 
 class _Check(NamedTuple):
     time_ms: int
-    expired: int
+    expired_below: int
     kept_from: int
 
 
@@ -140,7 +140,11 @@ class QueueCompaction:
         return expired if is_held and partition.host.feature_level >= QUEUE_COMPACTION_LEVEL else 0
 
     def _queues_holding_retention(self) -> list[QueueState]:
-        return [queue for queue in self._partition.check_serving().queues.by_group.values() if queue.keeps]
+        return [
+            queue
+            for queue in self._partition.check_serving().queues.by_group.values()
+            if queue.protects_from_retention
+        ]
 
     def find_finished(self, end: int = OFFSET_MAX) -> RemovableTasks | None:
         """Return the expired, finished tasks below ``end``, or None if no task is holding back retention."""
@@ -195,7 +199,7 @@ class QueueCompaction:
         if last_check is not None and now_ms - last_check.time_ms < GRACE_MS:
             return None
 
-        if last_check is not None and kept_from < last_check.expired:
+        if last_check is not None and kept_from < last_check.expired_below:
             planned = self._plan_since_check(volumes, segments, last_check, kept_from)
             if planned is not None:
                 return planned
@@ -213,7 +217,7 @@ class QueueCompaction:
         That check is at least ``GRACE_MS`` ago. ``kept_from`` is the offset from which queues now protect
         their unfinished tasks from retention.
         """
-        finished = self.find_finished(last_check.expired)
+        finished = self.find_finished(last_check.expired_below)
         if finished is None:
             return None
         self._start_sweep_if_due()
@@ -221,7 +225,7 @@ class QueueCompaction:
         # If retention is still advancing through the oldest file, it will soon delete that file anyway.
         # Do not count that space as a gain of the rewrite.
         counted_from = 0 if kept_from == last_check.kept_from else kept_from
-        expired_segments = [segment for segment in segments if segment.end_offset <= last_check.expired]
+        expired_segments = [segment for segment in segments if segment.end_offset <= last_check.expired_below]
         rewrite = self._plan(volumes, expired_segments, finished.offsets, counted_from)
         return None if rewrite is None else (rewrite, finished)
 
@@ -232,7 +236,9 @@ class QueueCompaction:
             self._sweep_offset = 0
         self._sweep_number = sweep_number
 
-    def note_made(self, volumes: Sequence[Volume], made: Sequence[Volume], finished: RemovableTasks) -> None:
+    def record_rewrite(
+        self, volumes: Sequence[Volume], made: Sequence[Volume], finished: RemovableTasks
+    ) -> None:
         """Update the counts of unremovable records after a rewrite. ``made`` is the subset of ``volumes``
         that it produced.
         """
@@ -255,7 +261,10 @@ class QueueCompaction:
         estimates = [self._estimate_rewrite(volume, finished, counted_from) for volume in volumes]
         estimates += [self._estimate_rewrite(segment, finished, counted_from) for segment in segments]
         volume_count = len(volumes)
-        first = next((index for index in range(volume_count) if self._is_due(estimates[index])), volume_count)
+        first = next(
+            (index for index in range(volume_count) if self._is_worth_rewriting(estimates[index])),
+            volume_count,
+        )
 
         # The first entry that is due for a rewrite may be a bundle (a group of volume files), which cannot be
         # rewritten directly. Return a plan that contains only the bundle. The caller then replaces the bundle
@@ -299,7 +308,7 @@ class QueueCompaction:
         volume_count = len(volumes)
         # The run ends at a bundle or at a volume that is not due. Otherwise it continues into the segments.
         end = first
-        while end < volume_count and not volumes[end].is_bundle and self._is_due(estimates[end]):
+        while end < volume_count and not volumes[end].is_bundle and self._is_worth_rewriting(estimates[end]):
             end += 1
         if end == volume_count:
             end += self._count_segments_to_rewrite(estimates[volume_count:])
@@ -308,30 +317,30 @@ class QueueCompaction:
 
         # Shorten the run if it needs too much disk space.
         limit = _VOLUMES_PER_REWRITE_MAX * self._volume_bytes
-        sizes = accumulate(part.kept_bytes + part.fetched_bytes for part in estimates[first:end])
+        sizes = accumulate(part.kept_bytes + part.download_bytes for part in estimates[first:end])
         return next((number for number, size in enumerate(sizes, first + 1) if size >= limit), end)
 
-    def _estimate_rewrite(self, part: Volume | Segment, finished: Runs, counted_from: int) -> _FileEstimate:
+    def _estimate_rewrite(self, file: Volume | Segment, finished: Runs, counted_from: int) -> _FileEstimate:
         """Estimate how many bytes a rewrite of this file keeps and frees. Offsets without a record may count
         as unfinished, so the gain is a lower bound.
         """
-        start = part.base_offset
-        end = part.end_offset
-        kept_count = _count_unfinished(part, finished)
-        if isinstance(part, Volume):
-            size = part.data_bytes
-            record_count = part.record_count
-            kept_count += self._unremovable_counts.get(part, 0)
+        start = file.base_offset
+        end = file.end_offset
+        kept_count = _count_unfinished(file, finished)
+        if isinstance(file, Volume):
+            size = file.data_bytes
+            record_count = file.record_count
+            kept_count += self._unremovable_counts.get(file, 0)
             # An archived file has to be downloaded only if some of its records are kept.
-            fetched = size if part.is_archived and kept_count else 0
+            fetched = size if file.is_archived and kept_count else 0
         else:
-            size = part.end_position
+            size = file.end_position
             record_count = offsets_between(start, end)
             fetched = 0
 
         if kept_count >= record_count:
             return _FileEstimate(
-                start, end, kept_bytes=size if record_count else 0, freed_bytes=0, fetched_bytes=fetched
+                start, end, kept_bytes=size if record_count else 0, freed_bytes=0, download_bytes=fetched
             )
         # Finished tasks below ``counted_from`` are no gain, because retention is about to delete them anyway.
         freed_count = min(record_count - kept_count, finished.count(max(start, counted_from), end))
@@ -340,10 +349,10 @@ class QueueCompaction:
             end,
             kept_bytes=size * kept_count / record_count,
             freed_bytes=size * freed_count / record_count,
-            fetched_bytes=fetched,
+            download_bytes=fetched,
         )
 
-    def _is_due(self, part: _FileEstimate) -> bool:
+    def _is_worth_rewriting(self, part: _FileEstimate) -> bool:
         return part.freed_bytes > 0 and (part.profit >= 0 or part.end_offset > self._sweep_offset)
 
     def _count_segments_to_rewrite(self, segments: Sequence[_FileEstimate]) -> int:

@@ -66,26 +66,26 @@ class ResultWriter:
 
     Args:
         replica: the leader replica.
-        writer: a producer id that has never been used.
+        producer_id: a producer id that has never been used.
     """
 
-    def __init__(self, replica: RecordReplica, writer: int) -> None:
+    def __init__(self, replica: RecordReplica, producer_id: int) -> None:
         outbox = replica.check_leading().queues.outbox
         self.topic: Final = name_with_suffix(replica.log.spec.topic, RESULTS_SUFFIX)
         self._replica = replica
-        self._producer_id = writer
-        self._inherited = len(outbox.results)
+        self._producer_id = producer_id
+        self._inherited_count = len(outbox.results)
         """The number of task results, at the front of the outbox of unsent results, that a previous leader
         left behind. They are sent with that leader's producer id, so that the result topic can deduplicate
         them.
         """
-        self._written = 0
+        self._sent_count = 0
         """The number of task results that were sent to the result topic, but are still in the outbox of
         pending results. The next ``ResultsWritten`` command removes them.
         """
         self._progress_logged_ms = replica.host.now_ms()
         # A cached (result topic, its ``max_message_bytes``).
-        self._limit: tuple[Topic | None, int] = None, 0
+        self._result_topic_and_limit: tuple[Topic | None, int] = None, 0
         self._change_event = asyncio.Event()
         self._write_finished = asyncio.Event()
         self._task = replica.host.spawn(self._run())
@@ -130,7 +130,7 @@ class ResultWriter:
     def unwritten(self) -> set[int]:
         """The offsets of the tasks whose results are committed but not yet written to the result topic."""
         results = self._replica.machine.queues.outbox.results
-        return {offset for offset, _ in islice(results, self._written, None)}
+        return {offset for offset, _ in islice(results, self._sent_count, None)}
 
     async def wait(self, tasks: Iterable[int], seconds: float) -> None:
         """Wait up to ``seconds`` until the already committed results of these tasks are written to the result
@@ -170,8 +170,8 @@ class ResultWriter:
         elif outbox.writer == NO_WRITER:
             sendable_count = 0
         else:
-            sendable_count = self._inherited
-        has_sent_all = self._written >= sendable_count
+            sendable_count = self._inherited_count
+        has_sent_all = self._sent_count >= sendable_count
 
         self._change_event.clear()
         is_progress_due = (
@@ -185,8 +185,8 @@ class ResultWriter:
             await asyncio.sleep(_WRITE_INTERVAL_S)
         # Log the progress when that is due. Also log it once all inherited results are written, because the
         # same command switches the outbox to this leader's producer id.
-        elif (self._written and is_progress_due) or (not has_own_producer_id and has_sent_all):
-            await self._log_progress(is_own=has_own_producer_id or has_sent_all)
+        elif (self._sent_count and is_progress_due) or (not has_own_producer_id and has_sent_all):
+            await self._log_progress(uses_own_producer_id=has_own_producer_id or has_sent_all)
         elif not has_sent_all:
             await self._write(sendable_count)
         else:
@@ -195,19 +195,19 @@ class ResultWriter:
     async def _wait_for_results(self) -> None:
         """Wait for new results, but no longer than until unlogged progress is due to be logged."""
         with suppress(TimeoutError):
-            timeout_s = _LOG_PROGRESS_INTERVAL_MS / 1000 if self._written else None
+            timeout_s = _LOG_PROGRESS_INTERVAL_MS / 1000 if self._sent_count else None
             async with asyncio.timeout(timeout_s):
                 await self._change_event.wait()
 
-    async def _log_progress(self, *, is_own: bool) -> None:
+    async def _log_progress(self, *, uses_own_producer_id: bool) -> None:
         """Remove the results that have reached the result topic from the outbox, by committing
         ``ResultsWritten``.
 
-        The command also names the producer id for the remaining results: this leader's if ``is_own`` is true,
-        and otherwise the same as before.
+        The command also names the producer id for the remaining results: this leader's if
+        ``uses_own_producer_id`` is true, and otherwise the same as before.
         """
         outbox = self._replica.machine.queues.outbox
-        count = self._written
+        count = self._sent_count
         # Sequence numbers have 31 bits, so switch to a new producer id before they run out.
         if outbox.writer == self._producer_id and outbox.sequence > _SEQUENCE_MAX:
             self._switch_producer_id()
@@ -216,12 +216,12 @@ class ResultWriter:
 
         def done(_: Any, error: RaftlogError | None) -> None:
             if error is None:
-                self._written = 0
-                self._inherited = max(self._inherited - count, 0)
+                self._sent_count = 0
+                self._inherited_count = max(self._inherited_count - count, 0)
             if not outcome.done():
                 outcome.set_result(error)
 
-        writer = self._producer_id if is_own else outbox.writer
+        writer = self._producer_id if uses_own_producer_id else outbox.writer
         self._replica.queue_command(ResultsWritten(count, writer), done)
         self._progress_logged_ms = self._replica.host.now_ms()
         if (error := await outcome) is not None:
@@ -230,17 +230,17 @@ class ResultWriter:
     def _switch_producer_id(self) -> None:
         """Switch to a new producer id for the results that are not written yet."""
         self._producer_id = self._producer_id + 1
-        self._inherited = 0
+        self._inherited_count = 0
 
     def _find_topic(self) -> tuple[Topic, int]:
         """Return the result topic and its maximum batch size."""
         topic = self._replica.host.image.topics.get(self.topic)
         if topic is None:
             raise UnknownTopic(f"the result topic {self.topic!r} does not exist")
-        cached_topic, bytes_max = self._limit
+        cached_topic, bytes_max = self._result_topic_and_limit
         if topic is not cached_topic:
             bytes_max = TopicConfig.model_validate(topic.config).max_message_bytes
-            self._limit = topic, bytes_max
+            self._result_topic_and_limit = topic, bytes_max
         return topic, bytes_max
 
     async def _write(self, end: int) -> None:
@@ -249,7 +249,7 @@ class ResultWriter:
         outbox = self._replica.machine.queues.outbox
         topic, bytes_max = self._find_topic()
         batch = self._encode(end, bytes_max)
-        first_sequence = outbox.sequence + self._written
+        first_sequence = outbox.sequence + self._sent_count
         target = topic.topic_id, replica.log.spec.partition % len(topic.partitions)
         request = ProduceRequest([ProducePartition(*target)], counted=True)
         payload = b"".join(batch.finish().seal(outbox.writer, 0, first_sequence))
@@ -260,11 +260,11 @@ class ResultWriter:
                 await replica.host.router.send_to_leader(
                     target, request, payload, retry_for_s=_WRITE_TIMEOUT_S, bulk=True
                 )
-            self._written += batch.count
+            self._sent_count += batch.count
         except (OutOfOrderSequence, UnknownProducer) as error:
             already_written = error.details.get("expected", 0) - first_sequence
             if already_written > 0:  # a previous leader has already sent some of these results
-                self._written += already_written
+                self._sent_count += already_written
             else:
                 # The result topic no longer knows this producer id, because it expired or the topic was
                 # recreated.
@@ -273,7 +273,7 @@ class ResultWriter:
         # Wake the callers that are waiting now, and leave the event clear for later ones.
         self._write_finished.set()
         self._write_finished.clear()
-        if self._written >= end:
+        if self._sent_count >= end:
             await asyncio.sleep(_WRITE_INTERVAL_S)
 
     def _encode(self, end: int, bytes_max: int) -> BatchBuilder:
@@ -289,7 +289,7 @@ class ResultWriter:
         batch = BatchBuilder(min(bytes_max, _BATCH_BYTES))
         outbox = self._replica.machine.queues.outbox
 
-        for index in range(self._written, end):
+        for index in range(self._sent_count, end):
             offset, value = outbox.results[index]
             # The label names the queue that the result belongs to, and may be empty.
             label = outbox.labels[index]

@@ -85,7 +85,7 @@ class Scheduler:
                 )
         now_ms = self._host.wall_ms()
         occurrences.check_timing(schedule, now_ms)
-        self._batch(schedule, now_ms)
+        self._build_batch(schedule, now_ms)
 
     def describe(self, state: ScheduleState) -> ScheduleRow:
         """Describe a schedule for clients, including its next occurrence and any current problem."""
@@ -94,7 +94,7 @@ class Scheduler:
         plan = self._plans.get(schedule.name)
         problem = plan.problem if plan is not None and plan.schedule == schedule else ""
         try:
-            next_ms = occurrences.next_after(schedule, max(self._after_ms(state, now_ms), now_ms))
+            next_ms = occurrences.next_after(schedule, max(self._tasks_added_until_ms(state, now_ms), now_ms))
         except ConfigError as error:
             next_ms = None
             problem = error.message
@@ -141,7 +141,7 @@ class Scheduler:
             if served % _SCHEDULES_PER_YIELD == 0:
                 await asyncio.sleep(0)
 
-    def _after_ms(self, state: ScheduleState, now_ms: int) -> int:
+    def _tasks_added_until_ms(self, state: ScheduleState, now_ms: int) -> int:
         """Return the time up to which a schedule's tasks have already been added.
 
         If the wall clock was set back by more than ``CORRECTION_MS``, the schedule continues from the new
@@ -157,7 +157,7 @@ class Scheduler:
         """Add the tasks that are due for a schedule, and return when to check it next."""
         schedule = state.schedule
         # The tasks up to this time have already been added.
-        after_ms = self._after_ms(state, now_ms)
+        after_ms = self._tasks_added_until_ms(state, now_ms)
         try:
             for due_ms in occurrences.due(schedule, after_ms, now_ms):
                 await self._wait_until_few_are_uncommitted()
@@ -208,7 +208,7 @@ class Scheduler:
         host.deleted_topics.check_current()
         host.check_archive_is_mine()
 
-        batch = self._batch(schedule, due_ms)
+        batch = self._build_batch(schedule, due_ms)
         # The announcement makes the schedule advance when the batch with this checksum is applied. If only
         # the announcement survives a change of leader, the occurrence is therefore still due.
         announcement = AnnounceOccurrence(schedule.name, due_ms, BatchHeader.parse(batch).crc)
@@ -230,7 +230,7 @@ class Scheduler:
             self._wake_event.set()
         self._uncommitted_count -= 1
 
-    def _batch(self, schedule: Schedule, due_ms: int) -> bytes:
+    def _build_batch(self, schedule: Schedule, due_ms: int) -> bytes:
         """Build the record batch for one occurrence.
 
         The record's key is the schedule's name. Compacted topics need a key, and with ``order="key"`` it

@@ -127,7 +127,7 @@ class Settler:
         worker: str,
         done: Runs,
         returned: Iterable[tuple[int, int, int]],
-        answered: Done,
+        respond: Done,
         results: Iterable[Result] = (),
     ) -> None:
         """Record the outcomes that a worker reports: finish some of its tasks, and put others back into the
@@ -139,7 +139,7 @@ class Settler:
             worker: the worker that held the tasks, or NO_WORKER.
             done: the finished tasks.
             returned: (offset, failed attempts, milliseconds until redelivery) for each task to put back.
-            answered: the response callback. It receives the packed offsets of the tasks whose outcomes were
+            respond: the response callback. It receives the packed offsets of the tasks whose outcomes were
                 rejected because the worker no longer holds them.
             results: the results of finished tasks. A result is ignored if its task was already finished.
 
@@ -173,9 +173,9 @@ class Settler:
             # log entries, so the entries that finished the reported tasks may have yet to commit. The
             # response waits for them.
             if done:
-                self._replica.reply_when_confirmed(rejected.packed(), None, answered)
+                self._replica.reply_when_confirmed(rejected.packed(), None, respond)
             else:
-                answered(rejected.packed(), None)
+                respond(rejected.packed(), None)
             return
 
         # The tasks are ENDING until the command is committed. For the metrics, count the returned tasks that
@@ -185,13 +185,13 @@ class Settler:
             attempts > queue.attempts(offset) for offset, (attempts, _) in returns_to_log.items()
         )
         # The first outcome of this event loop iteration schedules the command.
-        if not settlement.answers:
+        if not settlement.pending_responses:
             asyncio.get_running_loop().call_soon(self.flush)
         settlement.add(accepted, returns_to_log, results)
-        settlement.answers.append((worker, accepted, rejected.packed(), answered))
+        settlement.pending_responses.append((worker, accepted, rejected.packed(), respond))
 
     def _requeue_returned_tasks(
-        self, worker: str, returned: Iterable[tuple[int, int, int]], done: Runs, refused: Runs
+        self, worker: str, returned: Iterable[tuple[int, int, int]], done: Runs, rejected: Runs
     ) -> dict[int, tuple[int, int]]:
         """Put the tasks that a worker has returned back into the queue.
 
@@ -200,7 +200,7 @@ class Settler:
             redelivery delay in ms).
         """
         # ``returned`` has (offset, failed attempts, delay in ms) for each task, and ``done`` the tasks that
-        # the same report finishes. The tasks that the worker no longer holds are added to ``refused``, in
+        # the same report finishes. The tasks that the worker no longer holds are added to ``rejected``, in
         # place.
         queue = self._queue
         returns_to_log: dict[int, tuple[int, int]] = {}
@@ -217,7 +217,7 @@ class Settler:
                 continue
             # The worker has lost this task to an open transaction or to another worker.
             if offset not in held and (offset in queue.staged or offset in self._table.leased):
-                refused.add(offset, offset + 1)
+                rejected.add(offset, offset + 1)
                 continue
 
             known_attempts = queue.attempts(offset)
@@ -236,7 +236,7 @@ class Settler:
     def flush(self) -> None:
         """Propose the collected task outcomes as one command."""
         settlement = self._pending_settlement
-        if not settlement.answers or self._is_closed:
+        if not settlement.pending_responses or self._is_closed:
             return
 
         self._pending_settlement = _Settlement()
@@ -274,7 +274,7 @@ class Settler:
         replica = self._replica
         wall_ms = self._replica.host.wall_ms()
         is_supported = replica.host.feature_level >= BeginQueuePeriod.needs_level
-        if is_supported and self._queue.ends.needs_new_period(wall_ms):
+        if is_supported and self._queue.end_times.needs_new_period(wall_ms):
             command = BeginQueuePeriod(self._group, wall_ms, replica.check_leading().next_offset)
             replica.queue_command(command, ignore_result)
 
@@ -289,7 +289,7 @@ class Settler:
 
     def _on_settle_result(self, settlement: _Settlement, _: Any, error: RaftlogError | None) -> None:
         if error is None:
-            for worker, tasks, _refused, _answered in settlement.answers:
+            for worker, tasks, _refused, _answered in settlement.pending_responses:
                 self._table.end_lease(worker, tasks)
             self._listener.ended.finished += settlement.done.size
             self._pool.clean_up_finished_tasks(settlement.done)
@@ -350,7 +350,12 @@ class Settler:
     # -- transactions and upkeep -----------------------------------------------------------------------------
 
     def stage(
-        self, worker: str, producer: Identity, before: CommittedBefore | None, tasks: Runs, answered: Done
+        self,
+        worker: str,
+        producer: Identity,
+        previous_commit: CommittedBefore | None,
+        tasks: Runs,
+        respond: Done,
     ) -> None:
         """Add these tasks to a transaction, which finishes them when it commits. Either all are added or
         none.
@@ -369,18 +374,18 @@ class Settler:
                     offsets=list(held_by_others.packed()),
                 )
 
-        # ``before`` reports that the producer's previous transaction has committed. Its marker may not have
-        # arrived here yet.
-        if before is not None:
-            self._commit_previous_transaction(producer, before)
+        # ``previous_commit`` reports that the producer's previous transaction has committed. Its marker may
+        # not have arrived here yet.
+        if previous_commit is not None:
+            self._commit_previous_transaction(producer, previous_commit)
         command = StageTasks(*producer, self._group, tasks.packed())
         refusal = self._replica.check_leading().check_command(command)
         if refusal is not None:
-            self._replica.reply_when_confirmed(None, refusal, answered)
+            self._replica.reply_when_confirmed(None, refusal, respond)
             return
 
         self._begin_period_if_due()
-        self._replica.queue_command(command, partial(self._on_stage_result, tasks, answered))
+        self._replica.queue_command(command, partial(self._on_stage_result, tasks, respond))
         self._table.move(tasks, TaskState.ENDING)
         # Without a worker, the transaction cancels the tasks.
         if worker == NO_WORKER:
@@ -450,7 +455,7 @@ class _Settlement:
     command.
     """
 
-    __slots__ = ("answers", "done", "result_bytes", "results", "returned")
+    __slots__ = ("done", "pending_responses", "result_bytes", "results", "returned")
 
     def __init__(self) -> None:
         self.done = Runs()
@@ -458,7 +463,7 @@ class _Settlement:
         """Maps each returned task's offset to (failed attempts, redelivery delay in milliseconds)."""
         self.results: dict[int, bytes] = {}
         self.result_bytes = 0
-        self.answers: list[tuple[str, Runs, PackedRuns, Done]] = []
+        self.pending_responses: list[tuple[str, Runs, PackedRuns, Done]] = []
         """One entry per request: (worker, accepted tasks, rejected tasks, response callback)."""
 
     def add(self, done: Runs, returned: dict[int, tuple[int, int]], results: Iterable[Result]) -> None:
@@ -470,5 +475,5 @@ class _Settlement:
         self.returned.update(returned)
 
     def answer(self, error: RaftlogError | None) -> None:
-        for _worker, _tasks, refused, answered in self.answers:
+        for _worker, _tasks, refused, answered in self.pending_responses:
             answered(None if error is not None else refused, error)

@@ -47,12 +47,12 @@ class ScanResult:
         keys: (offset, key) for each task that has a key, in offset order.
     """
 
-    __slots__ = ("due", "keys", "others", "priorities", "tasks")
+    __slots__ = ("keys", "non_tasks", "priorities", "tasks", "tasks_by_due_ms")
 
     def __init__(self) -> None:
         self.tasks = Runs()
-        self.others = Runs()
-        self.due: dict[int, list[int]] = {}
+        self.non_tasks = Runs()
+        self.tasks_by_due_ms: dict[int, list[int]] = {}
         self.priorities: dict[int, list[int]] = {}
         self.keys: list[tuple[int, bytes]] = []
 
@@ -74,23 +74,25 @@ class TaskFinder:
     def __init__(self, replica: RecordReplica, queue: QueueState, group: str | None = None) -> None:
         self._replica = replica
         self._group = group
-        self.unread = queue.done.complement(queue.start)
+        self.unscanned = queue.done.complement(queue.start)
         self.wants_keys = False
         self.wants_priorities = False
 
     def restart_scan(self, queue: QueueState) -> None:
         """Restart the scan from the queue's start, because keys or priorities are now needed."""
-        self.unread = queue.done.complement(queue.start)
+        self.unscanned = queue.done.complement(queue.start)
 
-    def first(self, start: int, end: int) -> int | None:
+    def first_unscanned(self, start: int, end: int) -> int | None:
         """Return the first unscanned offset in this range, or None if there is none."""
-        return next((first for first, _ in self.unread.within(start, end)), None)
+        return next((first for first, _ in self.unscanned.within(start, end)), None)
 
     def count(self, start: int, end: int) -> int:
         """Return the number of unscanned offsets in this range."""
         if start:
-            return sum(last - first for first, last in self.unread.within(start, end))
-        return self.unread.size - sum(last - first for first, last in self.unread.within(end, OFFSET_MAX))
+            return sum(last - first for first, last in self.unscanned.within(start, end))
+        return self.unscanned.size - sum(
+            last - first for first, last in self.unscanned.within(end, OFFSET_MAX)
+        )
 
     async def read(self, offset: int) -> list[Buffer]:
         """Read log frames, starting with the batch that contains this offset."""
@@ -107,8 +109,8 @@ class TaskFinder:
         """
         lost = self._replica.find_lost_range(offset, error)
         if lost is not None:
-            self.unread.remove(*lost)
-            self._replica.skipped |= {lost}
+            self.unscanned.remove(*lost)
+            self._replica.unreported_skipped_ranges |= {lost}
         return lost is not None
 
     def classify(self, frames: list[Buffer], start: int, end: int) -> ScanResult | None:
@@ -131,25 +133,25 @@ class TaskFinder:
 
             # No batch has these offsets, because compaction has removed them.
             if batch_start > next_offset:
-                scanned.others.add(next_offset, batch_start)
+                scanned.non_tasks.add(next_offset, batch_start)
                 next_offset = batch_start
             if is_marker(buffer, at) or is_gap(buffer, at) or (aborted and _is_aborted(buffer, at, aborted)):
-                scanned.others.add(next_offset, batch_end)
-            elif self.unread.overlaps(next_offset, batch_end):
+                scanned.non_tasks.add(next_offset, batch_end)
+            elif self.unscanned.overlaps(next_offset, batch_end):
                 scanned.tasks.add(next_offset, batch_end)
                 self._read_records(_batch_in(buffer, at), scanned)
             next_offset = batch_end
 
-        scanned.tasks = scanned.tasks.common(self.unread)
-        scanned.others = scanned.others.common(self.unread)
-        self.unread.remove(start, next_offset)
+        scanned.tasks = scanned.tasks.common(self.unscanned)
+        scanned.non_tasks = scanned.non_tasks.common(self.unscanned)
+        self.unscanned.remove(start, next_offset)
         return scanned if next_offset > start else None
 
     def _read_records(self, batch: memoryview, scanned: ScanResult) -> None:
         """Extract due times, priorities, keys and other groups' retries from a batch. Most batches need not
         be decoded, because the header names do not occur in their bytes.
         """
-        unread = self.unread
+        unread = self.unscanned
         with suppress(CorruptBatch):  # the worker that receives the batch reports the corruption
             header = BatchHeader.parse(batch)
             uncompressed_batch = bytes(uncompressed(batch, header))
@@ -159,7 +161,7 @@ class TaskFinder:
                 skipped := self._retries_of_other_groups(uncompressed_batch)
             ):
                 scanned.tasks.subtract(skipped)
-                scanned.others.update(skipped)
+                scanned.non_tasks.update(skipped)
                 unread = Runs(unread.within(header.base_offset, header.next_offset)).without(skipped)
 
             if self.wants_keys:
@@ -175,7 +177,7 @@ class TaskFinder:
         for record in decode_batch(batch, "", 0, check=False):
             if record.headers and record.offset in unread:
                 if due := due_ms(record.headers):
-                    scanned.due.setdefault(due, []).append(record.offset)
+                    scanned.tasks_by_due_ms.setdefault(due, []).append(record.offset)
                 if self.wants_priorities and (priority := priority_of(record.headers)):
                     scanned.priorities.setdefault(priority, []).append(record.offset)
 

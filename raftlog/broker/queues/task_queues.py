@@ -130,7 +130,7 @@ class TaskQueue:
         # Workers that use the Kafka protocol have no session here. These are their client ids, and their
         # requests that are waiting for tasks.
         self.members: Final[dict[str, str]] = {}
-        self.waiters: Final[dict[Waiter, None]] = {}
+        self.waiting_share_fetches: Final[dict[Waiter, None]] = {}
         self._host = host
         self._group = group
         self._partitions = partitions
@@ -138,7 +138,7 @@ class TaskQueue:
         self._waiting_sessions: dict[str, Session] = {}
         """The sessions that are waiting for tasks, in the order of their requests."""
         # True while the background task that serves the waiting sessions is running.
-        self._is_serving = False
+        self._is_delivery_loop_running = False
         self._is_woken = False
         self._last_worker_left_ms = host.now_ms()
         """When the last worker left."""
@@ -156,7 +156,7 @@ class TaskQueue:
         request: TakeTasksRequest,
         reply: Reply,
         bytes_max: int,
-        lost: dict[int, Runs],
+        missing_from_log: dict[int, Runs],
         rights: WorkerRights,
         may_store_settings: bool,
     ) -> None:
@@ -164,8 +164,8 @@ class TaskQueue:
         ``wait_ms``.
 
         Args:
-            lost: tasks that the worker claims but has lost, because the log now has different records at
-                those offsets.
+            missing_from_log: tasks that the worker claims but has lost, because the log now has different
+                records at those offsets.
             rights: the permissions of the worker's user.
             may_store_settings: False if the user may not give the queue the settings in the request.
 
@@ -180,23 +180,23 @@ class TaskQueue:
         if is_leaving:
             # The worker leaves in good order, so its tasks are released as if it had not begun them, and it
             # is not reported as lost.
-            self._end(session, has_begun=False)
+            self._end_session(session, has_begun=False)
             reply.ok(TakeTasksResponse([]))
             return
 
-        for partition, tasks in lost.items():
+        for partition, tasks in missing_from_log.items():
             self.lost(request.worker, partition, tasks)
-        self._claim(session, request, lost)
-        self._note_settings(session, request, may_store=may_store_settings)
+        self._restore_claimed_leases(session, request, missing_from_log)
+        self._adopt_worker_settings(session, request, may_store=may_store_settings)
 
         poll = Poll(request, reply, bytes_max, self._host.now_ms())
         session.poll = poll
         # Respond at once if the worker has to learn about lost tasks, errors or newer settings, or if it
-        # wants neither to wait nor to get tasks. ``room`` is the number of tasks that it can take.
+        # wants neither to wait nor to get tasks. ``tasks_max`` is the number of tasks that it can take.
         if (
             session.has_notifications
-            or self._is_outdated(session)
-            or (request.wait_ms <= 0 and not poll.room)
+            or self._has_outdated_settings(session)
+            or (request.wait_ms <= 0 and not poll.tasks_max)
         ):
             self._respond(session, poll, rows=[], frames=[])
             return
@@ -210,7 +210,7 @@ class TaskQueue:
             session = Session(request.worker, rights)
             self._sessions[request.worker] = session
         session.rights = rights
-        session.reports = request.reports
+        session.reports_task_starts = request.reports
         session.failing_ms = request.failing_ms
         if request.failing_ms:
             session.failing_reported_ms = self._host.now_ms()
@@ -230,13 +230,13 @@ class TaskQueue:
         """Let a worker's request wait for tasks or notifications, for at most ``wait_ms``."""
         wait_s = min(max(wait_ms, 0), WAIT_MS_MAX) / 1000
         poll.timer = asyncio.get_running_loop().call_later(wait_s, self._time_out, session, poll)
-        if poll.room:
+        if poll.tasks_max:
             self._waiting_sessions[session.worker] = session
             self.wake()
         if self._lost_workers:
             asyncio.get_running_loop().call_later(_REPORT_LOST_DELAY_S, self._report_lost_workers)
 
-    def _note_settings(self, session: Session, request: TakeTasksRequest, *, may_store: bool) -> None:
+    def _adopt_worker_settings(self, session: Session, request: TakeTasksRequest, *, may_store: bool) -> None:
         """Adopt the settings in a worker's request if they are the newest, and follow the worker's order."""
         ordering = Ordering(request.by_key, request.by_priority, request.key_rate)
         settings = request.settings
@@ -248,16 +248,20 @@ class TaskQueue:
 
         is_storable = may_store and self._host.feature_level >= QUEUE_SETTINGS_LEVEL
         # Unchanged settings can be new too, if the worker started before the cluster reached feature level 8.
-        if settings is not None and is_storable and (has_changed or self._is_new(settings, replaces=False)):
+        if (
+            settings is not None
+            and is_storable
+            and (has_changed or self._take_precedence(settings, replaces=False))
+        ):
             self.configure(settings, replaces=False)
         if has_changed:
-            self._follow_workers()
+            self._apply_requested_ordering()
 
     @property
     def _has_settings_of_worker(self) -> bool:
         return self.settings is not None and self.settings.revision > PROVISIONAL_REVISION
 
-    def _is_outdated(self, session: Session) -> bool:
+    def _has_outdated_settings(self, session: Session) -> bool:
         """Return whether a worker has yet to adopt the queue's newest settings."""
         own = session.settings
         newest = self.settings
@@ -265,7 +269,7 @@ class TaskQueue:
             return False
         return newest.revision > max(own.revision, PROVISIONAL_REVISION)
 
-    def _follow_workers(self) -> None:
+    def _apply_requested_ordering(self) -> None:
         """Deliver tasks in the order that the connected workers request.
 
         Workers that store settings agree on the order once they have adopted the newest ones. Workers of
@@ -273,7 +277,9 @@ class TaskQueue:
         """
         # A worker that has yet to adopt the newest settings (is outdated) has no say.
         orderings = [
-            session.ordering for session in self._sessions.values() if not self._is_outdated(session)
+            session.ordering
+            for session in self._sessions.values()
+            if not self._has_outdated_settings(session)
         ]
         if not orderings:
             return
@@ -286,7 +292,7 @@ class TaskQueue:
         if ordering != self._ordering:
             self._ordering = ordering
             for deliveries in self._open_deliveries():
-                deliveries.arrange(ordering)
+                deliveries.set_ordering(ordering)
             self.wake()
 
     def with_stored_order(self, settings: StoredSettings) -> StoredSettings:
@@ -296,12 +302,12 @@ class TaskQueue:
 
     def would_store(self, settings: StoredSettings, *, replaces: bool) -> bool:
         """Return whether :meth:`configure` would put these settings in place of the current ones."""
-        if not self._is_new(settings, replaces=replaces):
+        if not self._take_precedence(settings, replaces=replaces):
             return False
         self._load_settings()
-        return self._is_new(settings, replaces=replaces)
+        return self._take_precedence(settings, replaces=replaces)
 
-    def _is_new(self, settings: StoredSettings, *, replaces: bool) -> bool:
+    def _take_precedence(self, settings: StoredSettings, *, replaces: bool) -> bool:
         """Return whether these settings take precedence over ``self.settings``."""
         if settings.revision or self.settings is None:
             return settings.is_newer_than(self.settings)
@@ -318,7 +324,7 @@ class TaskQueue:
         # Settings without a revision have not been stored by any leader yet. They take precedence if the
         # current settings are only provisional, or if the request explicitly ``replaces`` them. In that case,
         # give them a revision above the current one.
-        if not settings.revision and self._is_new(settings, replaces=replaces):
+        if not settings.revision and self._take_precedence(settings, replaces=replaces):
             previous_revision = PROVISIONAL_REVISION if previous is None else previous.revision
             revision = max(self._host.wall_ms(), previous_revision + 1)
             settings = replace(settings, revision=revision)
@@ -343,7 +349,7 @@ class TaskQueue:
         if settings.is_newer_than(self.settings):
             self.settings = settings
             for session in list(self._sessions.values()):
-                if self._is_outdated(session):
+                if self._has_outdated_settings(session):
                     self._notify(session)
 
     def store_settings(self, replica: PartitionReplica) -> None:
@@ -378,11 +384,13 @@ class TaskQueue:
             if own:
                 queue.take_back(request.worker, own.without(held.get(queue.partition, Runs())))
 
-    def _claim(self, session: Session, request: TakeTasksRequest, lost: dict[int, Runs]) -> None:
+    def _restore_claimed_leases(
+        self, session: Session, request: TakeTasksRequest, missing_from_log: dict[int, Runs]
+    ) -> None:
         """Restore the leases on the tasks that a worker's request lists as held.
 
-        ``lost`` has, by partition, the listed tasks whose records the log no longer has. The caller has
-        already notified the worker of those. No leases are restored in these partitions.
+        ``missing_from_log`` has, by partition, the listed tasks whose records the log no longer has. The
+        caller has already notified the worker of those. No leases are restored in these partitions.
         """
         for held in request.held:
             replica = self._partitions.get(held.partition)
@@ -400,7 +408,7 @@ class TaskQueue:
                         term=None,
                     )
                 queue = self._open(replica, session.rights)
-                if queue is not None and held.partition not in lost:
+                if queue is not None and held.partition not in missing_from_log:
                     rejected = queue.claim(session.worker, held.tasks, request.limit_ms)
                     if rejected:
                         # The worker no longer holds these leases, although no records are missing.
@@ -412,7 +420,7 @@ class TaskQueue:
                     f"a worker's request lists the tasks that it holds as an invalid set of offsets: {error}"
                 ) from error
 
-    def report(self, request: ReportTasksRequest, queue: Deliveries, begun: Runs) -> Runs:
+    def report(self, request: ReportTasksRequest, queue: Deliveries, started: Runs) -> Runs:
         """Record that a worker has started tasks or made progress. Return the started tasks that it no longer
         holds.
 
@@ -427,23 +435,23 @@ class TaskQueue:
             )
 
         if (
-            begun
+            started
             and queue.partition in session.unstarted
             and self._host.now_ms() - session.last_delivery_ms < UNSTARTED_RELEASE_MS
         ):
             # The worker has started in time, so undo any extension of its timeout.
             session.start_timeout_ms = UNSTARTED_RELEASE_MS
-        session.note_begun(queue.partition, begun)
+        session.record_started(queue.partition, started)
 
-        queue.note_started(begun.common(queue.leases.get(session.worker, Runs())))
-        no_longer_held = begun.without(queue.leases.get(session.worker, Runs()))
+        queue.record_started(started.common(queue.leases.get(session.worker, Runs())))
+        no_longer_held = started.without(queue.leases.get(session.worker, Runs()))
         if no_longer_held:
             # The lease may have ended because the start took too long. Try to restore it.
             queue.claim(session.worker, request.begun, request.limit_ms)
-            no_longer_held = begun.without(queue.leases.get(session.worker, Runs()))
+            no_longer_held = started.without(queue.leases.get(session.worker, Runs()))
 
         for offset, fraction, note in request.progress:
-            queue.note_progress(session.worker, offset, fraction, note)
+            queue.record_progress(session.worker, offset, fraction, note)
         return no_longer_held
 
     def note_marks(self, marks: TaskMarks, connection: ServerConnection) -> None:
@@ -463,29 +471,29 @@ class TaskQueue:
         buffered[marks.partition, marks.begun] = False
 
         if len(buffered) > _MARKS_MAX:
-            self._read_marks(session)
-        if not session.is_watched:
+            self._process_task_notices(session)
+        if not session.has_start_check_scheduled:
             self._schedule_unstarted_check(session, UNSTARTED_RELEASE_MS)
 
-    def _read_marks(self, session: Session) -> None:
+    def _process_task_notices(self, session: Session) -> None:
         leases = ((queue.partition, queue.leases.get(session.worker)) for queue in self._open_deliveries())
         session.read_marks({partition: own for partition, own in leases if own})
 
-    def _note_delivered(self, session: Session, rows: list[TakenTasks]) -> None:
+    def _track_unstarted_tasks(self, session: Session, rows: list[TakenTasks]) -> None:
         # Process the buffered marks first, because they refer to earlier deliveries.
         if session.marks and rows:
-            self._read_marks(session)
+            self._process_task_notices(session)
         for row in rows:
             if row.tasks:
                 tasks = Runs.unpack(row.tasks)
-                session.note_begun(row.partition, tasks)
+                session.record_started(row.partition, tasks)
                 session.unstarted.setdefault(row.partition, Runs()).update(tasks)
                 session.last_delivery_ms = self._host.now_ms()
-        if session.unstarted and not session.is_watched:
+        if session.unstarted and not session.has_start_check_scheduled:
             self._schedule_unstarted_check(session, UNSTARTED_RELEASE_MS)
 
     def _schedule_unstarted_check(self, session: Session, delay_ms: int) -> None:
-        session.is_watched = True
+        session.has_start_check_scheduled = True
         due_ms = self._host.now_ms() + delay_ms
         asyncio.get_running_loop().call_later(delay_ms / 1000, self._check_unstarted, session, due_ms)
 
@@ -495,13 +503,13 @@ class TaskQueue:
         The worker needs no notification: after such a delay, it asks the leader whether it still holds a task
         before starting it.
         """
-        # ``is_watched`` is True while this check is scheduled.
-        session.is_watched = False
+        # ``has_start_check_scheduled`` is True while this check is scheduled.
+        session.has_start_check_scheduled = False
         now_ms = self._host.now_ms()
         if self._sessions.get(session.worker) is not session:
             return
         # Marks are the worker's buffered notices that it has started or finished tasks.
-        self._read_marks(session)
+        self._process_task_notices(session)
         if not (session.unstarted or session.done):
             return
 
@@ -556,7 +564,7 @@ class TaskQueue:
         """Notify a worker that it no longer holds these tasks."""
         session = self._sessions.get(worker)
         if session is not None:
-            session.lost.setdefault(partition, Runs()).update(tasks)
+            session.revoked_tasks.setdefault(partition, Runs()).update(tasks)
             self._notify(session)
 
     def count_lost_attempts(self, worker: str, tasks: int) -> int:
@@ -571,7 +579,7 @@ class TaskQueue:
 
     def _notify(self, session: Session) -> None:
         poll = session.poll
-        if poll is not None and not poll.is_busy:
+        if poll is not None and not poll.is_reading_tasks:
             self._respond(session, poll, rows=[], frames=[])
 
     def _end_wait(self, session: Session) -> None:
@@ -581,12 +589,12 @@ class TaskQueue:
         poll = session.poll
         session.poll = None
         self._waiting_sessions.pop(session.worker, None)
-        if poll is not None and not poll.is_busy:
-            self._answer(poll, rows=[], frames=[])
+        if poll is not None and not poll.is_reading_tasks:
+            self._send_poll_response(poll, rows=[], frames=[])
 
     def _time_out(self, session: Session, poll: Poll) -> None:
         poll.timer = None
-        if session.poll is poll and not poll.is_busy:
+        if session.poll is poll and not poll.is_reading_tasks:
             self._respond(session, poll, rows=[], frames=[])
 
     def connection_lost(self, connection: ServerConnection) -> None:
@@ -595,7 +603,7 @@ class TaskQueue:
             if session.connection is connection:
                 session.connection = None
                 self._end_wait(session)
-                session.end_after(BROKEN_SESSION_MS, self._end)
+                session.end_after(BROKEN_SESSION_MS, self._end_session)
 
     def _on_session_timeout(self, session: Session) -> None:
         """End the session of a worker whose next request is overdue, unless its machine is still
@@ -604,12 +612,12 @@ class TaskQueue:
         if session.connection is not None and session.connection.is_reachable:
             session.end_after(SILENT_SESSION_MS, self._on_session_timeout)
         else:
-            self._end(session)
+            self._end_session(session)
 
-    def _end(self, session: Session, *, has_begun: bool = True) -> None:
+    def _end_session(self, session: Session, *, has_begun: bool = True) -> None:
         """End a worker's session and make its tasks available again."""
         self._end_wait(session)
-        self._read_marks(session)
+        self._process_task_notices(session)
         self._finish_tasks_marked_done(session)
         self._take_back_unstarted(session)
         self._end_leases(session.worker, has_begun=has_begun)
@@ -617,7 +625,7 @@ class TaskQueue:
         session.end_after(0, None)
         self._sessions.pop(session.worker, None)
         if session.ordering != Ordering():
-            self._follow_workers()
+            self._apply_requested_ordering()
         if has_begun and session.rights.may_abort(transactional_id_of(self._group, session.worker)):
             self._lost_workers = [*self._lost_workers[-_LOST_WORKERS_MAX:], session.worker]
             asyncio.get_running_loop().call_later(_REPORT_LOST_DELAY_S, self._report_lost_workers)
@@ -701,7 +709,7 @@ class TaskQueue:
             commit_previous_transaction=replica.commit_previous_transaction,
         )
         replica.queues[self._group] = deliveries
-        deliveries.arrange(self._ordering)
+        deliveries.set_ordering(self._ordering)
 
         # Spread the newest settings between this partition and the others that this broker leads.
         stored = replica.check_leading().queues.queue(self._group).settings or self.settings
@@ -717,14 +725,14 @@ class TaskQueue:
         """Notify workers that this broker no longer serves a partition, so that they claim their tasks at the
         new leader.
         """
-        for waiter in list(self.waiters):
+        for waiter in list(self.waiting_share_fetches):
             waiter.moved()
         for worker in queue.leases:
             session = self._sessions.get(worker)
             if session is not None:
                 session.unstarted.pop(partition, None)
                 session.errors[partition] = wire_error(error)
-                session.lost.pop(partition, None)
+                session.revoked_tasks.pop(partition, None)
                 self._notify(session)
 
     @property
@@ -759,7 +767,7 @@ class TaskQueue:
     @property
     def exists(self) -> bool:
         """Whether the queue has a worker on this broker, or exists in a partition that this broker leads."""
-        if self._sessions or self.members or self.waiters:
+        if self._sessions or self.members or self.waiting_share_fetches:
             return True
         staged = (replica.staged for replica in self._partitions.values())
         return any(state is not None and self._group in state.queues.by_group for state in staged)
@@ -770,15 +778,15 @@ class TaskQueue:
         """Deliver a newly committed batch immediately, if a waiting worker can take all of it. Otherwise its
         records are found by the regular scan.
         """
-        # Leave the batch to the regular path if that is already running, or if Kafka consumers (``waiters``)
-        # are waiting for tasks too.
-        if self._is_serving or self.waiters or not self._waiting_sessions:
+        # Leave the batch to the regular path if that is already running, or if Kafka consumers
+        # (``waiting_share_fetches``) are waiting for tasks too.
+        if self._is_delivery_loop_running or self.waiting_share_fetches or not self._waiting_sessions:
             return
         session = next(iter(self._waiting_sessions.values()))
         poll = session.poll
         count = end - first
         # A request with a rate limit needs permits first, which only the regular path gets.
-        if poll is None or poll.rate or count > poll.room:
+        if poll is None or poll.rate or count > poll.tasks_max:
             return
         if count > 1 and len(self._waiting_sessions) > 1:
             return  # The regular path shares the tasks among the waiting workers.
@@ -799,12 +807,12 @@ class TaskQueue:
     def wake(self) -> None:
         """Try to serve the waiting workers, because tasks or a new request may have arrived."""
         self._is_woken = True
-        if not (self._waiting_sessions or self.waiters) or not self.may_have_tasks:
+        if not (self._waiting_sessions or self.waiting_share_fetches) or not self.may_have_tasks:
             return
-        if self._waiting_sessions and not self._is_serving:
-            self._is_serving = True
+        if self._waiting_sessions and not self._is_delivery_loop_running:
+            self._is_delivery_loop_running = True
             self._host.spawn(self._serve_waiting_sessions())
-        for waiter in list(self.waiters):
+        for waiter in list(self.waiting_share_fetches):
             waiter.wake()
 
     @property
@@ -830,7 +838,7 @@ class TaskQueue:
                 if self._is_woken and self._waiting_sessions:
                     await asyncio.sleep(0)
         finally:
-            self._is_serving = False
+            self._is_delivery_loop_running = False
 
     async def _give_if_connection_free(self, session: Session, poll: Poll) -> None:
         """Deliver tasks to a worker, unless its connection already has too much data in flight. In that case
@@ -838,22 +846,22 @@ class TaskQueue:
         """
         read_permits = None if session.connection is None else session.connection.read_permits
         if read_permits is None:
-            await self._give(session, poll)
+            await self._deliver_fair_share(session, poll)
         elif read_permits.is_free:
             read_permits.take()
             try:
-                await self._give(session, poll)
+                await self._deliver_fair_share(session, poll)
             finally:
                 read_permits.release()
         else:
             read_permits.when_free(self.wake)
 
-    async def _give(self, session: Session, poll: Poll) -> None:
+    async def _deliver_fair_share(self, session: Session, poll: Poll) -> None:
         """Deliver a fair share of the available tasks to a worker, if there are any."""
         rows: list[TakenTasks] = []
         frames: list[Buffer] = []
-        # While the request is busy, its timeout sends no response. ``_finish_giving`` does that afterwards.
-        poll.is_busy = True
+        # While the request is busy, its timeout sends no response. ``_finish_delivery`` does that afterwards.
+        poll.is_reading_tasks = True
         try:
             queues = list(self.open(session.rights))
             room = self._fair_share(session, poll, queues)
@@ -861,13 +869,13 @@ class TaskQueue:
             queues = self._rotate(queues)
             # Sort the partitions by priority, and reduce ``room`` to what the rate limit allows.
             if room > 0 and (poll.rate or self._ordering.by_priority):
-                room = await self._prepare(queues, poll, room)
+                room = await self._sort_and_apply_rate_limit(queues, poll, room)
 
             for queue in queues:
                 if room <= 0 or (bytes_left <= 0 and rows):
                     break
                 try:
-                    delivery = await queue.give(
+                    delivery = await queue.lease_and_read(
                         session.worker, room, max(bytes_left, 1), poll.limit_ms, key_rate=poll.key_rate
                     )
                 except RaftlogError as error:
@@ -882,21 +890,21 @@ class TaskQueue:
                     self._permits.use(delivery.tasks.size)
                     bytes_left -= length
         except RaftlogError as error:
-            poll.is_busy = False
+            poll.is_reading_tasks = False
             self._fail_poll(session, poll, error)
             return
 
-        poll.is_busy = False
-        self._finish_giving(session, poll, rows, frames)
+        poll.is_reading_tasks = False
+        self._finish_delivery(session, poll, rows, frames)
 
     def _fair_share(self, session: Session, poll: Poll, queues: list[Deliveries]) -> int:
         """Return how many of the available tasks this worker may get, given how many others are waiting."""
         available = sum(queue.available for queue in queues)
-        waiting = len(self._waiting_sessions) + len(self.waiters)
+        waiting = len(self._waiting_sessions) + len(self.waiting_share_fetches)
         fair_share = -(-available // waiting)  # rounded up
-        if self._is_outdated(session):  # one of the partitions has just revealed newer settings
+        if self._has_outdated_settings(session):  # one of the partitions has just revealed newer settings
             return 0
-        return min(poll.room, fair_share)
+        return min(poll.tasks_max, fair_share)
 
     def _rotate(self, queues: list[Deliveries]) -> list[Deliveries]:
         """Start at another partition each time, so that none is starved."""
@@ -904,7 +912,7 @@ class TaskQueue:
         first = self._partition_rotation % len(queues) if queues else 0
         return queues[first:] + queues[:first]
 
-    def _finish_giving(
+    def _finish_delivery(
         self, session: Session, poll: Poll, rows: list[TakenTasks], frames: list[Buffer]
     ) -> None:
         """Send the tasks that were read for a request, or take them back if the worker has left meanwhile.
@@ -916,14 +924,14 @@ class TaskQueue:
             # Stop serving this request now, even though the connection's loss has not been reported yet.
             if session.poll is poll:
                 self._end_wait(session)
-                session.end_after(BROKEN_SESSION_MS, self._end)
+                session.end_after(BROKEN_SESSION_MS, self._end_session)
             self._take_back(session, rows)
-            self._answer(poll, rows=[], frames=[])
+            self._send_poll_response(poll, rows=[], frames=[])
             return
 
         # A request that was replaced or timed out during the read has had no response, because it was busy.
         has_ended = poll is not session.poll or poll.timer is None
-        if rows or session.has_notifications or self._is_outdated(session) or has_ended:
+        if rows or session.has_notifications or self._has_outdated_settings(session) or has_ended:
             has_more_tasks = (
                 bool(frames)
                 and not poll.rate
@@ -931,7 +939,7 @@ class TaskQueue:
             )
             self._respond(session, poll, rows, frames, more=has_more_tasks)
 
-    async def _prepare(self, queues: list[Deliveries], poll: Poll, room: int) -> int:
+    async def _sort_and_apply_rate_limit(self, queues: list[Deliveries], poll: Poll, room: int) -> int:
         """Sort the partitions by the priority of their next task, and return how many tasks the rate limit
         allows.
         """
@@ -942,7 +950,7 @@ class TaskQueue:
         queues.sort(key=lambda queue: -queue.priority)
         if not poll.rate:
             return room
-        return min(room, self._permits.available(poll.rate, sum(queue.free for queue in queues)))
+        return min(room, self._permits.available(poll.rate, sum(queue.free_count for queue in queues)))
 
     def _take_back(self, session: Session, rows: list[TakenTasks]) -> None:
         """Take back tasks that were leased to a worker which left before they could be sent."""
@@ -977,14 +985,14 @@ class TaskQueue:
         """
         # If the worker reports each task that it starts, remember these tasks, so that they can be taken back
         # if it does not start them in time.
-        if session.reports:
-            self._note_delivered(session, rows)
+        if session.reports_task_starts:
+            self._track_unstarted_tasks(session, rows)
         # A newer request may have replaced this one, and then gets the notifications instead.
         if session.poll is poll:
             session.poll = None
             self._waiting_sessions.pop(session.worker, None)
-            revoked = session.lost
-            session.lost = {}
+            revoked = session.revoked_tasks
+            session.revoked_tasks = {}
             errors = session.errors
             session.errors = {}
             rows += [TakenTasks(partition, lost=tasks.packed()) for partition, tasks in revoked.items()]
@@ -993,8 +1001,8 @@ class TaskQueue:
 
         lost_workers = self._lost_workers
         self._lost_workers = []
-        settings = self.settings if self._is_outdated(session) else None
-        self._answer(poll, rows, frames, lost_workers, more=more, settings=settings)
+        settings = self.settings if self._has_outdated_settings(session) else None
+        self._send_poll_response(poll, rows, frames, lost_workers, more=more, settings=settings)
 
     def _open_deliveries(self) -> Iterable[Deliveries]:
         for replica in self._partitions.values():
@@ -1002,20 +1010,20 @@ class TaskQueue:
             if queue is not None and replica.staged is not None:
                 yield queue
 
-    def _answer(
+    def _send_poll_response(
         self,
         poll: Poll,
         rows: list[TakenTasks],
         frames: list[Buffer],
-        gone: Sequence[str] = (),
+        lost_workers: Sequence[str] = (),
         *,
         more: bool = False,
         settings: StoredSettings | None = None,
     ) -> None:
         """Send the response to a worker's long poll, unless it already has one.
 
-        ``gone`` has the ids of lost workers, whose open transactions this worker is to end. ``settings`` is
-        given if the worker has to adopt newer ones.
+        ``lost_workers`` has the ids of lost workers, whose open transactions this worker is to end.
+        ``settings`` is given if the worker has to adopt newer ones.
         """
         if poll.timer is not None:
             poll.timer.cancel()
@@ -1026,7 +1034,7 @@ class TaskQueue:
             response = TakeTasksResponse(
                 rows,
                 more=more,
-                gone=gone,
+                gone=lost_workers,
                 waited_ms=waited_ms,
                 takes_results=takes_results,
                 settings=settings,

@@ -42,17 +42,27 @@ class WorkerRights(Protocol):
 class Poll:
     """A worker's pending request for tasks (a long poll)."""
 
-    __slots__ = ("bytes_max", "is_busy", "key_rate", "limit_ms", "rate", "reply", "room", "since_ms", "timer")
+    __slots__ = (
+        "bytes_max",
+        "is_reading_tasks",
+        "key_rate",
+        "limit_ms",
+        "rate",
+        "reply",
+        "since_ms",
+        "tasks_max",
+        "timer",
+    )
 
     def __init__(self, request: TakeTasksRequest, reply: Reply, bytes_max: int, now_ms: int) -> None:
         self.since_ms = now_ms
         self.rate = request.rate
         self.key_rate = request.key_rate
         self.reply = reply
-        self.room = min(request.room, ROOM_MAX)
+        self.tasks_max = min(request.room, ROOM_MAX)
         self.bytes_max = min(bytes_max, TAKE_BYTES_MAX)
         self.limit_ms = request.limit_ms
-        self.is_busy = False
+        self.is_reading_tasks = False
         """True while tasks are being read for this request."""
         self.timer: asyncio.TimerHandle | None = None
 
@@ -67,14 +77,14 @@ class Session:
         "errors",
         "failing_ms",
         "failing_reported_ms",
-        "is_watched",
+        "has_start_check_scheduled",
         "last_delivery_ms",
-        "lost",
         "marks",
         "marks_connection",
         "ordering",
         "poll",
-        "reports",
+        "reports_task_starts",
+        "revoked_tasks",
         "rights",
         "settings",
         "start_timeout_ms",
@@ -92,7 +102,7 @@ class Session:
         self.ordering = Ordering()
         self.settings: StoredSettings | None = None
         """The settings in the worker's latest request, or None if the worker's release stores none."""
-        self.lost: dict[int, Runs] = {}
+        self.revoked_tasks: dict[int, Runs] = {}
         """The tasks, by partition, whose leases were taken from this worker. The next response tells the
         worker.
         """
@@ -102,7 +112,7 @@ class Session:
         """
         self.timer: asyncio.TimerHandle | None = None
         """The timer that ends the session."""
-        self.reports = False
+        self.reports_task_starts = False
         """True if the worker reports each task that it starts, so that the broker can take back unstarted
         ones.
         """
@@ -119,7 +129,7 @@ class Session:
         self.failing_reported_ms = 0
         """When that request arrived."""
         # True while a check for tasks that the worker has not started is scheduled.
-        self.is_watched = False
+        self.has_start_check_scheduled = False
         self.marks: dict[tuple[int, int], bool] = {}
         """The worker's unprocessed notifications (marks), keyed by (partition, offset): True if the task is
         done, False if it has only started.
@@ -143,14 +153,14 @@ class Session:
 
         for partition, offsets in begun.items():
             offsets.sort()
-            self.note_begun(partition, Runs.of(offsets))
+            self.record_started(partition, Runs.of(offsets))
             done = Runs.of(offset for offset in offsets if marks[partition, offset])
             self.done.setdefault(partition, Runs()).update(done)
 
         self.unstarted = _intersect_with_leases(self.unstarted, leases)
         self.done = _intersect_with_leases(self.done, leases)
 
-    def note_begun(self, partition: int, tasks: Runs) -> None:
+    def record_started(self, partition: int, tasks: Runs) -> None:
         """Record that the worker is starting these tasks, possibly for a second time."""
         for by_partition in (self.unstarted, self.done):
             if partition in by_partition:
@@ -169,7 +179,7 @@ class Session:
     @property
     def has_notifications(self) -> bool:
         """Whether there are lost tasks or errors to report to the worker."""
-        return bool(self.lost or self.errors)
+        return bool(self.revoked_tasks or self.errors)
 
     def end_after(self, delay_ms: int, end: Any) -> None:
         """Call ``end`` with this session after ``delay_ms``, replacing any previous timer. A delay of 0 only

@@ -92,7 +92,7 @@ class Contacts:
         unreachable.
         """
         # The brokers that share a partition with this one.
-        self._partners: Set[int] = frozenset()
+        self._partition_partners: Set[int] = frozenset()
         self._needed_rates: dict[int, int] = {}
         self._requested_rates: dict[int, int] = {}
         """Maps a broker id to the heartbeat rate that the broker requested in its last heartbeat."""
@@ -126,8 +126,8 @@ class Contacts:
     def set_partners(self, partners: Set[int]) -> None:
         """Set the brokers that have a replica of at least one of this broker's partitions."""
         partners = partners - {self._own_broker_id}
-        if partners != self._partners:
-            self._partners = partners
+        if partners != self._partition_partners:
+            self._partition_partners = partners
             self._update_needed_rates()
 
     def needed_rate(self, broker_id: int) -> int:
@@ -191,10 +191,10 @@ class Contacts:
             members = {hosts[replica_id] for replica_id in node.conf.members if replica_id in hosts}
             needs = dict.fromkeys(members | image.brokers.keys(), HEARTBEAT_RATE_MINIMAL)
         needs |= dict.fromkeys(voters, HEARTBEAT_RATE_MINIMAL)
-        if len(self._partners) >= _REDUCED_RATE_PARTNERS_MIN:
-            needs |= dict.fromkeys(self._partners, HEARTBEAT_RATE_REDUCED)
+        if len(self._partition_partners) >= _REDUCED_RATE_PARTNERS_MIN:
+            needs |= dict.fromkeys(self._partition_partners, HEARTBEAT_RATE_REDUCED)
         else:
-            needs |= dict.fromkeys(self._partners, HEARTBEAT_RATE_FULL)
+            needs |= dict.fromkeys(self._partition_partners, HEARTBEAT_RATE_FULL)
         # Older releases expect to hear from every broker at the full rate.
         if has_old_release:
             needs = dict.fromkeys(needs, HEARTBEAT_RATE_FULL)
@@ -227,7 +227,7 @@ class Contacts:
         metadata_cache_key = replica.node.conf, replica.node.leader, replica.machine.applied_index
         if self._metadata_cache_key != metadata_cache_key:
             self._update_needed_rates()
-        if len(self._partners) >= _REDUCED_RATE_PARTNERS_MIN:
+        if len(self._partition_partners) >= _REDUCED_RATE_PARTNERS_MIN:
             self._update_active_partners(now_ms, awake)
 
         self._update_leader_and_hub(now_ms, is_heard)
@@ -316,7 +316,7 @@ class Contacts:
         A broker keeps that rate for a while after its last activity. If many replicas are awake, all partners
         count as active, which saves examining each replica.
         """
-        active_partners = self._partners
+        active_partners = self._partition_partners
         if len(awake) <= _AWAKE_REPLICAS_MAX:
             active_partners = set()
             for replica in awake:

@@ -58,7 +58,7 @@ class Gossip:
         self._contacts = contacts
         self._leaders = leaders
         self._loop = asyncio.get_running_loop()
-        self._addresses: dict[int, Address] = {}
+        self._unsent_addresses: dict[int, Address] = {}
         self._leaderships_to_relay: dict[int, dict[bytes, dict[int, int]]] = {}
         """The new leaderships that this broker has yet to relay, as leader's broker id -> topic id ->
         partition -> term.
@@ -73,7 +73,7 @@ class Gossip:
         """
         new_addresses = self._peers.learn(addresses)
         if new_addresses:
-            self._addresses |= new_addresses
+            self._unsent_addresses |= new_addresses
             self._send_soon()
 
     def heard(self, broker_id: int, incarnation: int, message: Addresses) -> None:
@@ -103,7 +103,7 @@ class Gossip:
             broker_id, Addresses(self._peers.addresses, your_journal_synced=reminder, pod=self._own_pod)
         )
 
-        if self._leaders.is_open:
+        if self._leaders.is_listening_for_kafka:
             self._peers.tell(broker_id, self._leaders.describe())
         needs_relay = self._contacts.is_hub and broker_id not in self._contacts.voters
         if needs_relay:
@@ -119,7 +119,7 @@ class Gossip:
         missed some.
         """
         wanted_ids = self._peers.addresses.keys() if broker_ids is None else broker_ids
-        self._addresses |= {
+        self._unsent_addresses |= {
             broker_id: address
             for broker_id, address in self._peers.addresses.items()
             if broker_id in wanted_ids
@@ -134,9 +134,9 @@ class Gossip:
     def _send_soon(self) -> None:
         if self._timer is None:
             wait_s = _BATCH_DELAY_S + _BATCH_DELAY_PER_BROKER_S * len(self._peers.addresses)
-            self._timer = self._loop.call_later(wait_s, self._send)
+            self._timer = self._loop.call_later(wait_s, self._send_batched_updates)
 
-    def _send(self) -> None:
+    def _send_batched_updates(self) -> None:
         """Send the batched updates about addresses and leaders.
 
         A broker that relays updates, which is normally the hub (the metadata leader), sends them to all its
@@ -146,8 +146,8 @@ class Gossip:
         self._timer = None
         contacts = self._contacts
         peers = self._peers
-        addresses = self._addresses
-        self._addresses = {}
+        addresses = self._unsent_addresses
+        self._unsent_addresses = {}
         leaderships = self._leaderships_to_relay
         self._leaderships_to_relay = {}
 

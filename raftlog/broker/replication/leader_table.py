@@ -48,7 +48,7 @@ class LeaderTable:
     ) -> None:
         self.kafka_addresses: dict[int, tuple[str, int]] = {}
         # True once this broker listens for Kafka clients.
-        self.is_open = False
+        self.is_listening_for_kafka = False
         self.revision = 0
         self._broker_id = broker_id
         self._broadcast = broadcast
@@ -142,7 +142,7 @@ class LeaderTable:
 
         leaders[partition] = term, broker_id
         self.revision += 1
-        if broker_id == self._broker_id and self.is_open:
+        if broker_id == self._broker_id and self.is_listening_for_kafka:
             self._pending_updates.setdefault(topic_id, {})[partition] = term
             if self._timer is None:
                 self._timer = self._loop.call_later(_BATCH_DELAY_S, self._broadcast_updates)
@@ -182,7 +182,7 @@ class LeaderTable:
         ``remembered`` holds the other brokers' addresses as stored on disk. They are used unless those
         brokers have already reported newer ones.
         """
-        self.is_open = True
+        self.is_listening_for_kafka = True
         self._learn_addresses({**remembered, **self.kafka_addresses, self._broker_id: address})
         self._broadcast(self.describe())
 

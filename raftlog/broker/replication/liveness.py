@@ -62,35 +62,35 @@ class _PeerState:
     __slots__ = (
         "answered_ms",
         "answered_peer_time_ms",
-        "at_ms",
-        "full",
         "handled_until_ms",
+        "heartbeat_to_acknowledge",
         "incarnation",
+        "is_disk_full",
+        "is_silent",
         "is_transient",
+        "last_heartbeat_ms",
         "oldest_unacknowledged_ms",
+        "out_of_service_replicas",
         "pause_ms",
         "reluctance",
-        "retired",
-        "silent",
         "unacknowledged_for_ms",
-        "unanswered",
     )
 
     def __init__(self, incarnation: int, now_ms: int) -> None:
         self.incarnation = incarnation
         # When the latest heartbeat arrived, and how much longer than usual the peer said that it would wait
         # before the next.
-        self.at_ms = now_ms
+        self.last_heartbeat_ms = now_ms
         self.pause_ms = 0
         self.is_transient = False
-        self.silent = False
+        self.is_silent = False
         """True if the broker has not been heard from for an election timeout, and the replicas that rely on
         it have been woken.
         """
         # What the peer last reported: its replicas that are out of service, whether its disk is full, and how
         # unwilling it is to lead (0 if it is willing).
-        self.retired: frozenset[int] = frozenset()
-        self.full = False
+        self.out_of_service_replicas: frozenset[int] = frozenset()
+        self.is_disk_full = False
         self.reluctance = 0
         self.answered_ms = 0
         """The time up to which the peer has processed this broker's messages.
@@ -109,7 +109,7 @@ class _PeerState:
         """
         self.answered_peer_time_ms = 0
         """This broker has answered everything that the peer sent up to this time, by the peer's clock."""
-        self.unanswered: tuple[int, int] | None = None
+        self.heartbeat_to_acknowledge: tuple[int, int] | None = None
         """The peer's heartbeat that this broker will acknowledge next, or None.
 
         The tuple holds its local arrival time and its ``sent_ms``. This broker acknowledges it after
@@ -122,7 +122,7 @@ class _PeerState:
         A peer that sends heartbeats at a lower rate is credited with the pause that it has announced, up to
         ``now_ms``.
         """
-        return min(now_ms, self.at_ms + self.pause_ms)
+        return min(now_ms, self.last_heartbeat_ms + self.pause_ms)
 
     def record_progress(self, message: BrokerHeartbeat, step_ms: int) -> None:
         """Record which of this broker's heartbeats the peer has acknowledged, and for how long it has failed
@@ -145,11 +145,11 @@ class _PeerState:
         The result is sent as ``answered_ms`` in heartbeats. ``handled_until_ms`` is the local time before
         which this broker has handled everything that it received.
         """
-        if self.unanswered is not None:
-            arrived_ms, peer_sent_ms = self.unanswered
+        if self.heartbeat_to_acknowledge is not None:
+            arrived_ms, peer_sent_ms = self.heartbeat_to_acknowledge
             if handled_until_ms > arrived_ms:
                 self.answered_peer_time_ms = peer_sent_ms
-                self.unanswered = None
+                self.heartbeat_to_acknowledge = None
         return self.answered_peer_time_ms
 
 
@@ -205,7 +205,7 @@ class BrokerLiveness:
         ``_next_tick_by_replica``.
         """
         self._sequence = 0
-        self._heard: dict[int, _PeerState] = {}
+        self._peer_states: dict[int, _PeerState] = {}
         self._timer: asyncio.TimerHandle | None = None
         self._next_tick_due_ms = 0
         self._heartbeat_due_ms = 0
@@ -224,7 +224,7 @@ class BrokerLiveness:
         """For each heartbeat round within an election timeout, the brokers that get a heartbeat in that
         round.
         """
-        self._revision = -1
+        self._contacts_revision = -1
         """The value of ``Contacts.revision`` when the heartbeat schedule was last built. If it differs, the
         schedule is rebuilt.
         """
@@ -267,10 +267,10 @@ class BrokerLiveness:
             if late_ms > self._heartbeat_ms:
                 # The event loop stalled, and the heartbeats that arrived in the meantime are still unread. Do
                 # not count the stall as silence.
-                for peer in self._heard.values():
-                    peer.at_ms = min(now_ms, peer.at_ms + late_ms)
+                for peer in self._peer_states.values():
+                    peer.last_heartbeat_ms = min(now_ms, peer.last_heartbeat_ms + late_ms)
             if now_ms >= self._heartbeat_due_ms:
-                self._send_heartbeat(now_ms)
+                self._run_heartbeat_round(now_ms)
             self._tick_replicas(now_ms)
         finally:
             self._schedule(now_ms)
@@ -373,14 +373,14 @@ class BrokerLiveness:
         if replica.keeps_awake:
             return False
         for member in _members_relied_on(replica):
-            peer = self._heard.get(replica.hosts.get(member, -1))
-            if peer is None or peer.silent or member in peer.retired:
+            peer = self._peer_states.get(replica.hosts.get(member, -1))
+            if peer is None or peer.is_silent or member in peer.out_of_service_replicas:
                 return False
         return True
 
     # -- heartbeats ------------------------------------------------------------------------------------------
 
-    def _send_heartbeat(self, now_ms: int) -> None:
+    def _run_heartbeat_round(self, now_ms: int) -> None:
         """Run one round of heartbeats to other brokers, and detect the brokers that have gone silent.
 
         A round takes place every ``heartbeat_ms``. A broker that needs heartbeats at a lower rate is a
@@ -389,10 +389,10 @@ class BrokerLiveness:
         self._heartbeat_due_ms = max(self._heartbeat_due_ms + self._heartbeat_ms, now_ms + 1)
         contacts = self._contacts
         contacts.update(now_ms, self.is_heard, self._next_tick_by_replica)
-        if contacts.revision != self._revision:
+        if contacts.revision != self._contacts_revision:
             self._contacts_changed(now_ms)
         self._round = (self._round + 1) % self._rounds_per_silence_timeout
-        self._send_to(self._recipients_of_round(), now_ms)
+        self._send_heartbeats(self._recipients_of_round(), now_ms)
         if self._round == 0:
             self._peers.close_unused()
         self._detect_silent_brokers(now_ms)
@@ -417,9 +417,9 @@ class BrokerLiveness:
     def _detect_silent_brokers(self, now_ms: int) -> None:
         """Mark the brokers whose heartbeat is an election timeout overdue, and wake their dependents."""
         cutoff_ms = now_ms - self._silence_timeout_ms
-        for broker_id, peer in self._heard.items():
-            if peer.at_ms + peer.pause_ms <= cutoff_ms and not peer.silent:
-                peer.silent = True
+        for broker_id, peer in self._peer_states.items():
+            if peer.last_heartbeat_ms + peer.pause_ms <= cutoff_ms and not peer.is_silent:
+                peer.is_silent = True
                 self._contacts.set_requested_rate(broker_id, rpc.NEVER)
                 self._contacts.set_unreachable_report(broker_id, None)
                 self._wake_dependents(broker_id, now_ms)
@@ -427,7 +427,7 @@ class BrokerLiveness:
     def _contacts_changed(self, now_ms: int) -> None:
         """Rebuild the heartbeat schedule, which spreads the recipients over the rounds by their ids."""
         heartbeat_rates = self._contacts.heartbeat_rates
-        self._revision = self._contacts.revision
+        self._contacts_revision = self._contacts.revision
         self._contact_since_ms = {
             broker_id: self._contact_since_ms.get(broker_id, now_ms) for broker_id in heartbeat_rates
         }
@@ -450,9 +450,9 @@ class BrokerLiveness:
         Peers with which this broker does not exchange heartbeats get none.
         """
         if broker_id in self._contacts.heartbeat_rates:
-            self._send_to((broker_id,), self._now_ms())
+            self._send_heartbeats((broker_id,), self._now_ms())
 
-    def _send_to(self, broker_ids: Iterable[int], now_ms: int) -> None:
+    def _send_heartbeats(self, broker_ids: Iterable[int], now_ms: int) -> None:
         """Send a heartbeat to each of these brokers.
 
         Besides showing that this broker is alive, a heartbeat reports its replicas that are out of service,
@@ -472,10 +472,10 @@ class BrokerLiveness:
         reluctance = _reluctance_to_lead(store)
 
         for broker_id in broker_ids:
-            peer = self._heard.get(broker_id)
+            peer = self._peer_states.get(broker_id)
             # Release 1.5 does not know ``reluctance``, and hands no leadership to a broker that is "full". A
             # reluctant broker therefore calls itself full, except to a peer that needs a successor.
-            declines_leadership = reluctance > 0 and not (peer is not None and peer.full)
+            declines_leadership = reluctance > 0 and not (peer is not None and peer.is_disk_full)
             answered_ms = 0
             if peer is not None:
                 answered_ms = peer.answered_until(handled_until_ms)
@@ -500,20 +500,20 @@ class BrokerLiveness:
     def heartbeat_received(self, broker_id: int, incarnation: int, message: BrokerHeartbeat) -> None:
         """Handle a heartbeat from another broker."""
         now_ms = self._now_ms()
-        peer = self._heard.get(broker_id)
-        is_first = peer is None or peer.silent or incarnation > peer.incarnation
+        peer = self._peer_states.get(broker_id)
+        is_first = peer is None or peer.is_silent or incarnation > peer.incarnation
         if peer is None or incarnation > peer.incarnation:
             # The broker is new or has restarted, so its replicas are not in the state that quiesced groups
             # assume.
             self._wake_dependents(broker_id, now_ms)
-            peer = self._heard[broker_id] = _PeerState(incarnation, now_ms)
+            peer = self._peer_states[broker_id] = _PeerState(incarnation, now_ms)
         elif incarnation < peer.incarnation:
             return  # A late heartbeat from a process that has been replaced.
 
-        peer.at_ms = now_ms
-        peer.silent = False
-        # A reluctant broker may call itself full although it has space (see ``_send_to``).
-        peer.full = message.full and not message.reluctance
+        peer.last_heartbeat_ms = now_ms
+        peer.is_silent = False
+        # A reluctant broker may call itself full although it has space (see ``_send_heartbeats``).
+        peer.is_disk_full = message.full and not message.reluctance
         peer.reluctance = message.reluctance
         # Remember how far the peer's journal is synced. If the peer later starts on an old copy of its disk,
         # this position reveals that.
@@ -524,8 +524,8 @@ class BrokerLiveness:
         peer.answered_ms = self._estimate_answered_ms(peer, message, now_ms, is_first=is_first)
         peer.pause_ms = message.pause_ms
         # Remember this heartbeat, to acknowledge it once everything that arrived before it has been answered.
-        if peer.unanswered is None:
-            peer.unanswered = now_ms, message.sent_ms
+        if peer.heartbeat_to_acknowledge is None:
+            peer.heartbeat_to_acknowledge = now_ms, message.sent_ms
 
         contacts = self._contacts
         requested_rate = message.wanted if message.wanted in self._rounds_per_heartbeat else rpc.NEVER
@@ -533,10 +533,10 @@ class BrokerLiveness:
         contacts.set_unreachable_report(broker_id, message.away)
 
         # ``retired`` lists the peer's replicas that are out of service.
-        if message.retired or peer.retired:
+        if message.retired or peer.out_of_service_replicas:
             retired = frozenset(message.retired)
-            previously_retired = peer.retired
-            peer.retired = retired
+            previously_retired = peer.out_of_service_replicas
+            peer.out_of_service_replicas = retired
             self._on_members_out_of_service(retired - previously_retired, now_ms)
             self._on_members_back_in_service(previously_retired - retired, now_ms)
 
@@ -562,9 +562,9 @@ class BrokerLiveness:
 
         They prove that the broker is alive, even if its heartbeat is still unread behind thousands of them.
         """
-        peer = self._heard.get(broker_id)
+        peer = self._peer_states.get(broker_id)
         if peer is not None:
-            peer.at_ms = now_ms
+            peer.last_heartbeat_ms = now_ms
 
     def heard_ms(self, broker_id: int, replica_id: int) -> int:
         """Return when another broker was last heard from.
@@ -572,19 +572,24 @@ class BrokerLiveness:
         Returns 0 if that was not recently, if the broker is disconnected, or if the replica is out of service
         there.
         """
-        peer = self._heard.get(broker_id)
-        if peer is None or peer.silent or replica_id in peer.retired or not self._peers.is_up(broker_id):
+        peer = self._peer_states.get(broker_id)
+        if (
+            peer is None
+            or peer.is_silent
+            or replica_id in peer.out_of_service_replicas
+            or not self._peers.is_up(broker_id)
+        ):
             return 0
-        return peer.until_ms(self._now_ms()) if peer.pause_ms else peer.at_ms
+        return peer.until_ms(self._now_ms()) if peer.pause_ms else peer.last_heartbeat_ms
 
     def last_heard_ms(self, broker_id: int) -> int:
         """Return when another broker was last heard from, however long ago.
 
         The result is never earlier than when this broker started to expect heartbeats from it.
         """
-        peer = self._heard.get(broker_id)
+        peer = self._peer_states.get(broker_id)
         contact_since_ms = self._contact_since_ms.get(broker_id, self._now_ms())
-        heard_ms = 0 if peer is None else peer.at_ms
+        heard_ms = 0 if peer is None else peer.last_heartbeat_ms
         return max(contact_since_ms, heard_ms)
 
     def is_transient(self, broker_id: int) -> bool:
@@ -593,7 +598,7 @@ class BrokerLiveness:
         """
         if broker_id == self._peers.local.broker_id:
             return self._is_transient
-        peer = self._heard.get(broker_id)
+        peer = self._peer_states.get(broker_id)
         return peer is not None and peer.is_transient
 
     def answered_ms(self, broker_id: int) -> int:
@@ -601,22 +606,22 @@ class BrokerLiveness:
 
         Any message sent until then that still has no response will never get one.
         """
-        peer = self._heard.get(broker_id)
+        peer = self._peer_states.get(broker_id)
         return 0 if peer is None else peer.answered_ms
 
     def is_heard(self, broker_id: int) -> bool:
         """Return whether another broker was heard from within roughly the last election timeout."""
-        peer = self._heard.get(broker_id)
-        return peer is not None and not peer.silent
+        peer = self._peer_states.get(broker_id)
+        return peer is not None and not peer.is_silent
 
     def has_room(self, broker_id: int) -> bool:
         """Return whether another broker is alive and reports a working disk with free space."""
-        peer = self._heard.get(broker_id)
-        return peer is not None and not peer.silent and not peer.full
+        peer = self._peer_states.get(broker_id)
+        return peer is not None and not peer.is_silent and not peer.is_disk_full
 
     def reluctance(self, broker_id: int) -> int:
         """Return the ``reluctance`` in another broker's latest heartbeat."""
-        peer = self._heard.get(broker_id)
+        peer = self._peer_states.get(broker_id)
         return 0 if peer is None else peer.reluctance
 
     def _wake_dependents(self, broker_id: int, now_ms: int) -> None:
@@ -634,9 +639,9 @@ class BrokerLiveness:
     def _last_heard_ms_by_member(self, replica: Replica[Any]) -> dict[int, int]:
         now_ms = self._now_ms()
         return {
-            member: self._heard[host].until_ms(now_ms)
+            member: self._peer_states[host].until_ms(now_ms)
             for member, host in replica.hosts.items()
-            if host in self._heard
+            if host in self._peer_states
         }
 
     def _on_members_out_of_service(self, members: frozenset[int], now_ms: int) -> None:
@@ -655,8 +660,10 @@ class BrokerLiveness:
 
     def can_reach(self, broker_id: int, replica_id: int) -> bool:
         """Return whether the broker is connected and has not reported the replica as out of service."""
-        peer = self._heard.get(broker_id)
-        return self._peers.is_up(broker_id) and (peer is None or replica_id not in peer.retired)
+        peer = self._peer_states.get(broker_id)
+        return self._peers.is_up(broker_id) and (
+            peer is None or replica_id not in peer.out_of_service_replicas
+        )
 
     def refresh_lease(self, replica: Replica[Any]) -> None:
         """Refresh a replica's leader lease before it handles a vote request.

@@ -144,7 +144,7 @@ class Peers:
 
         self._links: dict[int, _Link] = {}
         # The links that have messages queued for the next flush.
-        self._waiting: dict[_Link, None] = {}
+        self._links_to_flush: dict[_Link, None] = {}
         self._maintained_broker_ids: set[int] = set()
         self._last_used_s: dict[int, float] = {}
         """Maps a broker id to when its connections were last used. Only on-demand connections are listed."""
@@ -233,7 +233,7 @@ class Peers:
         link = self._links.pop(broker_id, None)
         if link is None or link.task is None:
             return False
-        self._waiting.pop(link, None)
+        self._links_to_flush.pop(link, None)
         link.task.cancel()
         link.first_attempt_done.set()
         return True
@@ -304,7 +304,7 @@ class Peers:
             link.bulk_out.append(message)
         else:
             link.control_out.append(message)
-        self._waiting[link] = None
+        self._links_to_flush[link] = None
 
     def broadcast(self, message: OneWay) -> None:
         """Send a small message to every peer that is connected."""
@@ -316,7 +316,7 @@ class Peers:
             link = self._links.get(broker_id)
             if link is not None and link.control is not None:
                 link.one_way_out.append(message)
-                self._waiting[link] = None
+                self._links_to_flush[link] = None
         self.flush()
 
     def tell(self, broker_id: int, message: OneWay) -> None:
@@ -325,8 +325,8 @@ class Peers:
         """
         link = self._links.get(broker_id)
         if link is not None:
-            if link in self._waiting:
-                del self._waiting[link]
+            if link in self._links_to_flush:
+                del self._links_to_flush[link]
                 _flush(link)
             _send(link.control, message)
 
@@ -335,7 +335,7 @@ class Peers:
 
         If there are messages for very many brokers, later event loop iterations send the rest.
         """
-        waiting = self._waiting
+        waiting = self._links_to_flush
         if not waiting:
             return
         if len(waiting) > _LINKS_PER_FLUSH:
@@ -348,8 +348,8 @@ class Peers:
     def _flush_some(self) -> None:
         if self._is_flush_due:
             return
-        for link in list(islice(self._waiting, _LINKS_PER_FLUSH)):
-            del self._waiting[link]
+        for link in list(islice(self._links_to_flush, _LINKS_PER_FLUSH)):
+            del self._links_to_flush[link]
             _flush(link)
         self._is_flush_due = True
         asyncio.get_running_loop().call_soon(self._continue_flush)

@@ -45,7 +45,7 @@ from raftlog.state.metadata_commands import (
     SetReplication,
 )
 
-_UNCLEAN: Final = "unclean_leader_election"
+_UNCLEAN_LEADER_ELECTION: Final = "unclean_leader_election"
 
 
 class AdminRequests:
@@ -134,14 +134,14 @@ class AdminRequests:
         a long time, so the brokers are first asked for those ranges.
         """
         staged = self._broker.metadata.replica.check_serving()
-        # An internal topic has no settings for users, except ``unclean_leader_election`` (``_UNCLEAN``), with
-        # which they accept a loss.
-        is_consent = request.config.keys() == {_UNCLEAN} and not request.replace
+        # An internal topic has no settings for users, except ``unclean_leader_election``
+        # (``_UNCLEAN_LEADER_ELECTION``), with which they accept a loss.
+        is_consent = request.config.keys() == {_UNCLEAN_LEADER_ELECTION} and not request.replace
         check_reserved(request.name, internal=is_consent and request.name in COORDINATOR_TOPICS)
 
         topic = staged.topics.get(request.name)
         sets_unclean_election = any(
-            value is not None and _UNCLEAN in TopicConfig.names_of([name])
+            value is not None and _UNCLEAN_LEADER_ELECTION in TopicConfig.names_of([name])
             for name, value in request.config.items()
         )
         if topic is None or not sets_unclean_election or staged.feature_level < CONSENTS_LEVEL:
@@ -158,7 +158,9 @@ class AdminRequests:
     def _change_settings(
         self, request: ConfigureTopicRequest, lasting: list[KnownLoss], reply: Reply
     ) -> None:
-        """Change a topic's settings, and accept the ``lasting`` faults if ``_UNCLEAN`` is then true."""
+        """Change a topic's settings, and accept the ``lasting`` faults if ``_UNCLEAN_LEADER_ELECTION`` is
+        then true.
+        """
         replica = self._broker.metadata.replica
         staged = replica.check_serving()
         config: dict[str, Any] = {}
@@ -168,7 +170,9 @@ class AdminRequests:
             archive = self._broker.config.archive
             command = plan_change(staged, topic, request.config, request.replace, archive=archive)
             config.update(command.config)
-            consents = plan_consents(staged, lasting if config.get(_UNCLEAN) else [], self._broker.wall_ms())
+            consents = plan_consents(
+                staged, lasting if config.get(_UNCLEAN_LEADER_ELECTION) else [], self._broker.wall_ms()
+            )
             return consents if config == topic.config else [command, *consents]
 
         def done() -> ConfigureTopicResponse:

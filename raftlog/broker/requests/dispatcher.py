@@ -595,7 +595,7 @@ class RequestDispatcher:
     def _want_cut(self, request: WantCutRequest, payload: memoryview, reply: Reply) -> None:
         # Check only the leadership, not the free space: a snapshot in the archive needs no local disk.
         self._broker.metadata.replica.check_leading()
-        self._broker.cut_participant.is_wanted.set()
+        self._broker.cut_participant.cut_requested.set()
         reply.ok(rpc.Empty())
 
     def _take_part_in_cut(self, request: ArchiveRequest, payload: memoryview, reply: Reply) -> None:
@@ -703,7 +703,7 @@ class RequestDispatcher:
         self, status: rpc.BrokerStatusResponse, archive: Archive | None
     ) -> rpc.BrokerStatusResponse:
         """Fill in the fields about the archive and its cuts (cluster snapshots). -1 means unknown."""
-        newest_cut_s = self._broker.cut_participant.claimed_s
+        newest_cut_s = self._broker.cut_participant.newest_cut_taken_s
         newest_cut_age_s = (
             -1 if newest_cut_s is None else int(asyncio.get_running_loop().time() - newest_cut_s)
         )
@@ -712,7 +712,7 @@ class RequestDispatcher:
             status,
             archive_fault="" if archive is None else archive.fault,
             unsaved_s=-1 if archive is None else int(self._broker.cut_participant.unsaved_s),
-            left_out=self._broker.cut_participant.left_out,
+            left_out=self._broker.cut_participant.omitted_partition_count,
             archive_taken_by="" if archive is None else archive.taken_by,
             archive_missing=missing_objects(archive, self._broker.replicas.upkeeps()),
             archive_rewritten=[] if archive is None else archive.losses.recent(),

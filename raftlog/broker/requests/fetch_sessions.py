@@ -77,7 +77,7 @@ class FetchSessions:
         # A session number of 0 means that the client wants no session, so nothing is remembered.
         if not request.session:
             session = FetchSession(find, self._spawn, self._counters, request.isolation, refused=refused)
-            self._answer(session, request, reply)
+            self._add_partitions_and_respond(session, request, reply)
             return
 
         sessions = self._connections.get(connection)
@@ -94,7 +94,7 @@ class FetchSessions:
             sessions.has_warned = True
             _warn_too_many_partitions(connection)
 
-        self._answer(session, request, reply)
+        self._add_partitions_and_respond(session, request, reply)
         # A session is kept only while it remembers partitions. The session itself counts as one partition
         # against the limit.
         if existing_session is None and not session.is_empty:
@@ -104,7 +104,7 @@ class FetchSessions:
             del sessions.by_number[request.session]
             sessions.budget.take(-1)
 
-    def _answer(self, session: FetchSession, request: FetchRequest, reply: Reply) -> None:
+    def _add_partitions_and_respond(self, session: FetchSession, request: FetchRequest, reply: Reply) -> None:
         for number, wanted in enumerate(request.partitions, request.first):
             session.want(number, wanted)
         session.answer(reply, request.wait_ms, request.bytes_max)

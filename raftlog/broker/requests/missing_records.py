@@ -33,9 +33,11 @@ async def read_skipping_lost(
             return await replica.read(following, bytes_max)
         except DamagedData as error:
             lost = replica.find_lost_range(following, error)
-            if lost is None or not (replica.settings.unclean_leader_election or replica.is_accepted(*lost)):
+            if lost is None or not (
+                replica.settings.unclean_leader_election or replica.is_loss_accepted(*lost)
+            ):
                 raise _explain(replica, following, lost, error) from None
-        replica.skipped |= {lost}
+        replica.unreported_skipped_ranges |= {lost}
         _, following = lost
     return [_empty_entry(offset, end)]
 
@@ -68,22 +70,22 @@ def _empty_entry(start: int, end: int) -> bytes:
     return encode_frame(prev_crc=0, kind=BATCH, term=0, index=0, leader_time_ms=0, payload=batch)
 
 
-def _missing_records_error(log: ReplicaLog, offset: int, following: int, why: str) -> CorruptBatch:
-    """Create the error for a read of lost records. ``following`` is the offset after them, and ``why``
+def _missing_records_error(log: ReplicaLog, offset: int, next_offset: int, why: str) -> CorruptBatch:
+    """Create the error for a read of lost records. ``next_offset`` is the offset after them, and ``why``
     completes the sentence "the records are ...".
     """
     topic = log.spec.topic
     partition = log.spec.partition
-    upto = f" to {following - 1}" if following - offset > 1 else ""
+    upto = f" to {next_offset - 1}" if next_offset - offset > 1 else ""
     health = shell_command("raftlog health", cluster=UNKNOWN_CLUSTER)
     return CorruptBatch(
         f"{topic}[{partition}]: the records at offset {offset}{upto} are {why}",
         topic=topic,
         partition=partition,
         offset=offset,
-        next_offset=following,
-        hint=f"skip them with consumer.seek(({topic!r}, {partition}), {following}), or for a group "
+        next_offset=next_offset,
+        hint=f"skip them with consumer.seek(({topic!r}, {partition}), {next_offset}), or for a group "
         f"without members with log.reset_offsets(group, {topic!r}, "
-        f"{{({topic!r}, {partition}): {following}}}); {health} says how to let all "
+        f"{{({topic!r}, {partition}): {next_offset}}}); {health} says how to let all "
         "consumers skip them",
     )

@@ -67,7 +67,7 @@ class PointRequests:
         self.handlers: dict[type[Any], Callable[[Any, memoryview, Reply], None]] = {
             rpc.DescribePointsRequest: partial(self._serve, self._describe),
             rpc.TakeCutRequest: partial(self._serve, self._take_cut),
-            rpc.MarkPointRequest: partial(self._serve, self._mark),
+            rpc.MarkPointRequest: partial(self._serve, self._name_point),
             rpc.UnmarkPointRequest: partial(self._serve, self._unmark),
             rpc.KeepPointsRequest: partial(self._serve, self._keep),
             rpc.ExpirePointsRequest: partial(self._serve, self._expire),
@@ -103,10 +103,10 @@ class PointRequests:
         return broker.archive, broker.cut_maker
 
     @asynccontextmanager
-    async def _changing(self) -> AsyncIterator[Bucket]:
+    async def _lock_archive_for_change(self) -> AsyncIterator[Bucket]:
         archive, cut_maker = self._check_supported()
         replica = self._broker.metadata.replica
-        async with cut_maker.kept.changing:
+        async with cut_maker.retained_cuts.change_lock:
             await archive.check_owner()
             await replica.confirm_leadership()
             yield archive.bucket
@@ -143,7 +143,7 @@ class PointRequests:
         left_out = [f"{topic.name}[{index}]" for topic, index in topics if topic is not None]
         return rpc.TakeCutResponse(cut.number, left_out, ticket, "")
 
-    async def _mark(self, request: rpc.MarkPointRequest) -> rpc.MarkPointResponse:
+    async def _name_point(self, request: rpc.MarkPointRequest) -> rpc.MarkPointResponse:
         """Give a restore point a name, which keeps it from expiring for some time.
 
         The name is stored as a *mark* in the archive, and the point itself as a *cut* (a cluster snapshot).
@@ -153,7 +153,7 @@ class PointRequests:
         if request.keep_ms is not None:
             _check_duration(request.keep_ms, 1000)
 
-        async with self._changing() as bucket:
+        async with self._lock_archive_for_change() as bucket:
             policy = await read_policy_or_default(bucket)
             marks = await read_marks(bucket)
             same_name_marks = [mark for mark in marks if mark.name == request.name]
@@ -173,7 +173,7 @@ class PointRequests:
         return rpc.MarkPointResponse(cut.contents_ms or cut.wall_ms, mark.expires_ms)
 
     async def _unmark(self, request: rpc.UnmarkPointRequest) -> Empty:
-        async with self._changing() as bucket:
+        async with self._lock_archive_for_change() as bucket:
             marks = await read_marks(bucket)
             await remove_marks(bucket, [mark for mark in marks if mark.name == request.name])
         return Empty()
@@ -181,13 +181,13 @@ class PointRequests:
     async def _keep(self, request: rpc.KeepPointsRequest) -> Empty:
         _check_duration(request.keep_ms, cut_retention.KEPT_MS)
         keep_ms = 0 if request.keep_ms == cut_retention.KEPT_MS else request.keep_ms
-        async with self._changing() as bucket:
+        async with self._lock_archive_for_change() as bucket:
             policy = await read_policy_or_default(bucket)
             await write_policy(bucket, replace(policy, keep_ms=keep_ms))
         return Empty()
 
     async def _expire(self, request: rpc.ExpirePointsRequest) -> Empty:
-        async with self._changing() as bucket:
+        async with self._lock_archive_for_change() as bucket:
             policy = await read_policy(bucket)
             newest = await newest_cut(bucket)
 

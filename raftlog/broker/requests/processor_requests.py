@@ -79,7 +79,7 @@ class ProcessorRequests:
             return Empty()
 
         # Register before responding, because the cluster may be shut down right after a worker's last report.
-        if host.dead_letter_topics.missing(named):
+        if host.dead_letter_topics.registrations_to_send(named):
             host.spawn(respond_with(reply, register))
         else:
             reply.ok(Empty())

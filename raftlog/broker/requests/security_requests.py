@@ -214,8 +214,9 @@ def _match_acls(acls: Mapping[Acl, None], filters: Sequence[AclFilter]) -> Itera
             yield [acl for acl in acls if acl_filter.matches(acl)]
 
 
-def _user_change(known: User | None, request: AlterUserRequest) -> Command:
-    """Return the command that sets or removes a user's passwords. ``known`` is the user as stored, or None.
+def _user_change(stored_user: User | None, request: AlterUserRequest) -> Command:
+    """Return the command that sets or removes a user's passwords. ``stored_user`` is the user as stored, or
+    None.
 
     A verifier is what the cluster stores of a password, for one login mechanism. A verifier of None removes
     that password, and a user without any is removed.
@@ -223,12 +224,12 @@ def _user_change(known: User | None, request: AlterUserRequest) -> Command:
     name = parse_user(request.name)
     # ``request.exists`` is True if the user must exist, False if the user must not, and None if either is
     # fine.
-    if known is None and (request.exists or not any(request.verifiers.values())):
+    if stored_user is None and (request.exists or not any(request.verifiers.values())):
         raise UnknownUser(f"there is no user {name!r}", user=name)
-    if known is not None and request.exists is False:
+    if stored_user is not None and request.exists is False:
         raise UserExists(f"user {name!r} already exists", user=name)
 
-    stored_verifiers = {} if known is None else known.verifiers
+    stored_verifiers = {} if stored_user is None else stored_user.verifiers
     verifiers = {} if request.replace else dict(stored_verifiers)
     for mechanism, verifier in request.verifiers.items():
         if verifier is not None:

@@ -297,9 +297,11 @@ def forgets_task_ids(broker: Broker, replica: Replica[Any]) -> bool:
     return forgets_ids_early(replica.staged, replica.leader_time_ago(broker.config.producer_expiry_ms))
 
 
-def _follower_row(replica: Replica[Any], progress: Progress, host: int, *, is_up: bool) -> rpc.FollowerRow:
-    """Describe a follower on the broker ``host`` as its leader sees it: what it is being sent, and how far it
-    is behind.
+def _follower_row(
+    replica: Replica[Any], progress: Progress, broker_id: int, *, is_up: bool
+) -> rpc.FollowerRow:
+    """Describe a follower on the broker ``broker_id`` as its leader sees it: what it is being sent, and how
+    far it is behind.
     """
     node = replica.node
     snapshot = replica.snapshot_transfer.progress_of(progress.id)
@@ -318,7 +320,7 @@ def _follower_row(replica: Replica[Any], progress: Progress, host: int, *, is_up
     is_new = progress.id in node.conf.learners
     snapshot_sent, snapshot_bytes = snapshot or (0, 0)
     return rpc.FollowerRow(
-        broker=host,
+        broker=broker_id,
         state=state,
         behind=behind,
         is_new=is_new,
@@ -342,7 +344,8 @@ def is_behind(progress: Progress, commit: int) -> bool:
     if progress.match >= commit:
         return False
     was_sent = progress.state is ProgressState.REPLICATE and progress.next > commit
-    is_stuck = progress.match == progress.seen_match  # nothing was acknowledged since the last heartbeat
+    # Nothing was acknowledged since the last heartbeat.
+    is_stuck = progress.match == progress.match_at_last_heartbeat
     return is_stuck or not was_sent
 
 

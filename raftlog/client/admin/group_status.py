@@ -37,7 +37,7 @@ async def status_of(cluster: ClusterClient, group: str, timeout: float) -> Group
         PermissionDenied, ConnectionLost, RequestTimeout.
     """
     view = await coordinator(cluster, GROUPS_TOPIC, group, timeout=timeout)
-    rows = await _ask(cluster, view, [group], timeout)
+    rows = await _fetch_statuses(cluster, view, [group], timeout)
     return rows[0] if rows else None
 
 
@@ -45,7 +45,7 @@ async def with_all_statuses(
     cluster: ClusterClient,
     groups: Iterable[GroupDescription],
     queues: Iterable[QueueDescription],
-    letters: DeadLetterSurvey | None,
+    dead_letter_survey: DeadLetterSurvey | None,
     timeout: float,
 ) -> list[GroupDescription]:
     """Add the status to each consumer group, and add the groups of processors that read through a queue.
@@ -57,7 +57,7 @@ async def with_all_statuses(
         try:
             async with asyncio.timeout(timeout):
                 # The long timeout keeps a slow response from closing the connection, which others share.
-                return await _ask(cluster, view, None, 2 * timeout)
+                return await _fetch_statuses(cluster, view, None, 2 * timeout)
         except (RaftlogError, TimeoutError):
             return []
 
@@ -75,11 +75,13 @@ async def with_all_statuses(
     for rows in await asyncio.gather(*map(ask, views)):
         for row in rows:
             group = by_name.get(row.group_id)
-            by_name[row.group_id] = with_status(group, row, topics=topics, queues=queues, letters=letters)
+            by_name[row.group_id] = with_status(
+                group, row, topics=topics, queues=queues, dead_letter_survey=dead_letter_survey
+            )
     return [by_name[name] for name in sorted(by_name)]
 
 
-async def _ask(
+async def _fetch_statuses(
     cluster: ClusterClient, view: PartitionView, groups: list[str] | None, timeout: float
 ) -> list[GroupStatusRow]:
     request = GroupStatusRequest(view.topic_id, view.index, groups)
@@ -101,7 +103,7 @@ def with_status(
     status: GroupStatusRow,
     topics: Mapping[bytes, TopicRow],
     queues: Sequence[QueueDescription],
-    letters: DeadLetterSurvey | None,
+    dead_letter_survey: DeadLetterSurvey | None,
 ) -> GroupDescription:
     """Combine the descriptions of one group.
 
@@ -109,7 +111,7 @@ def with_status(
         group: The consumer group, or None if there is none of that name.
         topics: The topics that the user may see, by id.
         queues: Descriptions that include the processor's queue, if it reads through one.
-        letters: The dead letters of all groups, or None to leave them out.
+        dead_letter_survey: The dead letters of all groups, or None to leave them out.
     """
     if status.processor is not None and status.processor.setup.is_queue:
         group = _queue_as_group(status, queues)
@@ -126,8 +128,8 @@ def with_status(
     stalled_s = max((report.stalled_s for report in unread.values()), default=0.0)
 
     dead_letters = None
-    if letters is not None and letters.covers(status.dead_letter_topics):
-        dead_letters = letters.of_group(group.name)
+    if dead_letter_survey is not None and dead_letter_survey.covers(status.dead_letter_topics):
+        dead_letters = dead_letter_survey.of_group(group.name)
     return replace(
         group,
         offsets=offsets,

@@ -186,24 +186,26 @@ class GroupMethods(ClusterMethods):
         queues = [] if topic is None else await QueueAdmin(cluster).describe_queues(topic)
         letters = await count_dead_letters(cluster)
         topics = {row.topic_id: row for row in (await cluster.metadata(None, timeout=CALL_TIMEOUT_S)).topics}
-        return with_status(described, status, topics=topics, queues=queues, letters=letters)
+        return with_status(described, status, topics=topics, queues=queues, dead_letter_survey=letters)
 
     async def _describe_consumer_group(
-        self, group: str, among: list[str] | None = None
+        self, group: str, only_topics: list[str] | None = None
     ) -> GroupDescription | None:
         """Describe a consumer group's members and offsets, or return None if it does not exist.
 
-        With ``among``, the description covers only the topics with these names.
+        With ``only_topics``, the description covers only the topics with these names.
         """
-        response = await self._call(group, lambda topic, index: DescribeGroupsRequest(topic, index, [group]))
+        response = await self._call_coordinator(
+            group, lambda topic, index: DescribeGroupsRequest(topic, index, [group])
+        )
         if not response.groups:
             return None
         row = response.groups[0]
 
-        if among is None:
+        if only_topics is None:
             topics = (await self._cluster.metadata(None, timeout=CALL_TIMEOUT_S)).topics
         else:
-            topics = await self._cluster.list_topics(among, timeout=CALL_TIMEOUT_S)
+            topics = await self._cluster.list_topics(only_topics, timeout=CALL_TIMEOUT_S)
         names = {topic.topic_id: topic.name for topic in topics}
         members = describe_members(row, names)
         committed = {
@@ -226,7 +228,7 @@ class GroupMethods(ClusterMethods):
     ) -> list[GroupOffsetDescription]:
         """Look up the start and the end of each partition, and describe the group's offset and lag in it."""
         views = [await self._partition(name) for name in partitions]
-        starts = await self._find(views, OFFSET_EARLIEST)
+        starts = await self._find_offsets(views, OFFSET_EARLIEST)
         # The lookup also fills ``responses``. A response has the last stable offset and the end of the
         # committed records, and the offsets between them are held back by an open transaction.
         responses: dict[PartitionView, OffsetAnswer] = {}
@@ -243,7 +245,9 @@ class GroupMethods(ClusterMethods):
             for name, start, end in zip(partitions, starts, ends, strict=True)
         }
         fully_read = await self._find_fully_read(view_by_name, spans)
-        return describe_offsets(group, committed, members, spans=spans, read=fully_read, held_back=held_back)
+        return describe_offsets(
+            group, committed, members, spans=spans, fully_read=fully_read, held_back=held_back
+        )
 
     async def _find_fully_read(
         self, views: Mapping[TopicPartition, PartitionView], spans: Mapping[TopicPartition, tuple[int, int]]
@@ -383,7 +387,7 @@ class GroupMethods(ClusterMethods):
     async def _delete_group(self, group: str, timeout: float, point: PointWanted) -> None:
         attempts = UncertainAttempts()
         try:
-            await self._call(
+            await self._call_coordinator(
                 group,
                 lambda topic, index: DeleteGroupRequest(topic, index, group, point),
                 timeout=timeout,
@@ -437,7 +441,7 @@ class GroupMethods(ClusterMethods):
     async def _commit_rows(
         self, group: str, rows: list[GroupOffset], timeout: float, point: PointWanted
     ) -> None:
-        await self._call(
+        await self._call_coordinator(
             group,
             lambda topic, index: OffsetCommitRequest(
                 topic, index, group, member_id=NO_MEMBER, member_epoch=LEAVE_EPOCH, offsets=rows, point=point
@@ -445,7 +449,9 @@ class GroupMethods(ClusterMethods):
             timeout=timeout,
         )
 
-    async def _check_no_stage_reads(self, group: str, places: list[TopicPartition], timeout: float) -> None:
+    async def _check_no_stage_reads(
+        self, group: str, partitions: list[TopicPartition], timeout: float
+    ) -> None:
         """Reject an offset reset that cannot work in a pipeline with ``regroup``.
 
         Such a reset would either have no effect, or move only one stage, whose records the later stages would
@@ -456,13 +462,13 @@ class GroupMethods(ClusterMethods):
         admin = GroupAdmin(self._cluster)
         topics = (await self._cluster.metadata(None, timeout=timeout)).topics
         for stage in PipelineLayout.find(group, {row.name for row in topics}).stages:
-            if await admin.committed(stage, places, timeout):
+            if await admin.committed(stage, partitions, timeout):
                 raise ConfigError(
-                    f"group {group!r} reads {places[0].topic!r} through a regroup, which ignores a reset",
+                    f"group {group!r} reads {partitions[0].topic!r} through a regroup, which ignores a reset",
                     hint=f"use {shell_command('raftlog groups rewind', group, cluster=self._cluster.name)}",
                 )
 
-        await self._warn_if_stages_may_be_hidden(group, places, topics, timeout)
+        await self._warn_if_stages_may_be_hidden(group, partitions, topics, timeout)
 
     async def _warn_if_stages_may_be_hidden(
         self, group: str, partitions: list[TopicPartition], visible_topics: Sequence[TopicRow], timeout: float
@@ -517,7 +523,7 @@ class GroupMethods(ClusterMethods):
             UnknownTopic, UnknownPartition, ConfigError, ConnectionLost, RequestTimeout.
         """
         check_timeout(timeout)
-        offsets = await self._targets(topic, to)
+        offsets = await self._resolve_reset_offsets(topic, to)
         await self._check_no_stage_reads(group, list(offsets), timeout)
         if not create and await self._is_missing(group, timeout):
             unknown = await self._unknown_group_error(group)
@@ -533,7 +539,7 @@ class GroupMethods(ClusterMethods):
 
         The caller must keep the other stages and their state consistent with this one.
         """
-        offsets = await self._targets(topic, to)
+        offsets = await self._resolve_reset_offsets(topic, to)
         return await self._move_offsets(group, offsets, CALL_TIMEOUT_S, require_point=require_point)
 
     async def _move_offsets(
@@ -550,7 +556,9 @@ class GroupMethods(ClusterMethods):
     async def _visible_row(self, group: str, timeout: float) -> GroupRow | None:
         """Return a group's members and offsets, or None if it is missing or the user may not describe it."""
         with suppress(PermissionDenied):
-            answer = await self._call(group, partial(DescribeGroupsRequest, groups=[group]), timeout=timeout)
+            answer = await self._call_coordinator(
+                group, partial(DescribeGroupsRequest, groups=[group]), timeout=timeout
+            )
             return next(iter(answer.groups), None)
         return None
 
@@ -563,7 +571,7 @@ class GroupMethods(ClusterMethods):
     async def _is_missing(self, group: str, timeout: float) -> bool:
         """Return True if the group does not exist, and False if it exists or the user may not describe it."""
         try:
-            answer = await self._call(
+            answer = await self._call_coordinator(
                 group, lambda topic, index: DescribeGroupsRequest(topic, index, [group]), timeout=timeout
             )
         except PermissionDenied:
@@ -580,13 +588,13 @@ class GroupMethods(ClusterMethods):
     async def _unknown_group_error(self, group: str) -> UnknownGroup:
         return UnknownGroup(f"there is no group {group!r}{await self._similar_name_hint(group)}")
 
-    async def _targets(self, topic: str, to: ResetTo) -> Mapping[TopicPartition, Offset]:
+    async def _resolve_reset_offsets(self, topic: str, to: ResetTo) -> Mapping[TopicPartition, Offset]:
         """Return the offsets to which :meth:`reset_offsets` would set a group, without changing anything."""
         view = await self._cluster.current_topic(validate_topic_name(topic), timeout=CALL_TIMEOUT_S)
         views = view.partitions
         if isinstance(to, Mapping):
             offsets = checked_offsets(to)
-            await self._check(topic, offsets)
+            await self._check_offsets_exist(topic, offsets)
             return offsets
 
         if isinstance(to, str):
@@ -595,7 +603,9 @@ class GroupMethods(ClusterMethods):
                     "the argument to must be 'earliest', 'latest', a time, or a mapping from partitions "
                     f"to offsets, got {to!r}"
                 )
-            offsets_found = await self._find(views, OFFSET_EARLIEST if to == "earliest" else OFFSET_LATEST)
+            offsets_found = await self._find_offsets(
+                views, OFFSET_EARLIEST if to == "earliest" else OFFSET_LATEST
+            )
         else:
             offsets_found = await OffsetFinder(self._cluster).find_each_by_time(views, to_ms(to))
         return {
@@ -603,7 +613,7 @@ class GroupMethods(ClusterMethods):
             for view, offset in zip(views, offsets_found, strict=True)
         }
 
-    async def _check(self, topic: str, offsets: Mapping[TopicPartition, Offset]) -> None:
+    async def _check_offsets_exist(self, topic: str, offsets: Mapping[TopicPartition, Offset]) -> None:
         """Raise an error unless these offsets exist in the topic's partitions."""
         for name, offset in offsets.items():
             if name.topic != topic:
@@ -611,8 +621,8 @@ class GroupMethods(ClusterMethods):
 
             view = await self._partition(name)
             number = row_of(view, offset).offset
-            (start,) = await self._find([view], OFFSET_EARLIEST)
-            (end,) = await self._find([view], OFFSET_LATEST)
+            (start,) = await self._find_offsets([view], OFFSET_EARLIEST)
+            (end,) = await self._find_offsets([view], OFFSET_LATEST)
             if not start <= number <= end:
                 raise OffsetOutOfRange(
                     f"cannot reset the group's offset: {view} has offsets {start} to {end}, so offset "
@@ -621,7 +631,7 @@ class GroupMethods(ClusterMethods):
                     end=end,
                 )
 
-    async def _find(self, views: list[PartitionView], what: int) -> list[int]:
+    async def _find_offsets(self, views: list[PartitionView], what: int) -> list[int]:
         return await OffsetFinder(self._cluster).find_each(views, what)
 
     async def _partition(self, place: PartitionName) -> PartitionView:
@@ -630,7 +640,7 @@ class GroupMethods(ClusterMethods):
             validate_topic_name(name.topic), name.partition, timeout=CALL_TIMEOUT_S
         )
 
-    async def _call(
+    async def _call_coordinator(
         self,
         group: str,
         make: Callable[[bytes, int], Request[R]],
@@ -664,7 +674,7 @@ class GroupAdmin(GroupMethods, OfCluster):
         return [] if described is None else described.offsets
 
     async def describe_all(
-        self, topics: Sequence[TopicDescription], nothing_left: dict[Span, bool] | None = None
+        self, topics: Sequence[TopicDescription], empty_span_cache: dict[Span, bool] | None = None
     ) -> list[GroupDescription]:
         """Describe all groups, sorted by name, using only a few requests in total.
 
@@ -672,8 +682,8 @@ class GroupAdmin(GroupMethods, OfCluster):
 
         Args:
             topics: Current descriptions of all topics.
-            nothing_left: A cache that records which offset ranges hold no readable record. It is updated in
-                place, so that the caller can pass it to the next call.
+            empty_span_cache: A cache that records which offset ranges hold no readable record. It is updated
+                in place, so that the caller can pass it to the next call.
         """
         groups_topic = await self._cluster.topic(GROUPS_TOPIC, timeout=CALL_TIMEOUT_S)
         rows_by_coordinator = await asyncio.gather(*map(self._groups_with_offsets, groups_topic.partitions))
@@ -697,14 +707,14 @@ class GroupAdmin(GroupMethods, OfCluster):
             for name, (start, end) in position.spans.items()
             if _may_hold_only_markers(partitions[name], start)
         }
-        is_empty_by_range = {} if nothing_left is None else nothing_left
-        await self._update_read_ranges(is_empty_by_range, ranges_to_check)
+        is_empty_by_range = {} if empty_span_cache is None else empty_span_cache
+        await self._update_empty_span_cache(is_empty_by_range, ranges_to_check)
 
         held_back = {name: partition.held_back for name, partition in partitions.items()}
         described = [_describe_position(position, is_empty_by_range, held_back) for position in positions]
         return sorted(described, key=lambda group: group.name)
 
-    async def _update_read_ranges(self, is_read: dict[Span, bool], ranges: set[Span]) -> None:
+    async def _update_empty_span_cache(self, is_read: dict[Span, bool], ranges: set[Span]) -> None:
         """Update a cache, so that it says for exactly these ranges whether they hold no readable record."""
         unknown = [span for span in ranges if span not in is_read]
         answers = await asyncio.gather(*(self._is_fully_read(*span) for span in unknown))
@@ -716,7 +726,7 @@ class GroupAdmin(GroupMethods, OfCluster):
         is_read.update(zip(unknown, answers, strict=True))
 
     async def committed(
-        self, group: str, places: Sequence[PartitionName], timeout: float, patience: float = inf
+        self, group: str, partitions: Sequence[PartitionName], timeout: float, patience: float = inf
     ) -> dict[PartitionName, int]:
         """Return a group's committed offsets in these partitions, omitting partitions that have none.
 
@@ -730,15 +740,15 @@ class GroupAdmin(GroupMethods, OfCluster):
             UnstableOffsets: The transaction did not end in time.
             UnknownTopic, UnknownPartition, ConfigError, ConnectionLost, RequestTimeout.
         """
-        rows = await self.committed_rows(group, places, timeout, patience)
+        rows = await self.committed_rows(group, partitions, timeout, patience)
         return {place: row.offset for place, row in rows.items()}
 
     async def committed_rows(
-        self, group: str, places: Sequence[PartitionName], timeout: float, patience: float = inf
+        self, group: str, partitions: Sequence[PartitionName], timeout: float, patience: float = inf
     ) -> dict[PartitionName, GroupOffset]:
         """Return a group's committed offsets like :meth:`committed`, but together with their metadata."""
-        views = [await self._partition(place) for place in places]
-        by_key = {(view.topic_id, view.index): place for view, place in zip(views, places, strict=True)}
+        views = [await self._partition(place) for place in partitions]
+        by_key = {(view.topic_id, view.index): place for view, place in zip(views, partitions, strict=True)}
         loop = asyncio.get_running_loop()
         unstable_since: float | None = None
 
@@ -752,7 +762,7 @@ class GroupAdmin(GroupMethods, OfCluster):
                 return loop.time() - unstable_since < patience
             return is_retriable(error)
 
-        response = await self._call(
+        response = await self._call_coordinator(
             group,
             # The arguments are the topic id and the index of the coordinator's partition.
             lambda topic, index: OffsetFetchRequest(topic, index, group, list(by_key)),
@@ -767,7 +777,7 @@ class GroupAdmin(GroupMethods, OfCluster):
 
     async def targets(self, topic: str, to: ResetTo) -> Mapping[TopicPartition, Offset]:
         """Return the offsets to which :meth:`reset_offsets` would set a group, without changing anything."""
-        return await self._targets(topic, to)
+        return await self._resolve_reset_offsets(topic, to)
 
 
 def describe_consumer_groups(log: HasProcessClient) -> list[GroupDescription]:
@@ -786,7 +796,7 @@ def describe_consumer_groups(log: HasProcessClient) -> list[GroupDescription]:
         queues = await QueueAdmin(cluster).describe_queues()
         letters = await count_dead_letters(cluster)
         described = await with_all_statuses(
-            cluster, groups, queues=queues, letters=letters, timeout=CALL_TIMEOUT_S
+            cluster, groups, queues=queues, dead_letter_survey=letters, timeout=CALL_TIMEOUT_S
         )
         return [group for group in described if group.name in names]
 
@@ -839,7 +849,7 @@ def _describe_position(
         name for name, (start, end) in spans.items() if is_empty_by_range.get((name, start, end), False)
     }
     offsets = describe_offsets(
-        row.group_id, committed, members, spans=spans, read=fully_read, held_back=held_back
+        row.group_id, committed, members, spans=spans, fully_read=fully_read, held_back=held_back
     )
     return _group_description(row, members, offsets)
 

@@ -56,7 +56,7 @@ class HealthMonitor:
         self._client = client
         self._deployment_problems = deployment_problems
         self._clock = asyncio.get_running_loop().time
-        self._counts: Counter[str] | None = None
+        self._problem_counts: Counter[str] | None = None
         """The number of problems of each kind, or None before the first check."""
         self._is_failing = False
         self._completed_at = self._clock()
@@ -81,10 +81,10 @@ class HealthMonitor:
     def samples(self) -> Iterator[Sample]:
         """Yield the metrics, without any I/O."""
         yield Sample(c.HEALTH_CHECK_AGE, (self._clock() - self._completed_at,))
-        if self._counts is not None:
+        if self._problem_counts is not None:
             yield Sample(c.HEALTH_FAILING, (int(self._is_failing),))
-            for kind in dict.fromkeys([*PROBLEM_KINDS, *self._counts]):
-                yield Sample(c.HEALTH_PROBLEMS, (self._counts[kind],), (kind,))
+            for kind in dict.fromkeys([*PROBLEM_KINDS, *self._problem_counts]):
+                yield Sample(c.HEALTH_PROBLEMS, (self._problem_counts[kind],), (kind,))
 
     async def _check(self) -> None:
         """Run one health check, store its counts of problems for the metrics, and choose the next
@@ -99,7 +99,9 @@ class HealthMonitor:
             # found. Dropping them would resolve their alerts, only for the alerts to fire again later.
             health = judge(cluster, topics)
             # The union of two counters keeps the higher count of each kind.
-            self._counts = Counter(problem.kind for problem in health.problems) | (self._counts or Counter())
+            self._problem_counts = Counter(problem.kind for problem in health.problems) | (
+                self._problem_counts or Counter()
+            )
             self._is_failing = health.state == "failing"
             return
 
@@ -114,7 +116,7 @@ class HealthMonitor:
         deployments = await self._deployment_problems()
 
         health = judge(cluster, topics, groups, queues=queues, dead_letters=letters, deployments=deployments)
-        self._counts = Counter(problem.kind for problem in health.problems)
+        self._problem_counts = Counter(problem.kind for problem in health.problems)
         self._completed_at = self._clock()
         self._is_failing = health.state == "failing"
 

@@ -72,24 +72,26 @@ def why_not_ready(
     return _why_brokers_unwell(cluster, local_brokers) or _why_replicas_lag(cluster, topics, local_brokers)
 
 
-def _why_brokers_unwell(cluster: ClusterDescription, here: Mapping[int, BrokerDescription]) -> str:
+def _why_brokers_unwell(cluster: ClusterDescription, local_brokers: Mapping[int, BrokerDescription]) -> str:
     """Return why a broker of this machine does not work, or an empty string if all of them do."""
-    for broker in here.values() or cluster.brokers:
+    for broker in local_brokers.values() or cluster.brokers:
         if broker.state == "lost" and broker.replicas:
             # If this machine has restarted with a new address, the metadata lists no broker at that address
             # until the local broker has restarted too. In the meantime, any lost broker could be the local
             # one.
-            whose = "" if here else ", and may belong to this machine"
+            whose = "" if local_brokers else ", and may belong to this machine"
             return f"broker {broker.id} does not answer{whose}"
 
-    for broker in here.values():
+    for broker in local_brokers.values():
         if broker.storage_fault:
             return f"broker {broker.id} cannot write to its disk ({visible(broker.storage_fault)})"
     return ""
 
 
 def _why_replicas_lag(
-    cluster: ClusterDescription, topics: Sequence[TopicDescription], here: Mapping[int, BrokerDescription]
+    cluster: ClusterDescription,
+    topics: Sequence[TopicDescription],
+    local_brokers: Mapping[int, BrokerDescription],
 ) -> str:
     """Return why a replica on this machine is not in sync, or an empty string if all of them are."""
     partitions = [
@@ -104,7 +106,11 @@ def _why_replicas_lag(
         if len(partition.replicas) <= 1:
             continue  # Stopping another machine cannot harm a partition whose only replica is here.
         for replica in partition.replica_states:
-            if replica.broker in here and replica.broker in partition.replicas and not replica.is_well:
+            if (
+                replica.broker in local_brokers
+                and replica.broker in partition.replicas
+                and not replica.is_well
+            ):
                 reason = visible(replica.reason)
                 return f"the replica of {name} on broker {replica.broker} is not in sync: {reason}"
     return ""

@@ -157,7 +157,7 @@ class ScheduleMethods(ClusterMethods):
         zone = _zone_name(timezone)
         every_ms = 0 if every is None else _interval_ms(every)
         missed_limit = _missed_max(missed, missed_max)
-        task_value, task_headers = _record(value, headers)
+        task_value, task_headers = _encode_value_and_headers(value, headers)
         schedule = Schedule(
             name,
             cron=cron_fields,
@@ -297,7 +297,7 @@ def _missed_max(missed: object, given: object) -> int:
     return given
 
 
-def _record(value: object, headers: object) -> tuple[bytes | None, Headers]:
+def _encode_value_and_headers(value: object, headers: object) -> tuple[bytes | None, Headers]:
     """Validate a task's value and headers, and convert them to the types that the request uses."""
     pairs = headers
     if isinstance(headers, Mapping):

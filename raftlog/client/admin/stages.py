@@ -99,14 +99,14 @@ def describe_stages(groups: Sequence[GroupDescription]) -> list[StageRow]:
 
 def find_slowest(groups: Iterable[GroupDescription]) -> GroupDescription | None:
     """Return the processor or mirror that holds the other groups back, or None if none does."""
-    return max(filter(_holds_back, groups), key=_blame_of, default=None)
+    return max(filter(_is_holding_back_pipeline, groups), key=_trouble_and_load_of, default=None)
 
 
-def _holds_back(group: GroupDescription) -> bool:
+def _is_holding_back_pipeline(group: GroupDescription) -> bool:
     if group.processor is None or group.processor.state in (FINISHED, STOPPED):
         return False
 
-    is_in_trouble, busy = _blame_of(group)
+    is_in_trouble, busy = _trouble_and_load_of(group)
     waited_s = max((offset.oldest_s or 0.0 for offset in group.offsets), default=0.0)
     if mirrored_topic(group.name):  # A mirror makes no calls, and does not know its lag while it fails.
         return is_in_trouble or waited_s >= _FAR_BEHIND_S
@@ -117,7 +117,7 @@ def _holds_back(group: GroupDescription) -> bool:
     return group.lag > 0 and waited_s >= _BEHIND_S and (is_in_trouble or busy >= _BUSY_MIN or is_limited)
 
 
-def _blame_of(group: GroupDescription) -> tuple[bool, float]:
+def _trouble_and_load_of(group: GroupDescription) -> tuple[bool, float]:
     """Rank a stage that is behind. Lag would mislead, because a join falls behind on one input while it waits
     for a slow stage on the other. The busiest worker counts, because one full partition is enough.
     """
@@ -166,7 +166,7 @@ def processor_state(stages: Sequence[GroupDescription]) -> str | None:
     return states[0] if states else None
 
 
-def describe_kept(topic: str, cluster: str) -> tuple[str, str]:
+def describe_leftover_records(topic: str, cluster: str) -> tuple[str, str]:
     """Return (problem, remedy) messages for a removed pipeline stage that has left records in its internal
     topic.
     """

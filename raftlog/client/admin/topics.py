@@ -173,7 +173,7 @@ class TopicMethods(ClusterMethods):
                 f"topic {name!r} was created, but not all of its partitions had a leader within {timeout:g} s"
             ) from error
 
-    def _warn_of_differences(self, asked: CreateTopicRequest, existing: TopicRow) -> None:
+    def _warn_of_differences(self, requested: CreateTopicRequest, existing: TopicRow) -> None:
         """Log a warning if the existing topic differs from the requested one."""
         if not existing.partitions:  # the user is not allowed to describe the topic
             return
@@ -184,23 +184,23 @@ class TopicMethods(ClusterMethods):
 
         differences = []
         # A request with the default number of partitions or replicas accepts whatever the topic has.
-        if asked.partitions not in (1, partitions):
-            differences.append(f"partitions={partitions}, not {asked.partitions}")
-        if asked.replication_factor not in (AUTO_REPLICATION, replicas):
-            differences.append(f"replication_factor={replicas}, not {asked.replication_factor}")
-        if asked.config:
+        if requested.partitions not in (1, partitions):
+            differences.append(f"partitions={partitions}, not {requested.partitions}")
+        if requested.replication_factor not in (AUTO_REPLICATION, replicas):
+            differences.append(f"replication_factor={replicas}, not {requested.replication_factor}")
+        if requested.config:
             with contextlib.suppress(ConfigError):  # the topic may have settings from a newer release
                 existing_config = TopicConfig.model_validate(existing.config).model_dump()
                 differences += [
                     f"{name}={existing_config.get(name)!r}, not {value!r}"
-                    for name, value in asked.config.items()
+                    for name, value in requested.config.items()
                     if existing_config.get(name) != value
                 ]
 
         if differences:
             log.warning(
                 "topic %r already exists and was left unchanged, although it has %s",
-                asked.name,
+                requested.name,
                 "; ".join(differences),
             )
 
@@ -636,18 +636,20 @@ class TopicMethods(ClusterMethods):
         """
         partitions = sum(len(row.partitions) for row in rows)
         timeout = STATUS_TIMEOUT_S + STATUS_TIMEOUT_PER_PARTITION_S * partitions
-        answers = await asyncio.gather(*(self._status(broker.id, topics, timeout) for broker in brokers))
+        answers = await asyncio.gather(
+            *(self._fetch_broker_status(broker.id, topics, timeout) for broker in brokers)
+        )
         statuses = [answer for answer in answers if answer is not None]
         if find_unreachable(statuses):
             # A broker did not respond, although the other brokers report it as alive. It may have died a
             # moment ago, so query the other brokers again before concluding that only this client cannot
             # reach it.
             answers = await asyncio.gather(
-                *(self._status(status.broker.id, topics, timeout) for status in statuses)
+                *(self._fetch_broker_status(status.broker.id, topics, timeout) for status in statuses)
             )
         return [answer for answer in answers if answer is not None]
 
-    async def _status(
+    async def _fetch_broker_status(
         self, broker_id: int, topics: list[str] | None, timeout: float
     ) -> BrokerStatusResponse | None:
         try:
@@ -664,7 +666,7 @@ class Admin(TopicMethods, OfCluster):
 
     _takes_points = False
 
-    def _warn_of_differences(self, asked: CreateTopicRequest, found: TopicRow) -> None:
+    def _warn_of_differences(self, requested: CreateTopicRequest, found: TopicRow) -> None:
         """Skip the warning that an existing topic differs from the requested one.
 
         Users may deliberately create a queue's dead-letter and result topics in advance, with their own

@@ -75,11 +75,13 @@ class TransactionMethods(ClusterMethods):
 
         The ids of ``log.once`` that have committed are omitted, but :meth:`describe_transaction` finds them.
         """
-        topic = await self._topic()
+        topic = await self._transactions_topic()
         if topic is None:
             return []
-        answers = await asyncio.gather(*(self._rows(view, None) for view in topic.partitions))
-        names = await self._names()
+        answers = await asyncio.gather(
+            *(self._fetch_transaction_rows(view, None) for view in topic.partitions)
+        )
+        names = await self._topic_names_by_id()
         described = [
             _describe(row, view, names)
             for view, rows in zip(topic.partitions, answers, strict=True)
@@ -93,10 +95,10 @@ class TransactionMethods(ClusterMethods):
         Raises:
             UnknownTransactionalId, ConnectionLost, RequestTimeout.
         """
-        if await self._topic() is not None:
+        if await self._transactions_topic() is not None:
             view = await self._coordinator_of(transactional_id)
-            if rows := await self._rows(view, [transactional_id]):
-                return _describe(rows[0], view, await self._names())
+            if rows := await self._fetch_transaction_rows(view, [transactional_id]):
+                return _describe(rows[0], view, await self._topic_names_by_id())
         raise for_cluster(
             UnknownTransactionalId(f"there is no transactional id {transactional_id!r}"), self._cluster.name
         )
@@ -121,14 +123,16 @@ class TransactionMethods(ClusterMethods):
             UnknownTopic, ConnectionLost, RequestTimeout.
         """
         views = (await self._cluster.current_topic(topic, timeout=CALL_TIMEOUT_S)).partitions
-        open_rows = await self._open_in(views)
+        open_rows = await self._list_open_transactions(views)
 
         id_by_producer = _transactional_ids_by_producer(await self.transactions())
 
         if any((row.producer_id, row.epoch) not in id_by_producer for _, row in open_rows):
             # A coordinator forgets a transaction that has ended, which would then seem to be hanging. It is
             # hanging only if it was open both before and after the coordinators were asked.
-            still_open = {(index, row.first_offset) for index, row in await self._open_in(views)}
+            still_open = {
+                (index, row.first_offset) for index, row in await self._list_open_transactions(views)
+            }
             open_rows = [(index, row) for index, row in open_rows if (index, row.first_offset) in still_open]
 
         return [
@@ -144,7 +148,9 @@ class TransactionMethods(ClusterMethods):
             for index, row in open_rows
         ]
 
-    async def _open_in(self, views: list[PartitionView]) -> list[tuple[int, OpenTransactionRow]]:
+    async def _list_open_transactions(
+        self, views: list[PartitionView]
+    ) -> list[tuple[int, OpenTransactionRow]]:
         """Return the transactions that are open in these partitions, each with its partition's number."""
         views = list(views)  # The cache appends to its list when partitions are added.
         answers = await asyncio.gather(
@@ -185,7 +191,7 @@ class TransactionMethods(ClusterMethods):
 
     # -- where -----------------------------------------------------------------------------------------------
 
-    async def _topic(self) -> TopicView | None:
+    async def _transactions_topic(self) -> TopicView | None:
         """Return the topic ``__transactions``, or None if there has never been a transaction.
 
         All topics are listed first, because requesting this topic by name would create it.
@@ -198,12 +204,14 @@ class TransactionMethods(ClusterMethods):
     async def _coordinator_of(self, transactional_id: str) -> PartitionView:
         return await coordinator(self._cluster, TRANSACTIONS_TOPIC, transactional_id, timeout=CALL_TIMEOUT_S)
 
-    async def _rows(self, view: PartitionView, names: list[str] | None) -> list[TransactionRow]:
+    async def _fetch_transaction_rows(
+        self, view: PartitionView, names: list[str] | None
+    ) -> list[TransactionRow]:
         request = DescribeTransactionsRequest(view.topic_id, view.index, names)
         answer, _ = await self._cluster.call_leader(view, request, timeout=CALL_TIMEOUT_S)
         return answer.transactions
 
-    async def _names(self) -> dict[bytes, str]:
+    async def _topic_names_by_id(self) -> dict[bytes, str]:
         """Return the topics' names by id."""
         answer = await self._cluster.metadata(None, timeout=CALL_TIMEOUT_S)
         return {row.topic_id: row.name for row in answer.topics}

@@ -1,7 +1,7 @@
 """The cluster client, which holds the metadata and the connections, and sends requests to partition leaders.
 
-A single task finds the leaders of all partitions that need one (:meth:`ClusterClient._seek`). It queries all
-brokers that host these partitions concurrently, and merges their responses by the rules in
+A single task finds the leaders of all partitions that need one (:meth:`ClusterClient._search_for_leaders`).
+It queries all brokers that host these partitions concurrently, and merges their responses by the rules in
 ``metadata_cache``. The search for a partition ends once there is an open connection to its leader. When a
 broker dies, the new leaders of its hundreds of partitions are therefore found together.
 """
@@ -140,7 +140,7 @@ class ClusterClient:
         self.may_forget_topics = True
         """False once all topics were listed, because the caller may rely on finding them in the cache."""
         self.connections = Connections(
-            runtime, bootstrap, client_id, refresh=refresh, changed=self._on_connections_changed, role=role
+            runtime, bootstrap, client_id, refresh=refresh, on_change=self._on_connections_changed, role=role
         )
         self.metadata_view = PartitionView("metadata", b"", 0, PartitionRow(replicas=[]))
         """Represents the Raft group that stores the cluster's metadata as if it were a partition, so that the
@@ -152,7 +152,7 @@ class ClusterClient:
         """Generates fetch session ids. All consumers draw from this counter because they share
         connections.
         """
-        self.leaders_changed: dict[LeadersChanged, None] = {}
+        self.leader_change_callbacks: dict[LeadersChanged, None] = {}
         """Callbacks that are notified of changes to partitions. Each is called with a list of the affected
         partitions. A partition is affected if its leader changed, if it was newly added, or if its topic was
         deleted. This is a dict rather than a set so that the call order is deterministic.
@@ -179,19 +179,19 @@ class ClusterClient:
         """
         # One background task searches for the leaders of all partitions that callers are waiting for.
         self._leader_waiters: dict[PartitionView, list[asyncio.Future[RpcConnection]]] = {}
-        self._seek_wakeup = asyncio.Event()
-        self._reset_seek_backoff = False
-        self._seek_task: asyncio.Task[None] | None = None
+        self._leader_search_wakeup = asyncio.Event()
+        self._has_new_leader_waiter = False
+        self._leader_search_task: asyncio.Task[None] | None = None
         self._topics_to_refresh: set[str] = set()
         self._last_refreshes: dict[int, _LastRefresh] = {}
         """Each broker's last metadata refresh by broker id, so that the next one can request only the
         changes.
         """
         self._is_refreshing = False
-        self._age_timer: asyncio.TimerHandle | None = None
+        self._refresh_timer: asyncio.TimerHandle | None = None
         self._tasks: set[asyncio.Task[Any]] = set()
         self._closed = False
-        self.ending: object = None
+        self.loop_shutdown_hook: object = None
         """Keeps alive the helper object that closes this client when the event loop shuts down."""
 
     # -- metadata --------------------------------------------------------------------------------------------
@@ -226,7 +226,7 @@ class ClusterClient:
             connection = await self.connections.any(deadline=deadline)
             # One broker may not have applied the topic's creation yet, so once the topic has been
             # found missing, which sets ``grace_deadline``, the retries ask all brokers.
-            request_metadata = self._ask_all if grace_deadline else self._ask_one
+            request_metadata = self._request_metadata_from_all if grace_deadline else self._request_metadata
             response = await request_metadata(connection, [name], timeout)
             view = self.cache.topics.get(name)
             if view is not None:
@@ -323,7 +323,7 @@ class ClusterClient:
             async def attempt_lookup() -> MetadataResponse:
                 # Ask all brokers, because one of them may not have applied the change yet.
                 connection = await self.connections.any(deadline=deadline)
-                return await self._ask_all(connection, [topic], timeout)
+                return await self._request_metadata_from_all(connection, [topic], timeout)
 
             await retry(attempt_lookup, random=self.runtime.random, deadline=deadline)
             view = await self.topic(topic, timeout=timeout)
@@ -349,7 +349,7 @@ class ClusterClient:
 
         async def attempt_lookup() -> MetadataResponse:
             connection = await self.connections.any(deadline=deadline)
-            answer = await self._ask_one(connection, topics, timeout)
+            answer = await self._request_metadata(connection, topics, timeout)
             self._reject_outdated(answer)
             return answer
 
@@ -384,7 +384,7 @@ class ClusterClient:
                 f"already seen version {self.cache.version}"
             )
 
-    async def _ask_all(
+    async def _request_metadata_from_all(
         self, first: RpcConnection, topics: list[str] | None, timeout: float
     ) -> MetadataResponse:
         """Request metadata from several brokers, and return the most up-to-date response.
@@ -392,13 +392,13 @@ class ClusterClient:
         The connection ``first`` is asked first. All connected brokers are asked next, and get LOOKUP_ROUND_S
         to respond.
         """
-        answers = [await self._ask_one(first, topics, timeout)]
+        answers = [await self._request_metadata(first, topics, timeout)]
         for broker in self.connections.links:
             self.connections.dial(broker)
 
         async def ask(connection: RpcConnection) -> None:
             with contextlib.suppress(RaftlogError):  # another broker may still respond
-                answers.append(await self._ask_one(connection, topics, REQUEST_TIMEOUT_S))
+                answers.append(await self._request_metadata(connection, topics, REQUEST_TIMEOUT_S))
 
         await asyncio.wait(
             [self.spawn(ask(connection)) for connection in self.connections.open_connections()],
@@ -406,16 +406,16 @@ class ClusterClient:
         )
         return max(answers, key=attrgetter("version"))
 
-    async def _ask_one(
+    async def _request_metadata(
         self,
         connection: RpcConnection,
         topics: list[str] | None,
         timeout: float,
         seen: int = 0,
         *,
-        briefly: bool = False,
+        omit_brokers: bool = False,
     ) -> MetadataResponse:
-        request = MetadataRequest(topics, seen=seen, without_brokers=briefly)
+        request = MetadataRequest(topics, seen=seen, without_brokers=omit_brokers)
         response, _ = await self.call(connection, request, timeout=timeout)
         self._apply_metadata(response)
         return response
@@ -436,8 +436,8 @@ class ClusterClient:
                 if not future.done():
                     future.set_exception(self.error_from(refusal))
 
-        if self._age_timer is None and not self._closed:
-            self._set_age_timer()
+        if self._refresh_timer is None and not self._closed:
+            self._set_refresh_timer()
 
     def error_from(self, sent: WireError) -> RaftlogError:
         """Rebuild the exception that a broker has sent in a response. If its hint suggests a shell command,
@@ -452,7 +452,7 @@ class ClusterClient:
 
     def _notify_leaders_changed(self, changed: list[PartitionView]) -> None:
         if changed:
-            for callback in list(self.leaders_changed):
+            for callback in list(self.leader_change_callbacks):
                 callback(changed)
 
     async def topic_created(self, row: TopicRow, version: int, *, timeout: float) -> TopicView:
@@ -481,17 +481,17 @@ class ClusterClient:
         self._topics_to_refresh.clear()
         self._last_refreshes.clear()
         self.metadata_age_s = METADATA_AGE_S
-        if self._age_timer is not None:
-            self._age_timer.cancel()
-            self._age_timer = None
+        if self._refresh_timer is not None:
+            self._refresh_timer.cancel()
+            self._refresh_timer = None
 
-    def _set_age_timer(self) -> None:
+    def _set_refresh_timer(self) -> None:
         delay = self.metadata_age_s * self.runtime.random.uniform(0.9, 1.1)
-        self._age_timer = asyncio.get_running_loop().call_later(delay, self._on_refresh_timer)
+        self._refresh_timer = asyncio.get_running_loop().call_later(delay, self._on_refresh_timer)
 
     def _on_refresh_timer(self) -> None:
         """Refresh the metadata, because leaders and addresses change even if no request fails."""
-        self._set_age_timer()
+        self._set_refresh_timer()
         self.refresh_soon(self.cache.topics)
 
     def refresh_soon(self, topics: Iterable[str]) -> None:
@@ -519,7 +519,7 @@ class ClusterClient:
                 chosen = self.runtime.random.sample(connections, min(len(connections), _REFRESH_FANOUT))
                 requests = [self.spawn(self._request_changes(connection, names)) for connection in chosen]
                 if not connections:
-                    requests.append(self.spawn(self._connect_and_ask(names)))
+                    requests.append(self.spawn(self._connect_and_request_metadata(names)))
 
                 # Pause for at least WATCH_S. The topics that callers add meanwhile share the next request.
                 await asyncio.sleep(WATCH_S)
@@ -542,13 +542,13 @@ class ClusterClient:
             seen = last.token
 
         with contextlib.suppress(RaftlogError):  # another broker may still respond
-            answer = await self._ask_one(connection, topics, REQUEST_TIMEOUT_S, seen)
+            answer = await self._request_metadata(connection, topics, REQUEST_TIMEOUT_S, seen)
             self._last_refreshes[broker_id] = _LastRefresh(connection, topics, answer.state)
             self._resolve_leader_waiters()
 
-    async def _connect_and_ask(self, topics: list[str]) -> None:
+    async def _connect_and_request_metadata(self, topics: list[str]) -> None:
         with contextlib.suppress(RaftlogError):
-            await self._ask_ignoring_errors(await self.connections.any(), topics)
+            await self._request_metadata_ignoring_errors(await self.connections.any(), topics)
 
     # -- calls -----------------------------------------------------------------------------------------------
 
@@ -683,12 +683,12 @@ class ClusterClient:
         # One background task searches for the leaders of all waiting callers. Wake it, or start it.
         self._leader_waiters.setdefault(view, []).append(future)
         future.add_done_callback(partial(self._leader_waiter_done, view))
-        self._reset_seek_backoff = True
-        self._seek_wakeup.set()
+        self._has_new_leader_waiter = True
+        self._leader_search_wakeup.set()
 
-        if self._seek_task is None:
-            self._seek_task = self.spawn(self._seek())
-            self._seek_task.add_done_callback(self._on_leader_search_ended)
+        if self._leader_search_task is None:
+            self._leader_search_task = self.spawn(self._search_for_leaders())
+            self._leader_search_task.add_done_callback(self._on_leader_search_ended)
         return future
 
     def _leader_waiter_done(self, view: PartitionView, future: asyncio.Future[RpcConnection]) -> None:
@@ -708,39 +708,39 @@ class ClusterClient:
             f"no leader of {view} was found within {seconds:g} s{reason}", indeterminate=False
         )
 
-    async def _seek(self) -> None:
+    async def _search_for_leaders(self) -> None:
         """Keep asking the brokers for the leaders that callers are waiting for, until no caller is left."""
         attempt = 0
         while True:
-            self._seek_wakeup.clear()
+            self._leader_search_wakeup.clear()
             self._resolve_leader_waiters()
             if not self._leader_waiters:
                 return
 
             # A caller that has just begun to wait must not inherit the long backoff of an older search.
-            attempt = 1 if self._reset_seek_backoff else attempt + 1
-            self._reset_seek_backoff = False
-            await self._ask_hosts()
+            attempt = 1 if self._has_new_leader_waiter else attempt + 1
+            self._has_new_leader_waiter = False
+            await self._query_replica_hosts()
             self._resolve_leader_waiters()
             # If a partition stays leaderless for seconds, find out why and log it.
             await self.leaderless.diagnose(self._leader_waiters, self.connections.open_connections())
 
-            if self._leader_waiters and not self._reset_seek_backoff:
+            if self._leader_waiters and not self._has_new_leader_waiter:
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(BACKOFF.delay(attempt, self.runtime.random)):
-                        await self._seek_wakeup.wait()
+                        await self._leader_search_wakeup.wait()
 
     def _on_leader_search_ended(self, task: asyncio.Task[None]) -> None:
         """Restart the search for leaders if callers are still waiting. If it has failed, fail them too."""
-        self._seek_task = None
+        self._leader_search_task = None
         is_loop_stopping = task.cancelled() and not self._closed
         has_ended_normally = not task.cancelled() and task.exception() is None
         if self._leader_waiters and (is_loop_stopping or has_ended_normally):
             # Callers are still waiting for partition leaders, so restart the task that looks for them. This
             # happens if producers are delivering records while the loop shuts down, or if a caller began to
             # wait just after the task had ended.
-            self._seek_task = self.spawn(self._seek())
-            self._seek_task.add_done_callback(self._on_leader_search_ended)
+            self._leader_search_task = self.spawn(self._search_for_leaders())
+            self._leader_search_task.add_done_callback(self._on_leader_search_ended)
             return
 
         error = Closed("this client is closed") if task.cancelled() else task.exception()
@@ -780,7 +780,7 @@ class ClusterClient:
                 else:
                     future.set_result(connection)
 
-    async def _ask_hosts(self) -> None:
+    async def _query_replica_hosts(self) -> None:
         """Query the brokers that host partitions with an unknown leader, and wait up to LOOKUP_ROUND_S for
         their responses.
         """
@@ -794,7 +794,7 @@ class ClusterClient:
         ]
         if len(connections) > _QUERY_ALL_HOSTS_MAX:
             by_broker = {connection.peer.broker_id: connection for connection in connections}
-            await self._ask_one_host_per_partition(by_broker, topics)
+            await self._query_one_host_per_partition(by_broker, topics)
             return
 
         if not connections:
@@ -804,7 +804,10 @@ class ClusterClient:
                 return  # The next round tries again.
             connections = [any_broker]
 
-        requests = [self.spawn(self._ask_ignoring_errors(connection, topics)) for connection in connections]
+        requests = [
+            self.spawn(self._request_metadata_ignoring_errors(connection, topics))
+            for connection in connections
+        ]
         await asyncio.wait(requests, timeout=LOOKUP_ROUND_S)
 
     async def _connect_to_any_broker(self) -> RpcConnection | None:
@@ -818,7 +821,7 @@ class ClusterClient:
         except TimeoutError:
             return None
 
-    async def _ask_one_host_per_partition(self, hosts: dict[int, RpcConnection], topics: list[str]) -> None:
+    async def _query_one_host_per_partition(self, hosts: dict[int, RpcConnection], topics: list[str]) -> None:
         """For each partition whose leader is unknown, ask just one of the brokers that host it. Used in large
         clusters.
 
@@ -839,7 +842,9 @@ class ClusterClient:
             broker_id = self.runtime.random.choice(available)
             self._brokers_awaiting_response.add(broker_id)
             # Only the first response needs to list the brokers.
-            task = self.spawn(self._ask_ignoring_errors(hosts[broker_id], topics, briefly=bool(chosen)))
+            task = self.spawn(
+                self._request_metadata_ignoring_errors(hosts[broker_id], topics, omit_brokers=bool(chosen))
+            )
             task.add_done_callback(partial(self._on_broker_responded, broker_id))
             chosen[broker_id] = task
 
@@ -849,11 +854,11 @@ class ClusterClient:
     def _on_broker_responded(self, broker_id: int, _task: asyncio.Task[None]) -> None:
         self._brokers_awaiting_response.discard(broker_id)
 
-    async def _ask_ignoring_errors(
-        self, connection: RpcConnection, topics: list[str], *, briefly: bool = False
+    async def _request_metadata_ignoring_errors(
+        self, connection: RpcConnection, topics: list[str], *, omit_brokers: bool = False
     ) -> None:
         with contextlib.suppress(RaftlogError):  # another broker or the next round may succeed
-            await self._ask_one(connection, topics, REQUEST_TIMEOUT_S, briefly=briefly)
+            await self._request_metadata(connection, topics, REQUEST_TIMEOUT_S, omit_brokers=omit_brokers)
             self._resolve_leader_waiters()
 
     # -- background tasks, and the end -----------------------------------------------------------------------
@@ -902,8 +907,8 @@ class ClusterClient:
 
         self._closed = True
         self.activity.close()
-        if self._age_timer is not None:
-            self._age_timer.cancel()
+        if self._refresh_timer is not None:
+            self._refresh_timer.cancel()
 
         tasks = list(self._tasks)
         for task in tasks:

@@ -119,7 +119,7 @@ class Connections:
         bootstrap: The cluster's id and secret, and the initial broker addresses.
         client_id: The name of this client in the brokers' logs.
         refresh: Looks up the brokers' current addresses. It is called when no known address responds.
-        changed: Called when a connection is opened or lost.
+        on_change: Called when a connection is opened or lost.
         role: "client" or "controller".
     """
 
@@ -129,13 +129,13 @@ class Connections:
         bootstrap: Bootstrap,
         client_id: str,
         refresh: Callable[[], Awaitable[Bootstrap]] | None,
-        changed: Callable[[], None],
+        on_change: Callable[[], None],
         role: str = "client",
     ) -> None:
         self._runtime = runtime
         self._bootstrap = bootstrap
-        self._refresh = refresh
-        self._on_change = changed
+        self._refresh_bootstrap = refresh
+        self._on_change = on_change
         self._dialer = Dialer(
             runtime,
             bootstrap.secret,
@@ -282,7 +282,7 @@ class Connections:
     async def _join_broker_search(self) -> RpcConnection:
         """Wait for the shared task that looks for a reachable broker, and start it if necessary."""
         if self._broker_search is None or self._broker_search.done():
-            self._broker_search = asyncio.get_running_loop().create_task(self._find())
+            self._broker_search = asyncio.get_running_loop().create_task(self._search_for_broker())
             self._broker_search.add_done_callback(ignore_exception)
         search = self._broker_search
         try:
@@ -296,7 +296,7 @@ class Connections:
                 raise self._cancelled_dial_error() from None
             raise
 
-    async def _find(self) -> RpcConnection:
+    async def _search_for_broker(self) -> RpcConnection:
         """Connect to any broker at the known addresses. If none responds, refresh the bootstrap and try
         again.
         """
@@ -306,9 +306,9 @@ class Connections:
             servers = self._bootstrap.servers if self.links else ()
             return await self._connect_to_first(addresses, servers)
         except _STALE_ADDRESS_ERRORS:  # If this client really is rejected, the second attempt says so.
-            if self._refresh is None:
+            if self._refresh_bootstrap is None:
                 raise
-        self._bootstrap = await self._refresh()
+        self._bootstrap = await self._refresh_bootstrap()
         return await self._connect_to_first(list(self._bootstrap.addresses))
 
     def _addresses(self) -> list[Address]:

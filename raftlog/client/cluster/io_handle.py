@@ -43,7 +43,7 @@ class IoHandle(Handle, Generic[CoreT]):
         If the calling thread is interrupted, closing continues in the background.
         """
         if self._begin_close():
-            self._io.call(self._dependents.close(self._core), keep=True)
+            self._io.call(self._dependents.close(self._core), survives_interrupt=True)
 
     def _end(self) -> None:
         """Mark the handle as closed at process exit. See

@@ -62,7 +62,9 @@ class IoThread:
             return False
         return True
 
-    def call(self, work: Coroutine[Any, Any, T], timeout: float | None = None, *, keep: bool = False) -> T:
+    def call(
+        self, work: Coroutine[Any, Any, T], timeout: float | None = None, *, survives_interrupt: bool = False
+    ) -> T:
         """Run a coroutine on the loop and block until it is done.
 
         The calling thread may be interrupted at any point, by Ctrl-C, ``ray.cancel`` or a signal handler that
@@ -72,7 +74,8 @@ class IoThread:
         Args:
             work: The coroutine.
             timeout: The timeout in seconds.
-            keep: Whether the coroutine continues if the caller is interrupted. By default it is cancelled.
+            survives_interrupt: Whether the coroutine continues if the caller is interrupted. By default it is
+                cancelled.
 
         Raises:
             TimeoutError: The coroutine did not finish within ``timeout`` seconds, and was cancelled.
@@ -95,7 +98,7 @@ class IoThread:
             if acquire_within(running.ended, timeout):
                 return running.result()
         except BaseException:  # such as Ctrl-C; re-raised below
-            self.call_soon(running.drop if keep else running.cancel)
+            self.call_soon(running.discard_if_not_started if survives_interrupt else running.cancel)
             raise
 
         self.call_soon(running.cancel)
@@ -190,7 +193,7 @@ class _Call(Generic[T]):
             task.exception()  # so that asyncio does not log it as never retrieved
         self.ended.release()
 
-    def drop(self) -> None:
+    def discard_if_not_started(self) -> None:
         """Handle a caller that has stopped waiting. Runs on the event loop.
 
         A coroutine that has not started yet is discarded. One that has started keeps running.
@@ -200,7 +203,7 @@ class _Call(Generic[T]):
 
     def cancel(self) -> None:
         """Cancel the coroutine. Runs on the loop."""
-        self.drop()
+        self.discard_if_not_started()
         if self._task is not None:
             self._task.cancel()
 

@@ -96,7 +96,7 @@ class LeaderlessDiagnosis:
     def __init__(self, cluster: str) -> None:
         self._cluster = cluster
         self._leaderless_since: dict[PartitionView, float] = {}
-        self._asked_at = 0.0
+        self._last_query_at = 0.0
         self._reasons: dict[PartitionView, str] = {}
 
     def why(self, view: PartitionView) -> str:
@@ -118,10 +118,10 @@ class LeaderlessDiagnosis:
         self._reasons = {view: why for view, why in self._reasons.items() if view in self._leaderless_since}
 
         overdue = [view for view, since in self._leaderless_since.items() if now - since >= DIAGNOSE_AFTER_S]
-        if not overdue or not hosts or now < self._asked_at + _DIAGNOSE_INTERVAL_S:
+        if not overdue or not hosts or now < self._last_query_at + _DIAGNOSE_INTERVAL_S:
             return
 
-        self._asked_at = now
+        self._last_query_at = now
         self._record_reasons(overdue, await _fetch_statuses(overdue, hosts))
 
     def _record_reasons(self, views: list[PartitionView], statuses: list[BrokerStatusResponse]) -> None:

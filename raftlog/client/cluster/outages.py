@@ -72,7 +72,7 @@ def inherits_deadline(request: Callable[P, Coroutine[Any, Any, T]]) -> Callable[
                 if not (is_outage(error) and keeps_waiting()):
                     raise
                 log.warning("waiting for the brokers: %s", error)
-            await asyncio.sleep(BACKOFF.most_s)
+            await asyncio.sleep(BACKOFF.max_s)
 
     @wraps(request)
     def call(*args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, T]:

@@ -33,12 +33,12 @@ class Backoff:
 
     first_s: float = 0.020
     factor: float = 1.3
-    most_s: float = 0.5
+    max_s: float = 0.5
 
     def delay(self, attempt: int, random: Random) -> float:
         """Return the seconds to wait after the ``attempt``-th failure in a row (from 1), with 25 % jitter."""
         exponent = min(attempt - 1, 64)  # The limit keeps the power from overflowing.
-        exact = min(self.first_s * self.factor**exponent, self.most_s)
+        exact = min(self.first_s * self.factor**exponent, self.max_s)
         return exact * random.uniform(0.75, 1.25)
 
 

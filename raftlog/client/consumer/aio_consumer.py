@@ -107,7 +107,8 @@ class Consumer(Handle, Generic[ValueT]):
         core = self._core
         records_max = core.config.max_poll_records if max_records is None else check_count(max_records)
         taken = await self._poll(timeout, partial(core.take, records_max))
-        self._assignment.undo = None  # the records are handed over, so they must not be put back
+        # The records are handed over, so they must not be put back.
+        self._assignment.positions_before_take = None
         return taken
 
     @when_called(_note_poller)
@@ -116,7 +117,8 @@ class Consumer(Handle, Generic[ValueT]):
         take = partial(self._core.take_columns, check_count(max_records))
         columns = await self._poll(timeout, take)
         table = columns.table()
-        self._assignment.undo = None  # the records are handed over, so they must not be put back
+        # The records are handed over, so they must not be put back.
+        self._assignment.positions_before_take = None
         return table
 
     @exclusive()
@@ -136,7 +138,7 @@ class Consumer(Handle, Generic[ValueT]):
         while True:
             # Read the counter before taking records, so that the wait below notices any that arrive in
             # between.
-            arrivals_before = core.arrivals
+            arrivals_before = core.arrival_count
             assignment.begin_reading(reader=None, stop_offsets=core.poll_stop_offsets)
             if core.needs_update:
                 await self._perform(core.update_assignment())
@@ -149,7 +151,7 @@ class Consumer(Handle, Generic[ValueT]):
             if records:
                 return records
 
-            assignment.undo = None  # no records were taken, so there is nothing to put back
+            assignment.positions_before_take = None  # no records were taken, so there is nothing to put back
             if deadline.over():
                 await asyncio.sleep(0)  # a task that polls in a loop must let other tasks run
                 return records
@@ -368,11 +370,11 @@ class Records(Iteration, AsyncIterator[Record]):
 
     async def __anext__(self) -> Record:
         assignment = self._assignment
-        this_iterator = self._me
+        this_iterator = self._weak_self
         while True:
             partition = assignment.current
             index = partition.cursor
-            if assignment.reader is this_iterator and index < partition.ready:
+            if assignment.reader is this_iterator and index < partition.unchecked_until_index:
                 record: Record = partition.decoded[index]
                 if self._deserializes:
                     record = self._core.deserialized(record)
@@ -386,7 +388,7 @@ class Records(Iteration, AsyncIterator[Record]):
         Raises:
             StopAsyncIteration: The iteration has ended.
         """
-        if self._ends_here():
+        if self._has_ended():
             raise StopAsyncIteration
 
         consumer = self._consumer
@@ -403,19 +405,19 @@ class Records(Iteration, AsyncIterator[Record]):
             await consumer._enter(task, is_reentrant)
             self.user = task
             # Register this iterator, by a weak reference, so that other tasks notice it.
-            use.iteration = self._me
+            use.iteration = self._weak_self
             if self._core.config.auto_commit:
                 # Note who is iterating, so that ``auto_commit`` can later tell whether the last record was
                 # processed or its processing was interrupted.
                 caller_of_anext = sys._getframe(1).f_back
                 self._core.in_group.stop_watcher.note_awaiting_poller(caller_of_anext)
-            has_records = await consumer._perform(self._find())
+            has_records = await consumer._perform(self._wait_for_records())
         except Closed:
             self._is_over = True
         finally:
             if not is_reentrant and use.user is task:
                 use.user = None
-            if not has_records and use.iteration is self._me:
+            if not has_records and use.iteration is self._weak_self:
                 use.iteration = None
 
         if not has_records:

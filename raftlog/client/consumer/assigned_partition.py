@@ -64,15 +64,15 @@ class FetchBuffer:
     """
 
     __slots__ = (
+        "backoff_until",
         "chunks",
         "error",
         "failures",
         "fetch_offset",
         "fetched_bytes",
+        "is_looking_up_start",
         "is_new_read",
         "last_term",
-        "looking_up",
-        "pause_until",
         "reset",
         "start",
         "start_term",
@@ -96,8 +96,8 @@ class FetchBuffer:
         """True if the user starts a new read at offset ``start``, and False if an earlier read is being
         resumed.
         """
-        self.looking_up = False
-        self.pause_until = 0.0
+        self.is_looking_up_start = False
+        self.backoff_until = 0.0
         self.failures = 0
         self.chunks: deque[tuple[memoryview, Aborted]] = deque()
         self.fetched_bytes = 0
@@ -140,24 +140,24 @@ class AssignedPartition:
 
     __slots__ = (
         "_batches",
-        "_changed",
         "_decoded_term",
         "_offsets",
+        "_partitions_to_reexamine",
         "_term_before",
+        "awaits_on_assigned",
         "buffer",
         "committed",
         "committed_ahead",
+        "current_chunk",
         "cursor",
         "decoded",
         "first_offset",
-        "frames",
         "has_committed",
-        "is_new",
         "latest_commit",
         "name",
         "paused",
-        "ready",
         "stop_offset",
+        "unchecked_until_index",
         "view",
     )
 
@@ -166,12 +166,12 @@ class AssignedPartition:
     ) -> None:
         self.view = view
         # This is the fetcher's ordered set of partitions to re-examine, to which this partition adds itself.
-        self._changed = changed
+        self._partitions_to_reexamine = changed
         self.name = TopicPartition(view.topic, view.index)
         self.stop_offset: int | None = None
         """If set, records at or after this offset are not returned."""
         self.paused = False
-        self.is_new = False
+        self.awaits_on_assigned = False
         """True if the group has assigned the partition, but ``on_assigned`` has not been called for it
         yet.
         """
@@ -204,13 +204,13 @@ class AssignedPartition:
         buffer.is_new_read = is_new_read
 
         # No function calls follow, so a signal handler can neither see nor leave behind a half-finished jump.
-        self.ready = 0
+        self.unchecked_until_index = 0
         """The index in ``decoded`` up to which an iterator may return records without further checks."""
         self.committed_ahead = 0
         """With ``enable_auto_commit``, the offset up to which records were committed before the iterator
         returns them.
         """
-        self.frames: tuple[memoryview, Aborted, Iterator[tuple[FrameHeader, int]]] | None = None
+        self.current_chunk: tuple[memoryview, Aborted, Iterator[tuple[FrameHeader, int]]] | None = None
         """The fetched chunk that is being decoded, its aborted transactions, and an iterator over its log
         entries (frames).
         """
@@ -233,12 +233,12 @@ class AssignedPartition:
         self._term_before = UNKNOWN_TERM
         """The term of the record that precedes the records in ``decoded``."""
         self.buffer = buffer
-        self._changed[self] = None
+        self._partitions_to_reexamine[self] = None
 
     def resume(self) -> None:
         """Unpause the partition, so that its records are returned again."""
         self.paused = False
-        self._changed[self] = None
+        self._partitions_to_reexamine[self] = None
 
     @property
     def position(self) -> int | None:
@@ -286,7 +286,7 @@ class AssignedPartition:
         return self.buffer.buffered
 
     @property
-    def has_stopped(self) -> bool:
+    def has_reached_stop_offset(self) -> bool:
         """Whether the position has reached the stop offset."""
         position = self.position
         return self.stop_offset is not None and position is not None and position >= self.stop_offset
@@ -298,7 +298,7 @@ class AssignedPartition:
             return False
         buffer = self.buffer
         return bool(
-            self.cursor < len(self.decoded) or self.frames or buffer.chunks or buffer.error is not None
+            self.cursor < len(self.decoded) or self.current_chunk or buffer.chunks or buffer.error is not None
         )
 
     def available(self) -> int:
@@ -336,21 +336,21 @@ class AssignedPartition:
         Raises:
             CorruptFrame, CorruptBatch: The fetched data is damaged.
         """
-        self.ready = 0
+        self.unchecked_until_index = 0
         while True:
             # Continue with the fetched chunk that is being decoded, or take the next one. A chunk is a
             # sequence of frames (Raft log entries), of which only some are record batches.
-            if self.frames is None:
+            if self.current_chunk is None:
                 buffer = self.buffer
                 if not buffer.chunks:
                     return False
                 chunk, aborted = buffer.chunks.popleft()
                 buffer.taken_bytes += len(chunk)
                 # Tell the fetcher that the buffer has room again.
-                self._changed[self] = None
-                self.frames = chunk, aborted, iter_frames(chunk)
+                self._partitions_to_reexamine[self] = None
+                self.current_chunk = chunk, aborted, iter_frames(chunk)
 
-            chunk, aborted, frames = self.frames
+            chunk, aborted, frames = self.current_chunk
             for frame, frame_start in frames:
                 if frame.kind != _BATCH:
                     continue
@@ -369,11 +369,11 @@ class AssignedPartition:
                     if joined:
                         decoded, self._batches, rest = joined
                         self._set_decoded(decoded, header.base_offset, frame.term)
-                        self.frames = rest, aborted, iter_frames(rest)
+                        self.current_chunk = rest, aborted, iter_frames(rest)
                         return True
 
                 # The batch's checksum is not verified, because the frame's checksum covers the same bytes.
-                decoded = self._decoded(decode, batch, header)
+                decoded = self._decode_batch(decode, batch, header)
 
                 # Drop the records before the position. This stays inline, because it runs for every batch. If
                 # the batch has gaps, compaction has removed some of its records, so their offsets are not
@@ -395,14 +395,14 @@ class AssignedPartition:
                 )
                 self._batches = (batch,)
                 return True
-            self.frames = None
+            self.current_chunk = None
 
     def _skip_batch(self, header: BatchHeader, term: int) -> None:
         """Move the position past a batch that has no records for the user."""
         self._set_decoded((), header.next_offset, term)
         self._batches = ()
 
-    def _decoded(self, decode: Decoder, batch: memoryview, header: BatchHeader) -> Sequence[Any]:
+    def _decode_batch(self, decode: Decoder, batch: memoryview, header: BatchHeader) -> Sequence[Any]:
         try:
             return decode(batch, self.name.topic, self.name.partition, check=False)
         except CorruptBatch as error:
@@ -458,7 +458,7 @@ def is_hidden(batch: BatchHeader, aborted: Aborted) -> bool:
     return is_aborted(batch, aborted)
 
 
-def end_of(chunk: memoryview) -> tuple[int, int] | None:
+def end_offset_and_term_of(chunk: memoryview) -> tuple[int, int] | None:
     """Return the end offset and the term of the last batch in a fetched chunk, or None if it has no batch.
 
     Only the headers of the log entries (frames) are read, because this function runs on the event loop.

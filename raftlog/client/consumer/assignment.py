@@ -4,9 +4,9 @@ A partition's position is the offset after the last record that was returned to 
 only prefetched or decoded never count.
 
 An exception from Ctrl-C or another signal handler may end a call at any point. A call that takes records
-therefore first saves the partitions' positions in :attr:`Assignment.undo`, and resets that attribute to None
-as its last step. If the next call finds it set, the previous call was interrupted and its records never
-reached the user, so :meth:`Assignment.restore_positions` rewinds the partitions.
+therefore first saves the partitions' positions in :attr:`Assignment.positions_before_take`, and resets that
+attribute to None as its last step. If the next call finds it set, the previous call was interrupted and its
+records never reached the user, so :meth:`Assignment.restore_positions` rewinds the partitions.
 
 CPython runs signal handlers only at the start of a function, after a call, and at the end of a loop
 iteration. Code that relies on this has a comment saying that no function call may follow.
@@ -78,13 +78,13 @@ class Assignment:
         """The round-robin queue of partitions that may have records. The first one is read next, and then
         moves to the end.
         """
-        self._moved: dict[AssignedPartition, None] = {}
+        self._maybe_uncommitted: dict[AssignedPartition, None] = {}
         """The partitions whose position may differ from the committed offset."""
-        self.undo: dict[AssignedPartition, int] | None = None
+        self.positions_before_take: dict[AssignedPartition, int] | None = None
         """The partitions' positions before the current (or interrupted) call took records, so that they can
         be rewound. The value is None when no call is taking records.
         """
-        self.before_last_poll: Mapping[AssignedPartition, int] = {}
+        self.positions_before_last_poll: Mapping[AssignedPartition, int] = {}
         """The positions before the records that the user has received since last requesting more."""
         self.removed_unfinished: set[PartitionView] = set()
         """The partitions that were removed before the current reader had reached their stop offsets."""
@@ -101,7 +101,7 @@ class Assignment:
         self.idle_timeout: float | None = None
         """The ``idle_timeout`` of the latest iterator, which also limits its wait for open transactions."""
         self.warns_if_held_back = True
-        self.end_lookups = 0
+        self.end_lookup_count = 0
         """How often stop offsets were added for the current or an earlier reader."""
         self.internal_topics: Collection[str] = ()
         """The topics that a bounded read reads up to their high watermarks, however long that takes."""
@@ -125,8 +125,8 @@ class Assignment:
         """
         reset = OFFSET_EARLIEST if from_beginning else self._reset
         for view in views:
-            partition = AssignedPartition(view, reset, self._fetcher.changed)
-            partition.is_new = self._in_group
+            partition = AssignedPartition(view, reset, self._fetcher.partitions_to_reexamine)
+            partition.awaits_on_assigned = self._in_group
             existing = self.partitions.get(partition.name)
             # A different view under the same name belongs to a topic that was deleted and recreated.
             if existing is None or existing.view is not view:
@@ -139,14 +139,14 @@ class Assignment:
         for partition in partitions:
             self.partitions.pop(partition.name, None)
             self.without_stop_offset.pop(partition.name, None)
-            if partition.stop_offset not in (None, NO_END) and not partition.has_stopped:
+            if partition.stop_offset not in (None, NO_END) and not partition.has_reached_stop_offset:
                 self.removed_unfinished.add(partition.view)
         self.fetch()
 
     def fetch(self) -> None:
         """Make the fetcher fetch exactly the currently assigned partitions."""
         self.round_robin = OrderedDict.fromkeys(self.partitions.values())
-        self._moved = dict(self.round_robin)
+        self._maybe_uncommitted = dict(self.round_robin)
         self.current = NO_PARTITION
         self._fetcher.assign(self.round_robin)
 
@@ -194,7 +194,7 @@ class Assignment:
     ) -> None:
         """Move a partition's position to another offset. See :meth:`AssignedPartition.jump`."""
         partition.jump(offset, reset, last_term=last_term, is_new_read=is_new_read)
-        self._moved[partition] = None
+        self._maybe_uncommitted[partition] = None
         self._fetcher.wake()
 
     def resume(self, partition: AssignedPartition) -> None:
@@ -204,34 +204,34 @@ class Assignment:
 
     def restore_positions(self) -> None:
         """Rewind the partitions over the records that an interrupted call took but did not return."""
-        for partition, position in list((self.undo or {}).items()):
+        for partition, position in list((self.positions_before_take or {}).items()):
             partition.jump(position)
         self.fetch()
-        self.undo = None
+        self.positions_before_take = None
 
-    def handed_out(self, partition: AssignedPartition) -> tuple[int | None, int]:
+    def returned_position_and_term(self, partition: AssignedPartition) -> tuple[int | None, int]:
         """Return the position after the last record that the user has received, and that record's term.
 
         Records that a call in progress has taken, but not yet returned, do not count.
         """
-        if self.undo is not None and partition in self.undo:
-            return self.undo[partition], UNKNOWN_TERM
+        if self.positions_before_take is not None and partition in self.positions_before_take:
+            return self.positions_before_take[partition], UNKNOWN_TERM
         return partition.position, partition.position_term
 
     def mark_finished(self) -> None:
         """Record that the user requests more records, and has therefore finished the earlier ones."""
-        # Otherwise an iterator could return a record that ``before_last_poll`` does not cover.
-        self.current.ready = 0
-        self.before_last_poll = {}
+        # Otherwise an iterator could return a record that ``positions_before_last_poll`` does not cover.
+        self.current.unchecked_until_index = 0
+        self.positions_before_last_poll = {}
 
-    def before_unfinished(self) -> dict[AssignedPartition, int]:
+    def positions_before_unfinished(self) -> dict[AssignedPartition, int]:
         """Return the positions before the last poll's records, or before an iterator's current record.
 
         Any thread may call this method.
         """
         current = self.current
-        starts = dict(self.before_last_poll)
-        if current in starts and current.ready:
+        starts = dict(self.positions_before_last_poll)
+        if current in starts and current.unchecked_until_index:
             starts[current] = max(starts[current], current.last_returned or 0)
         return starts
 
@@ -240,30 +240,36 @@ class Assignment:
         # The fetcher's updates are only read here, because ``enqueue_updated_partitions`` still needs them.
         for partition in list(self._fetcher.updated_partitions):
             if self.partitions.get(partition.name) is partition:
-                self._moved[partition] = None
+                self._maybe_uncommitted[partition] = None
 
-        moving = {self.current, *(self.undo or ())}  # being advanced by an iterator or a poll
-        for partition in list(self._moved):  # iterate over a copy, because a signal handler may also commit
+        moving = {
+            self.current,
+            *(self.positions_before_take or ()),
+        }  # being advanced by an iterator or a poll
+        # Iterate over a copy, because a signal handler may also commit.
+        for partition in list(self._maybe_uncommitted):
             if partition.position == partition.committed and partition not in moving:
-                self._moved.pop(partition, None)
-        return list(self._moved)
+                self._maybe_uncommitted.pop(partition, None)
+        return list(self._maybe_uncommitted)
 
     def note_uncommitted(self, partitions: Iterable[AssignedPartition]) -> None:
         """Mark the committed offsets of these partitions as unknown."""
         for partition in partitions:
             partition.committed = None
             if self.partitions.get(partition.name) is partition:
-                self._moved[partition] = None
+                self._maybe_uncommitted[partition] = None
 
     def skip_hidden(self, partition: AssignedPartition) -> None:
         """Advance the position past any already fetched transaction markers and aborted records."""
-        if partition.cursor < len(partition.decoded) or not (partition.buffer.chunks or partition.frames):
+        if partition.cursor < len(partition.decoded) or not (
+            partition.buffer.chunks or partition.current_chunk
+        ):
             return
         # Decoding may move the position. ``fill`` marks the partition as moved only while ``undo`` is set.
-        undo = self.undo
-        self.undo = undo or {}
+        undo = self.positions_before_take
+        self.positions_before_take = undo or {}
         self.fill(partition, decode_batch, defer_error=True)
-        self.undo = undo
+        self.positions_before_take = undo
 
     # -- records ---------------------------------------------------------------------------------------------
 
@@ -273,7 +279,7 @@ class Assignment:
         while updated_partitions:
             partition, _ = updated_partitions.popitem()
             if self.partitions.get(partition.name) is partition:
-                self.round_robin[partition] = self._moved[partition] = None
+                self.round_robin[partition] = self._maybe_uncommitted[partition] = None
 
     def next_ready_partition(self) -> AssignedPartition | None:
         """Return the next partition in round-robin order that has records or an error, or None if there is
@@ -313,11 +319,11 @@ class Assignment:
 
         # The position is None while the start offset is being looked up, and then nothing is buffered.
         if position is not None:
-            undo = self.undo
+            undo = self.positions_before_take
             # Remember the position before any record is taken, so that an interrupted call can be undone.
             if undo is not None and partition not in undo:
                 undo[partition] = position
-                self._moved[partition] = None
+                self._maybe_uncommitted[partition] = None
 
             taken_bytes_before = partition.buffer.taken_bytes
             try:
@@ -355,7 +361,7 @@ class Assignment:
             self.removed_unfinished = set()
             for name, partition in self.partitions.items():
                 partition.stop_offset = None if stop_offsets is None else stop_offsets.get(name)
-                partition.ready = 0
+                partition.unchecked_until_index = 0
                 self.round_robin[partition] = None
                 if stop_offsets is not None and partition.stop_offset is None:
                     self.without_stop_offset[name] = None
@@ -366,12 +372,12 @@ class Assignment:
         """Add stop offsets for the current reader."""
         assert self.stop_offsets is not None, "only a reader that stops somewhere gets more stop offsets"
         self.stop_offsets.update(offsets)
-        self.end_lookups += 1
+        self.end_lookup_count += 1
         for name, offset in offsets.items():
             partition = self.partitions.get(name)
             if partition is not None:
                 partition.stop_offset = offset
-                partition.ready = 0
+                partition.unchecked_until_index = 0
                 self.round_robin[partition] = None
             self.without_stop_offset.pop(name, None)
 
@@ -381,12 +387,14 @@ class Assignment:
         while unfinished:
             last = unfinished[-1]
             is_still_assigned = self.partitions.get(last.name) is last
-            if is_still_assigned and not last.has_stopped:
+            if is_still_assigned and not last.has_reached_stop_offset:
                 break
             unfinished.pop()
 
         if not unfinished:  # recheck all, because a seek may have moved a partition back
-            unfinished += [partition for partition in self.partitions.values() if not partition.has_stopped]
+            unfinished += [
+                partition for partition in self.partitions.values() if not partition.has_reached_stop_offset
+            ]
         return not unfinished
 
     async def count_from(self, positions: Mapping[TopicPartition, int]) -> dict[TopicPartition, int]:

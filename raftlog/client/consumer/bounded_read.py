@@ -35,23 +35,23 @@ class BoundedRead:
         self._core = core
         self._member = None if core.rebalance is None else core.rebalance.member
         self._roll_call = 0 if self._member is None else self._member.begin_roll_call()
-        self._quiet_until: dict[str, Deadline] = {}
+        self._warning_deadlines: dict[str, Deadline] = {}
         """The time at which to log the wait for each silent owner, by member id."""
-        self._logged: set[str] = set()
+        self._logged_member_ids: set[str] = set()
 
-    def may_end(self, *, has_read_share: bool) -> bool:
+    def may_end(self, *, has_read_own_partitions: bool) -> bool:
         """Return whether the read has nothing left to wait for, and log the owners that keep it incomplete.
 
         Args:
-            has_read_share: Whether the reader has reached the end of the partitions that it holds.
+            has_read_own_partitions: Whether the reader has reached the end of the partitions that it holds.
         """
         # A consumer without a group has no other members to wait for.
         member = self._member
         if member is None:
-            return has_read_share
+            return has_read_own_partitions
 
         self._warn_of_deleted_topics()
-        if not has_read_share:
+        if not has_read_own_partitions:
             return False
 
         # The other partitions are left to their owners, which may be dead. The coordinator lists each owner
@@ -72,9 +72,9 @@ class BoundedRead:
 
     def _warn_once_of_absent_owners(self, owners: Iterable[SilentOwner]) -> None:
         """Log that the read is incomplete without these members, unless that has been logged already."""
-        away = [owner for owner in owners if owner.member_id not in self._logged]
+        away = [owner for owner in owners if owner.member_id not in self._logged_member_ids]
         if away:
-            self._logged.update(owner.member_id for owner in away)
+            self._logged_member_ids.update(owner.member_id for owner in away)
             self._warn("is incomplete", map(_describe_owner, away))
 
     def _warn_of_deleted_topics(self) -> None:
@@ -89,15 +89,16 @@ class BoundedRead:
 
     def _log_wait(self, awaited: list[SilentOwner]) -> None:
         """Log each group member for whose heartbeat the read has been waiting longer than QUIET_WAIT_S."""
-        earlier = self._quiet_until
-        self._quiet_until = {
+        earlier = self._warning_deadlines
+        self._warning_deadlines = {
             owner.member_id: earlier.get(owner.member_id) or self._core.deadline(QUIET_WAIT_S)
             for owner in awaited
         }
 
         for owner in awaited:
-            if self._quiet_until[owner.member_id].over():
-                self._quiet_until[owner.member_id] = self._core.deadline(None)  # Log each owner only once.
+            if self._warning_deadlines[owner.member_id].over():
+                # Log each owner only once.
+                self._warning_deadlines[owner.member_id] = self._core.deadline(None)
                 log.warning(
                     "the read%s waits, because %s. If that member is dead, its partitions move to the others "
                     "within %g s",
@@ -108,12 +109,15 @@ class BoundedRead:
 
     def give_up(self, idle_timeout: float | None) -> None:
         """Log which partitions are unfinished, because the read ends although :meth:`may_end` is False."""
-        self._warn(f"is incomplete, because idle_timeout={idle_timeout:g} has ended it", self._unfinished())
+        self._warn(
+            f"is incomplete, because idle_timeout={idle_timeout:g} has ended it",
+            self._describe_unfinished_parts(),
+        )
 
     def _warn(self, what: str, reasons: Iterable[str]) -> None:
         log.warning("the read%s %s: %s", self._core.about(), what, "; ".join(reasons))
 
-    def _unfinished(self) -> Iterator[str]:
+    def _describe_unfinished_parts(self) -> Iterator[str]:
         """Yield a phrase for each part of the topics that the read has not finished."""
         unread_by_reason = self._unread_partitions_by_reason()
         for reason, partitions in unread_by_reason.items():
@@ -135,7 +139,7 @@ class BoundedRead:
         """Name the consumer's own partitions that have not been read to the end, grouped by the reason."""
         by_reason: dict[str, list[str]] = {}
         for _, partition in sorted(self._core.assignment.partitions.items()):
-            if not partition.has_stopped:
+            if not partition.has_reached_stop_offset:
                 if partition.position is None:
                     name = f"{partition.view}"
                 else:

@@ -126,11 +126,11 @@ class ConsumerCore:
         """The number of partitions being read in each topic."""
         self._deleted_topics: dict[str, None] = {}
         """Topics that were found to be deleted, and have not yet been found recreated under the same name."""
-        self.arrivals = 0
+        self.arrival_count = 0
         """A counter that increases whenever there may be new records or events. Read it before calling
         :meth:`take`.
         """
-        self._waiting = Waiters()
+        self._arrival_waiters = Waiters()
 
         member = committed = commit = None
         if config.group is not None:
@@ -150,7 +150,7 @@ class ConsumerCore:
             cluster,
             loop,
             config,
-            arrived=self._arrived,
+            arrived=self._on_arrival,
             call_soon=call_soon,
             committed=committed,
             commit=commit,
@@ -160,7 +160,7 @@ class ConsumerCore:
         self.assignment = Assignment(cluster, config, self._fetcher, self._raise_or_reset)
         self.rebalance: RebalanceHandler | None = None
         """Handles rebalances and commits. It is None if the consumer has no group."""
-        self._commit_at = 0.0
+        self._next_auto_commit_at = 0.0
         """The time of the next commit with ``auto_commit``."""
         if member is not None:
             self.rebalance = RebalanceHandler(cluster, config, member, self.assignment)
@@ -203,7 +203,7 @@ class ConsumerCore:
         self._partition_counts = {name: len(topic.partitions) for name, topic in topics.items()}
         self.assignment.add([view for topic in topics.values() for view in topic.partitions])
         # The dict serves as an ordered set of callbacks.
-        self._cluster.leaders_changed[self._notice_added] = None
+        self._cluster.leader_change_callbacks[self._notice_added_partitions] = None
 
     @property
     def in_group(self) -> RebalanceHandler:
@@ -220,21 +220,21 @@ class ConsumerCore:
         """Stop fetching, wake any caller that is waiting for records, and leave the group."""
         self.assignment.closed = True
         self.assignment.reader = None
-        self._cluster.leaders_changed.pop(self._notice_added, None)
+        self._cluster.leader_change_callbacks.pop(self._notice_added_partitions, None)
         self._fetcher.stop()
-        self._arrived()
+        self._on_arrival()
         if self.rebalance is not None:
             await self.rebalance.member.leave()
 
-    def _arrived(self) -> None:
-        self.arrivals += 1
-        self._waiting.wake()
+    def _on_arrival(self) -> None:
+        self.arrival_count += 1
+        self._arrival_waiters.wake()
 
     def _group_changed(self) -> None:
         self.assignment.reader = None  # make the iterator check the group before the next record
-        self._arrived()
+        self._on_arrival()
 
-    def _notice_added(self, changed: Sequence[PartitionView]) -> None:
+    def _notice_added_partitions(self, changed: Sequence[PartitionView]) -> None:
         """Signal the user's thread if partitions were added to a topic that the consumer reads in full."""
         if any(
             view.index >= self._partition_counts.get(view.topic, PARTITIONS_UNBOUNDED) for view in changed
@@ -261,7 +261,8 @@ class ConsumerCore:
         """Take up to ``records_max`` buffered records, and advance the positions past them.
 
         The result is grouped by partition. An interrupted caller can still put the records back with
-        ``assignment.undo``, so they count as delivered only once the caller sets that attribute to None.
+        ``assignment.positions_before_take``, so they count as delivered only once the caller sets that
+        attribute to None.
 
         Raises:
             DeserializationError, CorruptFrame, CorruptBatch, OffsetOutOfRange, LogTruncated, UnknownTopic:
@@ -269,7 +270,7 @@ class ConsumerCore:
             Closed: The consumer is closed.
         """
         taken: list[Record] = []
-        self._gather(records_max, decode_batch, partial(self._hand_out, taken))
+        self._take_round_robin(records_max, decode_batch, partial(self._hand_out, taken))
         return taken
 
     def take_columns(self, records_max: int) -> ArrowTableBuilder:
@@ -285,10 +286,10 @@ class ConsumerCore:
                 "Arrow columns hold values as bytes, so they cannot be used with a value_deserializer"
             )
         pieces: ArrowTableBuilder = columns.ArrowTableBuilder()
-        self._gather(records_max, columns.decode, pieces.hand_out, columns.join)
+        self._take_round_robin(records_max, columns.decode, pieces.hand_out, columns.join)
         return pieces
 
-    def _gather(
+    def _take_round_robin(
         self, records_max: int, decode: Decoder, hand_out: HandOut, join: Joiner | None = None
     ) -> None:
         """Pass up to ``records_max`` buffered records to ``hand_out``, visiting each partition at most
@@ -300,7 +301,7 @@ class ConsumerCore:
 
         # ``fill`` records each partition's position in this dict before records are taken, so that an
         # interrupted call can be undone. ``hand_out`` returns False to stop.
-        assignment.undo = assignment.before_last_poll = {}
+        assignment.positions_before_take = assignment.positions_before_last_poll = {}
         assignment.enqueue_updated_partitions()
 
         records_left = records_max
@@ -342,7 +343,7 @@ class ConsumerCore:
                 if taken:
                     return False
                 # No record was taken, so there are no positions to put back.
-                self.assignment.undo = None
+                self.assignment.positions_before_take = None
                 raise
             taken.append(converted)
             partition.cursor += 1
@@ -388,7 +389,7 @@ class ConsumerCore:
             partition, partition.position, partition.buffer.reset, last_term=partition.position_term
         )
         bare_error = error.with_traceback(None)
-        self.assignment.undo = None  # no record was taken
+        self.assignment.positions_before_take = None  # no record was taken
         raise bare_error
 
     def _reset_position(self, partition: AssignedPartition, error: OffsetOutOfRange) -> None:
@@ -427,9 +428,9 @@ class ConsumerCore:
         if assignment.closed:
             raise Closed("the consumer is closed")
 
-        # While ``undo`` is a dict, ``fill`` records positions in it, so that an interrupted call can be
-        # undone.
-        assignment.undo = {}
+        # While ``positions_before_take`` is a dict, ``fill`` records positions in it, so that an interrupted
+        # call can be undone.
+        assignment.positions_before_take = {}
         current = assignment.current
         has_records = current.available() > 0 and current.use_decoder(decode_batch, needs_list=True)
         assignment.enqueue_updated_partitions()
@@ -444,7 +445,7 @@ class ConsumerCore:
                 if has_records:
                     break
 
-        assignment.undo = None
+        assignment.positions_before_take = None
         return has_records
 
     def release_current(self) -> None:
@@ -455,8 +456,8 @@ class ConsumerCore:
         ready = partition.cursor + partition.available()
         if self.config.enable_auto_commit and partition.first_offset is not None:
             ready = min(ready, partition.index_of(partition.committed_ahead))
-        self.assignment.before_last_poll = {partition: partition.position or 0}
-        partition.ready = ready
+        self.assignment.positions_before_last_poll = {partition: partition.position or 0}
+        partition.unchecked_until_index = ready
 
     @property
     def has_committed_ahead(self) -> bool:
@@ -475,13 +476,13 @@ class ConsumerCore:
     # -- waiting ---------------------------------------------------------------------------------------------
 
     def when_arrived(self, seen: int, callback: Call) -> Call:
-        """Call ``callback`` once, as soon as ``arrivals`` exceeds ``seen``. Return a function that
+        """Call ``callback`` once, as soon as ``arrival_count`` exceeds ``seen``. Return a function that
         unregisters it.
         """
         self._fetcher.schedule()
-        unregister = self._waiting.add(callback)
-        if self.arrivals != seen or self._deleted_topics:
-            self._waiting.wake()
+        unregister = self._arrival_waiters.add(callback)
+        if self.arrival_count != seen or self._deleted_topics:
+            self._arrival_waiters.wake()
         return unregister
 
     def about(self) -> str:
@@ -528,7 +529,7 @@ class ConsumerCore:
 
         if self._deleted_topics:
             yield from self._switch_to_recreated_topics()
-        self.read_added()
+        self.read_added_partitions()
 
         assignment = self.assignment
         if assignment.without_stop_offset:  # new partitions, or earlier ones whose lookup failed
@@ -544,8 +545,8 @@ class ConsumerCore:
         if self.rebalance is None or not self.rebalance.auto_commits:
             return
         self.assignment.mark_finished()
-        if self._clock() >= self._commit_at:
-            self._commit_at = self._clock() + AUTO_COMMIT_S
+        if self._clock() >= self._next_auto_commit_at:
+            self._next_auto_commit_at = self._clock() + AUTO_COMMIT_S
             yield from self.rebalance.commit_processed()
 
     def wait_s(self, deadline: Deadline) -> float | None:
@@ -553,10 +554,10 @@ class ConsumerCore:
         left_s = deadline.left()
         if self.rebalance is None or not self.rebalance.auto_commits:
             return left_s
-        commit_in_s = max(self._commit_at - self._clock(), _COMMIT_WAIT_S_MIN)
+        commit_in_s = max(self._next_auto_commit_at - self._clock(), _COMMIT_WAIT_S_MIN)
         return commit_in_s if left_s is None else min(left_s, commit_in_s)
 
-    def read_added(self) -> None:
+    def read_added_partitions(self) -> None:
         """Start reading partitions that were added to the topics.
 
         They are read from their beginning, because all of their records are newer than the consumer.
@@ -593,7 +594,7 @@ class ConsumerCore:
             return
         self._deleted_topics.update(deleted)
         yield from self._switch_to_recreated_topics()
-        self.read_added()
+        self.read_added_partitions()
 
     def _switch_to_recreated_topics(self) -> Actions[None]:
         """Replace the partitions of each deleted topic by those of the new topic with the same name."""
@@ -650,7 +651,7 @@ class ConsumerCore:
         deadline = self.deadline(LOOKUP_TIMEOUT_S)
         while True:
             # Read the counter first, so that the wait below notices a change that arrives in between.
-            arrivals_before = self.arrivals
+            arrivals_before = self.arrival_count
             yield from self.update_assignment()
             if rebalance.member.has_full_assignment:
                 rebalance.has_joined = True
@@ -669,7 +670,7 @@ class ConsumerCore:
         rebalance = self.rebalance
         deadline = self.deadline(LOOKUP_TIMEOUT_S)
         while rebalance is not None and not self.assignment.closed and not deadline.over():
-            seen = self.arrivals
+            seen = self.arrival_count
             if not rebalance.is_joining:
                 return
             yield Wait(partial(self.when_arrived, seen), deadline.left())
@@ -691,7 +692,7 @@ class ConsumerCore:
         deadline = self.deadline(LOOKUP_TIMEOUT_S)
         while True:
             # Read the counter first, so that the wait below notices a position that arrives in between.
-            arrivals_before = self.arrivals
+            arrivals_before = self.arrival_count
             partition = assignment.find(place)
             # Move the position past transaction markers and aborted records that have already been fetched.
             assignment.skip_hidden(partition)
@@ -748,14 +749,14 @@ class ConsumerCore:
         """Stop returning records from these partitions until they are resumed."""
         for partition in self.assignment.select(places):
             partition.paused = True
-            partition.ready = 0
+            partition.unchecked_until_index = 0
 
     def resume(self, places: Sequence[PartitionNames]) -> None:
         """Resume returning records from these partitions."""
         for partition in self.assignment.select(places):
             self.assignment.resume(partition)
         self._fetcher.wake()
-        self._call_soon(self._arrived)
+        self._call_soon(self._on_arrival)
 
     def stops_in_compacted_topics(self, stops: StopOffsets) -> dict[PartitionView, int]:
         """Return the stop offsets of those assigned partitions that belong to compacted topics."""

@@ -80,7 +80,7 @@ def restore_after_interrupt(
     Raises:
         ConcurrentUse: The outer call is taking records, and ``while_taking`` is False.
     """
-    if assignment.undo is None:
+    if assignment.positions_before_take is None:
         return
     if not is_reentrant:
         assignment.restore_positions()

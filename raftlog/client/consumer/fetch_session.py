@@ -39,10 +39,10 @@ class FetchInFlight:
     """A fetch request that is still waiting for its response."""
 
     session: FetchSession
-    first: int
+    first_number: int
     """The session's number for the first partition in the request."""
     sent_at: float
-    ends_at: float
+    deadline: float
     """The deadline for the response. The connection is closed if it passes."""
     timer: asyncio.TimerHandle | None = None
 
@@ -58,12 +58,12 @@ class FetchSession:
     """
 
     __slots__ = (
+        "_cancelled_numbers",
         "_config",
-        "_forgotten",
         "_isolation",
-        "_next",
-        "_number",
-        "_rows",
+        "_next_number",
+        "_session_id",
+        "_unsent_rows",
         "connection",
         "in_flight",
         "pending",
@@ -77,13 +77,13 @@ class FetchSession:
         """The pending partition fetches, by their number."""
         self.in_flight = 0
         """The number of requests that are waiting for a response."""
-        self._number = number
+        self._session_id = number
         self._config = config
         self._isolation = isolation
-        self._next = 0
-        self._rows: list[FetchPartition] = []
+        self._next_number = 0
+        self._unsent_rows: list[FetchPartition] = []
         """The partitions to include in the next request."""
-        self._forgotten: list[int] = []
+        self._cancelled_numbers: list[int] = []
 
     @property
     def broker_id(self) -> int:
@@ -97,12 +97,14 @@ class FetchSession:
         This is the case if there are new partitions to request. It is also the case if no long poll is
         waiting at the broker while partitions are pending or have to be removed from the session.
         """
-        return bool(self._rows) or (not self.in_flight and bool(self.pending or self._forgotten))
+        return bool(self._unsent_rows) or (
+            not self.in_flight and bool(self.pending or self._cancelled_numbers)
+        )
 
     def ask(self, partition: AssignedPartition, buffer: FetchBuffer) -> PendingFetch:
         """Add a partition to the next request."""
         view = partition.view
-        self._rows.append(
+        self._unsent_rows.append(
             FetchPartition(
                 topic_id=view.topic_id,
                 partition=view.index,
@@ -111,8 +113,8 @@ class FetchSession:
                 bytes_max=self._config.partition_fetch_bytes,
             )
         )
-        pending = self.pending[self._next] = PendingFetch(self, self._next, partition, buffer)
-        self._next += 1
+        pending = self.pending[self._next_number] = PendingFetch(self, self._next_number, partition, buffer)
+        self._next_number += 1
         return pending
 
     def forget(self, pending: PendingFetch) -> None:
@@ -120,7 +122,7 @@ class FetchSession:
         broker.
         """
         if self.pending.pop(pending.number, None) is not None:
-            self._forgotten.append(pending.number)
+            self._cancelled_numbers.append(pending.number)
 
     def send(self, now: float) -> tuple[FetchInFlight, asyncio.Future[tuple[FetchResponse, memoryview]]]:
         """Send a long poll that waits for new data in any pending partition."""
@@ -128,17 +130,17 @@ class FetchSession:
 
         # The broker remembers the pending partitions, so the request lists only the added and the cancelled
         # ones. Added partitions have consecutive numbers, and only the first number is sent.
-        rows = self._rows
-        self._rows = []
-        forgotten = self._forgotten
-        self._forgotten = []
-        first_number = self._next - len(rows)
+        rows = self._unsent_rows
+        self._unsent_rows = []
+        forgotten = self._cancelled_numbers
+        self._cancelled_numbers = []
+        first_number = self._next_number - len(rows)
         request = FetchRequest(
             wait_ms=config.fetch_wait_ms,
             bytes_max=config.fetch_bytes_max,
             partitions=rows,
             isolation=self._isolation,
-            session=self._number,
+            session=self._session_id,
             first=first_number,
             forget=forgotten,
         )
@@ -155,7 +157,7 @@ class FetchSession:
         numbers: Sequence[int] | None = response.numbers
         if numbers is None:
             # A broker without sessions responds for every partition of the request, in order.
-            numbers = range(flight.first, flight.first + len(rows))
+            numbers = range(flight.first_number, flight.first_number + len(rows))
 
         chunk_start = 0
         for number, row in zip(numbers, rows, strict=True):
@@ -173,7 +175,7 @@ class FetchSession:
                 bytes_max=0,
                 partitions=[],
                 isolation=self._isolation,
-                session=self._number,
+                session=self._session_id,
                 first=0,
                 forget=None,
             )

@@ -27,11 +27,11 @@ from raftlog.client.consumer.assigned_partition import (
     LATEST_AND_COMMIT,
     AssignedPartition,
     FetchBuffer,
-    end_of,
+    end_offset_and_term_of,
 )
 from raftlog.client.consumer.fetch_session import FetchInFlight, FetchSession, PendingFetch
 from raftlog.client.consumer.missed_tombstones import TombstoneWatch
-from raftlog.client.consumer.offsets import ISOLATIONS, RESETS, Found, OffsetFinder
+from raftlog.client.consumer.offsets import ISOLATIONS, RESETS, LookupResults, OffsetFinder
 from raftlog.config import ConsumerConfig
 from raftlog.errors import (
     ConnectionLost,
@@ -93,9 +93,9 @@ class Fetcher:
         self._cluster = cluster
         self._loop = loop
         self._config = config
-        self._arrived = arrived
+        self._on_arrival = arrived
         self._call_soon = call_soon
-        self._committed = committed
+        self._look_up_committed = committed
         self._commit = commit
         self._tombstones = tombstones
         self._isolation = ISOLATIONS[config.isolation]
@@ -105,7 +105,7 @@ class Fetcher:
         """The number of partitions of each topic when the consumer started. A group reads partitions that
         were added later from their beginning.
         """
-        self.changed: dict[AssignedPartition, None] = {}
+        self.partitions_to_reexamine: dict[AssignedPartition, None] = {}
         """The partitions that the fetcher has to re-examine. Any thread may add to them, but only the loop
         removes them.
         """
@@ -114,58 +114,58 @@ class Fetcher:
         them.
         """
 
-        self._assigned: dict[AssignedPartition, None] = {}
+        self._latest_assignment: dict[AssignedPartition, None] = {}
         """The partitions that were most recently passed to :meth:`assign`, possibly by another thread."""
         self._partitions: dict[AssignedPartition, None] = {}
         """The assigned partitions as the event loop last saw them."""
         self._by_view: dict[PartitionView, AssignedPartition] = {}
         self._pending_fetches: dict[AssignedPartition, PendingFetch] = {}
         self._sessions: dict[RpcConnection, FetchSession] = {}
-        self._sizes: dict[AssignedPartition, int] = {}
+        self._buffered_bytes_by_partition: dict[AssignedPartition, int] = {}
         """The number of buffered bytes of each partition that has any."""
-        self._buffered = 0
+        self._buffered_bytes = 0
         """The total number of buffered bytes in all partitions."""
         self._waiting_for_room: dict[AssignedPartition, None] = {}
         """The partitions that wait for other buffers to drain before more of their data is fetched."""
 
-        self._delayed: list[tuple[float, int, AssignedPartition]] = []
+        self._backoff_heap: list[tuple[float, int, AssignedPartition]] = []
         """A heap of partitions in backoff, as (time to retry, tie-breaker, partition)."""
-        self._delays = count()
-        self._denied: dict[AssignedPartition, float] = {}
+        self._backoff_tie_breakers = count()
+        self._retry_denied_at: dict[AssignedPartition, float] = {}
         """The time at which to retry each partition for which read permission was denied."""
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = 0.0
-        self._woken = False
+        self._is_wakeup_scheduled = False
 
         self._leader_lookups: set[PartitionView] = set()
         self._tasks: set[asyncio.Task[None]] = set()
         self._stopped = False
-        cluster.leaders_changed[self._leave_old_leaders] = None
+        cluster.leader_change_callbacks[self._leave_old_leaders] = None
 
     def assign(self, partitions: Iterable[AssignedPartition]) -> None:
         """Fetch exactly these partitions from now on. Thread-safe."""
-        self._assigned = dict.fromkeys(partitions)
+        self._latest_assignment = dict.fromkeys(partitions)
         self.wake()
 
     def wake(self) -> None:
         """Schedule a check of the partitions that have changed. Thread-safe."""
-        if not self._woken:
-            self._woken = True
+        if not self._is_wakeup_scheduled:
+            self._is_wakeup_scheduled = True
             self.schedule()
 
     def schedule(self) -> None:
         """Schedule a check of the changed partitions, even if one appears to be scheduled already.
 
-        The consumer calls this before it waits, because an interrupted :meth:`wake` may have set ``_woken``
-        without scheduling anything.
+        The consumer calls this before it waits, because an interrupted :meth:`wake` may have set
+        ``_is_wakeup_scheduled`` without scheduling anything.
         """
         if not self._stopped:
-            self._call_soon(self._fetch_due)
+            self._call_soon(self._send_due_fetches)
 
     def stop(self) -> None:
         """Stop fetching."""
         self._stopped = True
-        self._cluster.leaders_changed.pop(self._leave_old_leaders, None)
+        self._cluster.leader_change_callbacks.pop(self._leave_old_leaders, None)
         if self._timer is not None:
             self._timer.cancel()
         for task in self._tasks:
@@ -175,52 +175,53 @@ class Fetcher:
 
     # -- which partitions are due ----------------------------------------------------------------------------
 
-    def _fetch_due(self) -> None:
+    def _send_due_fetches(self) -> None:
         """Send fetch requests for all partitions that need data."""
-        self._woken = False
+        self._is_wakeup_scheduled = False
         if self._stopped:
             return
 
         # ``assign`` replaces the dict, possibly from another thread, so a different object means a new
         # assignment.
-        if self._partitions is not self._assigned:
-            self._take_assigned()
+        if self._partitions is not self._latest_assignment:
+            self._adopt_assignment()
 
         now = self._loop.time()
         # Partitions whose backoff has ended are examined again.
-        while self._delayed and self._next_retry_at() <= now:
-            _, _, partition = heappop(self._delayed)
-            self.changed[partition] = None
-        if self.changed:
-            self._ask_for(self._due(now))
+        while self._backoff_heap and self._next_retry_at() <= now:
+            _, _, partition = heappop(self._backoff_heap)
+            self.partitions_to_reexamine[partition] = None
+        if self.partitions_to_reexamine:
+            self._add_to_sessions(self._select_partitions_to_fetch(now))
 
         for session in self._sessions.values():
             if session.needs_request:
                 self._send_request(session, now)
-        if self._delayed:
-            self._set_timer()
+        if self._backoff_heap:
+            self._set_backoff_timer()
 
-    def _take_assigned(self) -> None:
+    def _adopt_assignment(self) -> None:
         """Adopt the latest assignment, and mark the added and removed partitions as changed."""
         previous = self._partitions
-        self._partitions = self._assigned
-        self.changed.update(
+        self._partitions = self._latest_assignment
+        self.partitions_to_reexamine.update(
             dict.fromkeys(partition for partition in previous if partition not in self._partitions)
         )
-        self.changed.update(
+        self.partitions_to_reexamine.update(
             dict.fromkeys(partition for partition in self._partitions if partition not in previous)
         )
         self._by_view = {partition.view: partition for partition in self._partitions}
 
-    def _due(self, now: float) -> list[AssignedPartition]:
+    def _select_partitions_to_fetch(self, now: float) -> list[AssignedPartition]:
         """Examine the changed partitions, and return those that should be fetched now."""
-        candidates = dict(self.changed)
+        candidates = dict(self.partitions_to_reexamine)
         for partition in candidates:
-            self.changed.pop(partition, None)  # remove it first, so that a concurrent change is not lost
-            self._measure(partition)
+            # Remove it first, so that a concurrent change is not lost.
+            self.partitions_to_reexamine.pop(partition, None)
+            self._update_buffered_bytes(partition)
 
         # All partitions together may buffer ``prefetch_bytes``, and each one may use an equal share of that.
-        room_bytes = self._config.prefetch_bytes - self._buffered
+        room_bytes = self._config.prefetch_bytes - self._buffered_bytes
         if room_bytes > 0 and self._waiting_for_room:
             candidates |= self._waiting_for_room
             self._waiting_for_room = {}
@@ -243,7 +244,7 @@ class Fetcher:
                 self._waiting_for_room[partition] = None
 
         if without_start:
-            self._look_up(without_start)
+            self._look_up_start_offsets(without_start)
         return due
 
     def _may_request(self, partition: AssignedPartition, buffer: FetchBuffer, now: float) -> bool:
@@ -257,40 +258,40 @@ class Fetcher:
             # A seek replaces the partition's buffer, so a fetch for another buffer is stale.
             if pending.buffer is buffer and is_assigned:
                 return False
-            self._forget(pending)
+            self._cancel_fetch(pending)
 
         if not is_assigned:
-            self._denied.pop(partition, None)
+            self._retry_denied_at.pop(partition, None)
             return False
-        if buffer.error is not None or buffer.pause_until > now:
+        if buffer.error is not None or buffer.backoff_until > now:
             return False
 
-        if partition in self._denied:
-            backoff_left_s = self._denied[partition] - now
+        if partition in self._retry_denied_at:
+            backoff_left_s = self._retry_denied_at[partition] - now
             if backoff_left_s > 0:
                 self._delay(partition, buffer, backoff_left_s)
                 return False
-            del self._denied[partition]
+            del self._retry_denied_at[partition]
         return True
 
-    def _measure(self, partition: AssignedPartition) -> None:
+    def _update_buffered_bytes(self, partition: AssignedPartition) -> None:
         """Update the byte counts with the partition's current buffer size."""
         size = partition.buffer.buffered if partition in self._partitions else 0
-        self._buffered += size - self._sizes.pop(partition, 0)
+        self._buffered_bytes += size - self._buffered_bytes_by_partition.pop(partition, 0)
         if size:
-            self._sizes[partition] = size
+            self._buffered_bytes_by_partition[partition] = size
 
     def _delay(self, partition: AssignedPartition, buffer: FetchBuffer, seconds: float) -> None:
         """Postpone the partition's next fetch by ``seconds``."""
-        buffer.pause_until = self._loop.time() + seconds
-        heappush(self._delayed, (buffer.pause_until, next(self._delays), partition))
+        buffer.backoff_until = self._loop.time() + seconds
+        heappush(self._backoff_heap, (buffer.backoff_until, next(self._backoff_tie_breakers), partition))
 
     def _next_retry_at(self) -> float:
         """Return the time at which the earliest backoff ends."""
-        retry_at, _, _ = self._delayed[0]
+        retry_at, _, _ = self._backoff_heap[0]
         return retry_at
 
-    def _set_timer(self) -> None:
+    def _set_backoff_timer(self) -> None:
         when = self._next_retry_at()
         if self._timer is not None:
             if self._timer_at == when:
@@ -301,11 +302,11 @@ class Fetcher:
 
     def _delay_is_over(self) -> None:
         self._timer = None
-        self._fetch_due()
+        self._send_due_fetches()
 
     # -- requests --------------------------------------------------------------------------------------------
 
-    def _ask_for(self, partitions: list[AssignedPartition]) -> None:
+    def _add_to_sessions(self, partitions: list[AssignedPartition]) -> None:
         for partition in partitions:
             connection = self._cluster.route(partition.view)
             if connection is None:
@@ -322,18 +323,18 @@ class Fetcher:
         session = self._sessions[connection] = FetchSession(connection, number, self._config, self._isolation)
         return session
 
-    def _forget(self, pending: PendingFetch) -> None:
+    def _cancel_fetch(self, pending: PendingFetch) -> None:
         """Cancel a pending partition fetch, so that its response is ignored."""
         pending.session.forget(pending)
         del self._pending_fetches[pending.partition]
 
     def _send_request(self, session: FetchSession, now: float) -> None:
         flight, future = session.send(now)
-        self._watch(flight, now + self._config.fetch_wait_ms / 1000 + OVERDUE_RESPONSE_S)
-        future.add_done_callback(partial(self._fetched, flight))
+        self._set_overdue_timer(flight, now + self._config.fetch_wait_ms / 1000 + OVERDUE_RESPONSE_S)
+        future.add_done_callback(partial(self._on_fetch_done, flight))
 
-    def _watch(self, flight: FetchInFlight, when: float) -> None:
-        flight.timer = self._loop.call_at(min(when, flight.ends_at), self._response_overdue, flight)
+    def _set_overdue_timer(self, flight: FetchInFlight, when: float) -> None:
+        flight.timer = self._loop.call_at(min(when, flight.deadline), self._response_overdue, flight)
 
     def _response_overdue(self, flight: FetchInFlight) -> None:
         """Handle an overdue response: refresh the partitions' leaders, or close the connection after the
@@ -341,11 +342,11 @@ class Fetcher:
         """
         now = self._loop.time()
         session = flight.session
-        if now >= flight.ends_at:
+        if now >= flight.deadline:
             session.connection.close()
             return
 
-        self._watch(flight, now + WATCH_S)
+        self._set_overdue_timer(flight, now + WATCH_S)
         if self._stopped:
             return
         self._leave_old_leaders(pending.partition.view for pending in list(session.pending.values()))
@@ -362,8 +363,8 @@ class Fetcher:
             partition = self._by_view.get(view)
             pending = None if partition is None else self._pending_fetches.get(partition)
             if pending is not None and view.leader not in (NO_LEADER, pending.session.broker_id):
-                self._forget(pending)
-                self.changed[pending.partition] = None
+                self._cancel_fetch(pending)
+                self.partitions_to_reexamine[pending.partition] = None
                 has_cancelled = True
         if has_cancelled:
             self.wake()
@@ -380,15 +381,15 @@ class Fetcher:
         if self._stopped or partition is None:
             return
         if isinstance(error, Exception):
-            self._fail(partition, partition.buffer, error)
-            self._arrived()
+            self._store_error(partition, partition.buffer, error)
+            self._on_arrival()
         else:
-            self.changed[partition] = None
+            self.partitions_to_reexamine[partition] = None
             self.wake()  # deferred, because many leaders may be found at the same time
 
     # -- answers ---------------------------------------------------------------------------------------------
 
-    def _fetched(self, flight: FetchInFlight, future: _FetchFuture) -> None:
+    def _on_fetch_done(self, flight: FetchInFlight, future: _FetchFuture) -> None:
         """Handle the response to a fetch request, or its failure, and send the next requests."""
         if flight.timer is not None:
             flight.timer.cancel()
@@ -411,8 +412,8 @@ class Fetcher:
             raise error
 
         if has_news:
-            self._arrived()
-        self._fetch_due()
+            self._on_arrival()
+        self._send_due_fetches()
 
     def _session_failed(self, session: FetchSession, error: RaftlogError) -> bool:
         """End a failed session and fail or retry its pending fetches. Return whether there were any."""
@@ -436,7 +437,7 @@ class Fetcher:
         partition = pending.partition
         buffer = pending.buffer
         del self._pending_fetches[partition]
-        self.changed[partition] = None
+        self.partitions_to_reexamine[partition] = None
 
         if row.error is not None:
             self._handle_fetch_error(pending, self._cluster.error_from(row.error))
@@ -446,9 +447,9 @@ class Fetcher:
             return
 
         try:
-            end = end_of(chunk) if row.length else None
+            end = end_offset_and_term_of(chunk) if row.length else None
         except RaftlogError as error:
-            self._fail(partition, buffer, error)
+            self._store_error(partition, buffer, error)
             return
 
         end_offset, last_term = end or (buffer.fetch_offset, buffer.last_term)
@@ -480,7 +481,7 @@ class Fetcher:
         is_new_read = buffer.is_new_read and buffer.fetch_offset == buffer.start
         missed = self._tombstones.check(partition.view, buffer.fetch_offset, row, is_new_read=is_new_read)
         if missed is not None:
-            self._fail(partition, buffer, missed)
+            self._store_error(partition, buffer, missed)
         return missed is not None
 
     def _back_off(self, partition: AssignedPartition, buffer: FetchBuffer) -> None:
@@ -492,9 +493,9 @@ class Fetcher:
         partition = pending.partition
         view = pending.partition.view
         connection = pending.session.connection
-        self.changed[partition] = None
+        self.partitions_to_reexamine[partition] = None
         if not is_retriable(error):
-            self._fail(partition, pending.buffer, error)
+            self._store_error(partition, pending.buffer, error)
             return
         if isinstance(error, NotLeader):
             self._cluster.note_not_leader(view, connection, error)
@@ -502,20 +503,20 @@ class Fetcher:
             view.deny(connection.peer.broker_id, view.term)
         self._back_off(partition, pending.buffer)
 
-    def _fail(self, partition: AssignedPartition, buffer: FetchBuffer, error: Exception) -> None:
+    def _store_error(self, partition: AssignedPartition, buffer: FetchBuffer, error: Exception) -> None:
         if isinstance(error, PermissionDenied):  # back off, because the program may keep polling
-            self._denied[partition] = self._loop.time() + DENIED_BACKOFF_S
+            self._retry_denied_at[partition] = self._loop.time() + DENIED_BACKOFF_S
         buffer.error = error
         self.updated_partitions[partition] = None
 
     # -- looking up offsets ----------------------------------------------------------------------------------
 
-    def _look_up(self, partitions: _Lookups) -> None:
+    def _look_up_start_offsets(self, partitions: _Lookups) -> None:
         """Look up the offsets at which reading starts in these partitions."""
         committed_lookups: _Lookups = []
         lookups_by_sentinel: dict[int, _Lookups] = {}
         for partition, buffer in partitions:
-            if buffer.looking_up:
+            if buffer.is_looking_up_start:
                 continue
             # ``buffer.reset`` is a sentinel that says which offset to look up: the earliest, the latest or
             # the group's committed one.
@@ -523,11 +524,11 @@ class Fetcher:
                 error = OffsetOutOfRange(
                     f"{partition.view}: there is no position, and auto_offset_reset is 'none': seek first"
                 )
-                self._fail(partition, buffer, error)
-                self._arrived()
+                self._store_error(partition, buffer, error)
+                self._on_arrival()
                 continue
 
-            buffer.looking_up = True
+            buffer.is_looking_up_start = True
             if buffer.reset == COMMITTED:
                 committed_lookups.append((partition, buffer))
             else:
@@ -536,14 +537,14 @@ class Fetcher:
         if committed_lookups:
             self._spawn(self._resolve_committed(committed_lookups))
         for sentinel, pending in lookups_by_sentinel.items():
-            self._spawn(self._resolve(pending, sentinel))
+            self._spawn(self._resolve_sentinel(pending, sentinel))
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
         task = self._loop.create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    async def _resolve(self, pending: _Lookups, sentinel: int) -> None:
+    async def _resolve_sentinel(self, pending: _Lookups, sentinel: int) -> None:
         """Look up the starting offsets of many partitions together, because a consumer may start with
         thousands.
 
@@ -551,7 +552,7 @@ class Fetcher:
         """
         by_view = {partition.view: (partition, buffer) for partition, buffer in pending}
 
-        async def start_fetching(results: Found) -> None:
+        async def start_fetching(results: LookupResults) -> None:
             """Start fetching in the partitions whose lookup has completed."""
             completed = [by_view[view] for view in results]
             try:
@@ -569,12 +570,12 @@ class Fetcher:
                     else:
                         self._lookup_failed([(partition, buffer)], offset)
             finally:
-                self._looked_up(completed)
+                self._end_lookups(completed)
 
         sentinel_to_find = OFFSET_LATEST if sentinel == LATEST_AND_COMMIT else sentinel
         await self.offsets.find_all(by_view, sentinel_to_find, start_fetching)
 
-    async def _commit_start_offsets(self, pending: _Lookups, results: Found) -> None:
+    async def _commit_start_offsets(self, pending: _Lookups, results: LookupResults) -> None:
         """Commit the group's starting offsets, so that it resumes from them even if this consumer fails."""
         assert self._commit is not None, "only groups commit their starting offsets"
         offsets = []
@@ -589,10 +590,10 @@ class Fetcher:
         """Look up the group's committed offsets in one request, because a member may be assigned hundreds of
         partitions.
         """
-        assert self._committed is not None, "only groups commit"
+        assert self._look_up_committed is not None, "only groups commit"
 
         try:
-            committed_offsets = await self._committed([partition.view for partition, _ in pending])
+            committed_offsets = await self._look_up_committed([partition.view for partition, _ in pending])
         except RaftlogError as error:
             self._lookup_failed(pending, error)
         else:
@@ -605,7 +606,7 @@ class Fetcher:
                     partition.committed = committed.offset
                     buffer.begin(committed.offset, committed.leader_epoch)
         finally:
-            self._looked_up(pending)
+            self._end_lookups(pending)
 
     def _reset_without_commit(self, view: PartitionView) -> int | None:
         """Return the sentinel for the start of a partition in which the group has committed no offset."""
@@ -618,18 +619,18 @@ class Fetcher:
         was_added_later = view.index >= self.partitions_at_start.get(view.topic, 0)
         return OFFSET_EARLIEST if was_added_later else LATEST_AND_COMMIT
 
-    def _looked_up(self, pending: _Lookups) -> None:
+    def _end_lookups(self, pending: _Lookups) -> None:
         for partition, buffer in pending:
-            buffer.looking_up = False
-            self.changed[partition] = self.updated_partitions[partition] = None
+            buffer.is_looking_up_start = False
+            self.partitions_to_reexamine[partition] = self.updated_partitions[partition] = None
         if not self._stopped:
-            self._arrived()
+            self._on_arrival()
             self.wake()
 
     def _lookup_failed(self, pending: _Lookups, error: RaftlogError) -> None:
         if isinstance(error, StaleMember) or (is_retriable(error) and not isinstance(error, UnknownTopic)):
             for partition, buffer in pending:
-                self._delay(partition, buffer, BACKOFF.most_s)
+                self._delay(partition, buffer, BACKOFF.max_s)
         else:
             for partition, buffer in pending:
-                self._fail(partition, buffer, error)
+                self._store_error(partition, buffer, error)

@@ -2,8 +2,8 @@
 
 Heartbeat responses carry the member's target assignment (``raftlog.broker.coordinators.group_coordinator``
 describes the protocol). Whenever the consumer is used, it requests the next change and applies it
-(:meth:`Membership.change`). Slow user code therefore does not cost the membership, and a partition moves only
-when the consumer's position is exact::
+(:meth:`Membership.next_change`). Slow user code therefore does not cost the membership, and a partition moves
+only when the consumer's position is exact::
 
             target      the newest assignment
             owned       partitions that the consumer reads, or is about to read
@@ -191,7 +191,7 @@ class Membership:
         self._config = config
         self._topics = tuple(sorted(set(topics)))
         self._loop = loop
-        self._arrived = arrived
+        self._wake_consumer = arrived
         self._call_soon = call_soon
         self._tombstones = tombstones
 
@@ -199,36 +199,39 @@ class Membership:
         self._member_id = ""
         self._epoch = JOIN_EPOCH
         self._revision = 0
-        self._acknowledged = 0
+        self._acknowledged_revision = 0
         """The newest assignment revision whose revoked partitions the consumer has all given up."""
         self._keys: frozenset[_PartitionKey] = frozenset()
         """The newest assignment, as the (topic id, index) pairs that the coordinator sent."""
-        self._resolved: tuple[frozenset[_PartitionKey], list[TopicView | None], frozenset[PartitionView]] = (
+        self._resolved_keys_cache: tuple[
+            frozenset[_PartitionKey], list[TopicView | None], frozenset[PartitionView]
+        ] = (
             self._keys,
             [],
             frozenset(),
         )
-        """The cached result of :meth:`_resolve`: the assignment's keys, the topic metadata used, and the
-        partitions found.
+        """The cached result of :meth:`_resolve_assigned_keys`: the assignment's keys, the topic metadata
+        used, and the partitions found.
         """
 
-        # ``_target`` is what the coordinator has assigned, and ``_owned`` is what the consumer has been given
-        # and has not given up yet. ``_lost`` is what it held when it was fenced, and must still give up.
-        self._target: frozenset[PartitionView] = frozenset()
+        # ``_target_partitions`` is what the coordinator has assigned, and ``_owned`` is what the consumer has
+        # been given and has not given up yet. ``_lost_partitions`` is what it held when it was fenced, and
+        # must still give up.
+        self._target_partitions: frozenset[PartitionView] = frozenset()
         self._owned: frozenset[PartitionView] = frozenset()
-        self._lost: frozenset[PartitionView] = frozenset()
-        self._given_up: dict[_PartitionKey, int] = {}
+        self._lost_partitions: frozenset[PartitionView] = frozenset()
+        self._given_up_at_order: dict[_PartitionKey, int] = {}
         """The commit sequence number at which this member last gave up each partition."""
-        self._released: deque[frozenset[PartitionView]] = deque()
+        self._release_queue: deque[frozenset[PartitionView]] = deque()
         """The partitions that the consumer has given up, queued until the event loop processes them."""
 
         self._is_fenced = False
         """True while the member is fenced. It rejoins once the consumer has given up its lost partitions."""
         self._error: RaftlogError | None = None
         """The error to raise to the consumer at its next call."""
-        self._denied_topics: dict[str, float] = {}
+        self._retry_denied_topic_at: dict[str, float] = {}
         """The time at which to retry each topic for which read permission was denied."""
-        self._denial: PermissionDenied | None = None
+        self._group_permission_error: PermissionDenied | None = None
         """The permission error with which the last heartbeat was rejected, if any."""
         self._no_commit_before = 0.0
         """The earliest time for the next commit after one was denied. This backoff is needed because the
@@ -267,7 +270,7 @@ class Membership:
         self._member_id = f"{self._cluster.runtime.random.getrandbits(128):032x}"
         self._epoch = JOIN_EPOCH
         self._revision = 0
-        self._acknowledged = 0
+        self._acknowledged_revision = 0
         self._keys = frozenset()
         self.has_full_assignment = False
 
@@ -293,16 +296,17 @@ class Membership:
                 if response is None:
                     continue
                 # This heartbeat has joined the group. ``log.process`` makes a check of its own before the
-                # member gets any partition, and the check may call ``_step_out`` to leave the group again.
+                # member gets any partition, and the check may call ``_leave_until_next_heartbeat`` to leave
+                # the group again.
                 if self._epoch == JOIN_EPOCH and self.after_joining is not None:
-                    await self.after_joining(self._step_out)
+                    await self.after_joining(self._leave_until_next_heartbeat)
             except StaleMember as error:
                 self._fenced(member_id, error)
             except PermissionDenied as error:
-                await self._denied(error)
+                await self._handle_denied_heartbeat(error)
             except RaftlogError as error:
                 if not error.retriable:
-                    self._fail(error)
+                    self._report_error_to_consumer(error)
                     return
                 failures += 1
                 await self._sleep(BACKOFF.delay(failures, self._cluster.runtime.random))
@@ -311,7 +315,7 @@ class Membership:
                 if member_id != self._member_id:
                     continue  # The member was fenced meanwhile, so this response is for its old id.
                 await self._apply_heartbeat_response(response, member_id, roll_call)
-                has_partitions_to_give_up = self._acknowledged != self._revision
+                has_partitions_to_give_up = self._acknowledged_revision != self._revision
                 if has_partitions_to_give_up:
                     await self._wait_for_release(heartbeat_s=response.heartbeat_ms / 1000)
 
@@ -320,16 +324,16 @@ class Membership:
 
         If the program has not polled within the rebalance timeout, they are released on its behalf.
         """
-        await self._sleep(min(heartbeat_s, REVOKING_INTERVAL_S, self._seconds_to_give_up()))
-        self._give_up_overdue()
+        await self._sleep(min(heartbeat_s, REVOKING_INTERVAL_S, self._seconds_until_overdue()))
+        self._release_overdue_partitions()
 
-    async def _step_out(self) -> None:
+    async def _leave_until_next_heartbeat(self) -> None:
         """Leave a group in which this member owns nothing yet. The next heartbeat joins it again."""
         member_id = self._member_id
         self._become_new_member()
         await self._send_leave(member_id)
 
-    async def _denied(self, error: PermissionDenied) -> None:
+    async def _handle_denied_heartbeat(self, error: PermissionDenied) -> None:
         """Handle a heartbeat that was denied for lack of permission.
 
         A denied topic is left out of the subscription for a while. If the group itself is denied, back off.
@@ -340,8 +344,8 @@ class Membership:
             return
 
         # The group itself is denied, so no heartbeat can succeed. Fail the callers that are waiting for one.
-        self._fail(error)
-        self._denial = error
+        self._report_error_to_consumer(error)
+        self._group_permission_error = error
         waiters = self._heartbeat_waiters
         self._heartbeat_waiters = []
         for future in waiters:
@@ -351,14 +355,14 @@ class Membership:
 
     def _unsubscribe_from_denied_topic(self, name: str, error: PermissionDenied) -> None:
         """Leave a topic out of the heartbeats for a while, because the user may not read it."""
-        is_newly_denied = name not in self._denied_topics
-        self._denied_topics[name] = self._loop.time() + HEARTBEAT_DENIED_BACKOFF_S
+        is_newly_denied = name not in self._retry_denied_topic_at
+        self._retry_denied_topic_at[name] = self._loop.time() + HEARTBEAT_DENIED_BACKOFF_S
         if is_newly_denied:
             log.warning("group %s: this consumer stops reading topic %s: %s", self.group, name, error.message)
         # Raise the error to the consumer once for each topic, and every time if it has nothing left to read.
-        are_all_denied = len(self._denied_topics) == len(self._topics)
+        are_all_denied = len(self._retry_denied_topic_at) == len(self._topics)
         if is_newly_denied or are_all_denied:
-            self._fail(error)
+            self._report_error_to_consumer(error)
 
     async def _sleep(self, seconds: float | None) -> None:
         with contextlib.suppress(TimeoutError):
@@ -374,7 +378,7 @@ class Membership:
         number of the latest one.
         """
         now = self._loop.time()
-        topics = tuple(name for name in self._topics if self._denied_topics.get(name, 0.0) <= now)
+        topics = tuple(name for name in self._topics if self._retry_denied_topic_at.get(name, 0.0) <= now)
         # The first heartbeat of a new roll call is not a long poll. A coordinator of release 1.6 ignores roll
         # calls, and would hold back the response for which the read is waiting.
         responded_roll_call, _ = self._roll_call_result
@@ -386,7 +390,7 @@ class Membership:
             async with asyncio.timeout(None) as long_poll:
                 self._long_poll = long_poll if is_long_poll and self._epoch != JOIN_EPOCH else None
                 response, _ = await self._cluster.call_leader(
-                    self._coordinator, request, timeout=HEARTBEAT_TIMEOUT_S, retriable=_never
+                    self._coordinator, request, timeout=HEARTBEAT_TIMEOUT_S, retriable=_never_retry
                 )
         except TimeoutError:
             if long_poll.expired():
@@ -395,9 +399,9 @@ class Membership:
         finally:
             self._long_poll = None
 
-        self._denial = None
+        self._group_permission_error = None
         for name in topics:
-            self._denied_topics.pop(name, None)
+            self._retry_denied_topic_at.pop(name, None)
         return response
 
     def _build_heartbeat(
@@ -406,14 +410,14 @@ class Membership:
         config = self._config
         # If some assigned partitions are missing from this client's metadata, wait only briefly, so that they
         # are looked up again soon.
-        wait_ms = WAIT_MS if len(self._target) == len(self._keys) else UNRESOLVED_WAIT_MS
+        wait_ms = WAIT_MS if len(self._target_partitions) == len(self._keys) else UNRESOLVED_WAIT_MS
         return GroupHeartbeatRequest(
             topic_id=self._coordinator.topic_id,
             partition=self._coordinator.index,
             group_id=self.group,
             member_id=self._member_id,
             member_epoch=self._epoch,
-            revision=self._acknowledged,
+            revision=self._acknowledged_revision,
             topics=topics,
             session_timeout_ms=self.session_timeout_ms,
             rebalance_timeout_ms=config.rebalance_timeout_ms,
@@ -440,22 +444,22 @@ class Membership:
                 (topic_id, index) for topic_id, indices in response.assigned.items() for index in indices
             )
 
-        target = self._resolve()
+        target = self._resolve_assigned_keys()
         if len(target) < len(self._keys):
             # The assignment includes topics or partitions that are not cached yet.
             with contextlib.suppress(RaftlogError):  # retried after the next heartbeat
                 await self._cluster.metadata(list(self._topics), timeout=1.0)
             if member_id != self._member_id:  # the member was fenced
                 return
-            target = self._resolve()
+            target = self._resolve_assigned_keys()
 
         self._epoch = response.member_epoch
         self._revision = response.revision
-        self._target = target
+        self._target_partitions = target
         self._update_change_flags()
         # These two are written last, because the consumer's thread reads them first, in the opposite order.
         # ``in_place`` means that the coordinator considers the rebalance complete for this member.
-        self.has_full_assignment = response.in_place and len(self._target) == len(self._keys)
+        self.has_full_assignment = response.in_place and len(self._target_partitions) == len(self._keys)
         self._roll_call_result = roll_call, response.silent_owners
 
         waiters = self._heartbeat_waiters
@@ -463,19 +467,19 @@ class Membership:
         for future in waiters:
             if not future.done():
                 future.set_result(None)
-        self._arrived()
+        self._wake_consumer()
 
-    def _resolve(self) -> frozenset[PartitionView]:
+    def _resolve_assigned_keys(self) -> frozenset[PartitionView]:
         """Return the partitions of the newest assignment that this client's metadata contains.
 
         The result is cached, because this runs for every heartbeat.
         """
         topics = [self._cluster.cache.topics.get(name) for name in self._topics]
-        keys, resolved_with, resolved = self._resolved
+        keys, resolved_with, resolved = self._resolved_keys_cache
         if keys is not self._keys or resolved_with != topics or len(resolved) < len(keys):
             views = (self._view(key) for key in self._keys)
             resolved = frozenset(view for view in views if view is not None)
-            self._resolved = self._keys, topics, resolved
+            self._resolved_keys_cache = self._keys, topics, resolved
         return resolved
 
     def _view(self, key: _PartitionKey) -> PartitionView | None:
@@ -490,31 +494,34 @@ class Membership:
         """Compare the owned partitions with the target, and update ``has_change`` and the acknowledged
         revision.
         """
-        if self._owned <= self._target:
-            self._acknowledged = self._revision
+        if self._owned <= self._target_partitions:
+            self._acknowledged_revision = self._revision
             self._overdue_at = None
         elif self._overdue_at is None:
             rebalance_timeout_ms = self._config.rebalance_timeout_ms
             self._overdue_at = self._loop.time() + OVERDUE_TIMEOUT_FRACTION * rebalance_timeout_ms / 1000
         self.has_change = bool(
-            self._error is not None or self._lost or self._is_fenced or self._owned != self._target
+            self._error is not None
+            or self._lost_partitions
+            or self._is_fenced
+            or self._owned != self._target_partitions
         )
 
-    def _seconds_to_give_up(self) -> float:
+    def _seconds_until_overdue(self) -> float:
         if self._overdue_at is None:
             return _NO_DEADLINE_S
         return max(self._overdue_at - self._loop.time(), 0.0)
 
-    def _give_up_overdue(self) -> None:
+    def _release_overdue_partitions(self) -> None:
         """Release the revoked partitions to other members if the consumer was not used in time to give them
         up.
         """
         if self._overdue_at is None or self._loop.time() < self._overdue_at:
             return
-        overdue = self._owned - self._target
+        overdue = self._owned - self._target_partitions
         self._note_given_up(overdue)
         self._owned -= overdue
-        self._lost |= overdue
+        self._lost_partitions |= overdue
         self._update_change_flags()
         log.warning(
             "group %s: %s were given to other members, because this consumer was not used for %d ms",
@@ -522,14 +529,14 @@ class Membership:
             sorted(map(repr, overdue)),
             OVERDUE_TIMEOUT_FRACTION * self._config.rebalance_timeout_ms,
         )
-        self._arrived()
+        self._wake_consumer()
 
     def _note_given_up(self, views: Iterable[PartitionView]) -> None:
         """Record that these partitions were given up, so that commits of positions read before now are
         rejected.
         """
         order = next(self._cluster.commit_orders)
-        self._given_up.update({(view.topic_id, view.index): order for view in views})
+        self._given_up_at_order.update({(view.topic_id, view.index): order for view in views})
 
     def _fenced(self, member_id: str, error: StaleMember) -> None:
         """Handle the member's removal from the group. Repeated notices, and notices for an old member id, are
@@ -546,23 +553,23 @@ class Membership:
         self._spawn(self._send_leave(member_id))
 
         self._note_given_up(self._owned)
-        self._lost |= self._owned
-        self._owned = self._target = frozenset()
+        self._lost_partitions |= self._owned
+        self._owned = self._target_partitions = frozenset()
         # The member rejoins at once if it owned nothing. Otherwise it waits until the consumer has given up
         # the lost partitions.
-        self._is_fenced = bool(self._lost)
+        self._is_fenced = bool(self._lost_partitions)
         self._become_new_member()
         self._update_change_flags()
-        self._arrived()
+        self._wake_consumer()
 
-    def _fail(self, error: RaftlogError) -> None:
+    def _report_error_to_consumer(self, error: RaftlogError) -> None:
         self._error = error
         self.has_change = True
-        self._arrived()
+        self._wake_consumer()
 
     # -- for the consumer ------------------------------------------------------------------------------------
 
-    async def change(self, reads: frozenset[PartitionView]) -> Change | None:
+    async def next_change(self, reads: frozenset[PartitionView]) -> Change | None:
         """Return the next assignment change for the consumer to apply, or None if there is none.
 
         The consumer may read assigned partitions immediately. After giving up revoked or lost partitions, it
@@ -577,7 +584,7 @@ class Membership:
                 unaffected.
             RaftlogError: The group has permanently rejected this member.
         """
-        self._take_released()
+        self._process_releases()
         error = self._error
         if error is not None:
             if isinstance(error, PermissionDenied):
@@ -585,33 +592,33 @@ class Membership:
                 self._update_change_flags()
             raise error.with_traceback(None)
 
-        # Partitions are given up before new ones are taken. ``_target`` is the newest assignment, and
-        # ``_lost`` are partitions that other members may already own.
-        if self._lost:
-            return Change("lost", self._lost)
-        if self._owned - self._target:
-            return Change("revoked", self._owned - self._target)
-        if self._target - reads:
-            self._owned = self._target
+        # Partitions are given up before new ones are taken. ``_target_partitions`` is the newest assignment,
+        # and ``_lost_partitions`` are partitions that other members may already own.
+        if self._lost_partitions:
+            return Change("lost", self._lost_partitions)
+        if self._owned - self._target_partitions:
+            return Change("revoked", self._owned - self._target_partitions)
+        if self._target_partitions - reads:
+            self._owned = self._target_partitions
             self._update_change_flags()
-            return Change("assigned", self._target - reads)
+            return Change("assigned", self._target_partitions - reads)
         return None
 
     def release(self, change: Change) -> None:
         """Report that the consumer has given up these partitions and will not commit their offsets again.
         Thread-safe.
         """
-        self._released.append(change.views)
-        self._call_soon(self._take_released)
+        self._release_queue.append(change.views)
+        self._call_soon(self._process_releases)
 
-    def _take_released(self) -> None:
+    def _process_releases(self) -> None:
         """Process the partitions that the consumer has released."""
-        while self._released:
-            views = self._released.popleft()
-            self._lost -= views
-            self._note_given_up((self._owned & views) - self._target)
+        while self._release_queue:
+            views = self._release_queue.popleft()
+            self._lost_partitions -= views
+            self._note_given_up((self._owned & views) - self._target_partitions)
             self._owned -= views
-            self._is_fenced = self._is_fenced and bool(self._lost)
+            self._is_fenced = self._is_fenced and bool(self._lost_partitions)
             self._update_change_flags()
             self._wakeup.set()
 
@@ -631,16 +638,16 @@ class Membership:
     @property
     def target(self) -> frozenset[PartitionView]:
         """The newest assignment, which the consumer may not have applied yet."""
-        return self._target
+        return self._target_partitions
 
     @property
     def lost(self) -> frozenset[PartitionView]:
         """The partitions that the consumer still reads, although other members may already own them."""
-        return self._lost
+        return self._lost_partitions
 
     def check(self, views: Iterable[PartitionView]) -> None:
         """Raise StaleMember if any of these partitions is lost."""
-        lost = sorted(map(repr, self._lost.intersection(views))) if self._lost else []
+        lost = sorted(map(repr, self._lost_partitions.intersection(views))) if self._lost_partitions else []
         if lost:
             raise StaleMember(
                 f"group {self.group!r} may have given {', '.join(lost)} to other members: this consumer "
@@ -662,7 +669,7 @@ class Membership:
 
     async def call(
         self,
-        make: CommitRequest,
+        build_request: CommitRequest,
         order: int,
         *,
         timeout: float,
@@ -671,7 +678,8 @@ class Membership:
         """Send the coordinator a request with positions that only this member may commit.
 
         Args:
-            make: Builds the request. It is called again if the member's epoch has increased in the meantime.
+            build_request: Builds the request. It is called again if the member's epoch has increased in the
+                meantime.
             order: The commit's sequence number, drawn when the positions were read.
             timeout: The timeout in seconds.
             member_id: The member id under which the positions were read. The default is the current id.
@@ -693,7 +701,7 @@ class Membership:
             epoch = self._epoch
             timeout_s = max(deadline - self._loop.time(), _TIMEOUT_MIN_S)
             try:
-                request = make(self._coordinator, sender_id, epoch, order)
+                request = build_request(self._coordinator, sender_id, epoch, order)
                 self._check_still_owned(request.offsets, order)
                 # Store in the offsets' metadata from where on the group needs tombstones, so that the
                 # partition's next reader can tell whether it has missed any.
@@ -729,7 +737,7 @@ class Membership:
 
     def _check_still_owned(self, offsets: Iterable[GroupOffset], since: int) -> None:
         for offset in offsets:
-            if self._given_up.get((offset.topic_id, offset.partition), 0) > since:
+            if self._given_up_at_order.get((offset.topic_id, offset.partition), 0) > since:
                 raise StaleMember(
                     f"group {self.group!r} has given partition {offset.partition} of topic "
                     f"{offset.topic_id.hex()} to another member since its position was read",
@@ -740,12 +748,12 @@ class Membership:
         """Wait for the next heartbeat response."""
         if self._closed:
             raise Closed("the consumer is closed")
-        error = self._denial or self._error
+        error = self._group_permission_error or self._error
         if error is not None:
             raise error.with_traceback(None)
         # A fenced member sends no heartbeats, so raise StaleMember instead of waiting.
         if self._is_fenced:
-            self.check(self._lost)
+            self.check(self._lost_partitions)
 
         heartbeat: asyncio.Future[None] = self._loop.create_future()
         self._heartbeat_waiters.append(heartbeat)
@@ -848,5 +856,5 @@ def positions_of(consumer: Any) -> OwnedPositions:
     return OwnedPositions(consumer.member, consumer.positions_for_commit())
 
 
-def _never(error: BaseException) -> bool:
+def _never_retry(error: BaseException) -> bool:
     return False

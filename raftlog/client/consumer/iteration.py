@@ -42,17 +42,17 @@ class Iteration:
     __slots__ = (
         "__weakref__",
         "_assignment",
+        "_bounded_read",
         "_core",
         "_deserializes",
-        "_extensions",
+        "_extension_count",
         "_has_begun",
         "_idle_timeout",
         "_is_over",
-        "_me",
-        "_read",
         "_stop_offsets",
         "_stops_at_end",
         "_use",
+        "_weak_self",
         "user",
     )
 
@@ -66,21 +66,21 @@ class Iteration:
         self._stops_at_end = stops_at_end(until)
         self._idle_timeout = check_timeout(idle_timeout, "idle_timeout")
         self._stop_offsets: StopOffsets | None = None
-        self._read: BoundedRead | None = None
-        self._extensions = 0
+        self._bounded_read: BoundedRead | None = None
+        self._extension_count = 0
         self._has_begun = False
         self._is_over = False
-        self._me = weakref.ref(self)
+        self._weak_self = weakref.ref(self)
         self.user: Any = None
         """The thread or task that most recently requested a record."""
 
-    def _ends_here(self) -> bool:
+    def _has_ended(self) -> bool:
         """Return whether the iteration is over, for example because the consumer was closed."""
         if self._has_begun and self._assignment.closed and not self._core.has_committed_ahead:
             self._is_over = True
         return self._is_over
 
-    def _find(self) -> Actions[bool]:
+    def _wait_for_records(self) -> Actions[bool]:
         """Wait for records, and make them available to the iterator in ``assignment.current``.
 
         Returns:
@@ -104,8 +104,8 @@ class Iteration:
         while True:
             # Read the counter before looking for records, so that the wait below notices any that arrive in
             # between.
-            arrivals_before = core.arrivals
-            assignment.begin_reading(self._me, self._stop_offsets)
+            arrivals_before = core.arrival_count
+            assignment.begin_reading(self._weak_self, self._stop_offsets)
             # With ``enable_auto_commit``, records are committed before they are returned. No other consumer
             # will read those, so return them before any rebalance.
             if core.has_committed_ahead:
@@ -126,8 +126,10 @@ class Iteration:
                 core.release_current()
                 return True
 
-            bounded_read = self._read
-            if bounded_read is not None and bounded_read.may_end(has_read_share=assignment.all_stopped()):
+            bounded_read = self._bounded_read
+            if bounded_read is not None and bounded_read.may_end(
+                has_read_own_partitions=assignment.all_stopped()
+            ):
                 has_end_moved = yield from self._follow_compaction()
                 if has_end_moved:
                     continue
@@ -146,9 +148,9 @@ class Iteration:
 
     def _update_assignment(self) -> Actions[bool]:
         """Apply assignment changes. Return whether the ends of new partitions were looked up."""
-        lookups_before = self._assignment.end_lookups
+        lookups_before = self._assignment.end_lookup_count
         yield from self._core.update_assignment()
-        return self._assignment.end_lookups != lookups_before
+        return self._assignment.end_lookup_count != lookups_before
 
     def _begin_bounded_read(self) -> Actions[None]:
         """Find the offsets at which an iteration with ``until="end"`` stops."""
@@ -157,7 +159,7 @@ class Iteration:
         topics = sorted({name.topic for name in self._assignment.names()})
         yield warn_if_half_copied(core._cluster, topics)
 
-        self._read = BoundedRead(core)
+        self._bounded_read = BoundedRead(core)
         if core.rebalance is None:
             self._stop_offsets = yield self._assignment.end_offsets()
         else:
@@ -182,22 +184,22 @@ class Iteration:
         if not later_stops:
             return False
 
-        if self._extensions >= EXTENSIONS_MAX:
+        if self._extension_count >= EXTENSIONS_MAX:
             topic, partition = min(later_stops)
             raise OffsetOutOfRange(
                 f"the records that were read may lack keys: compaction of {topic}[{partition}] has passed "
-                f"the end of this read {self._extensions + 1} times, and removes the records that newer ones "
-                "replace",
+                f"the end of this read {self._extension_count + 1} times, and removes the records that "
+                "newer ones replace",
                 hint="read faster, or set the topic's min_compaction_lag_ms above the time that a read takes",
             )
 
-        self._extensions += 1
+        self._extension_count += 1
         self._assignment.add_stop_offsets(later_stops)
         return True
 
     def _end(self) -> None:
         self._is_over = True
-        if self._use.iteration is self._me:
+        if self._use.iteration is self._weak_self:
             self._use.iteration = None
-        if self._assignment.reader is self._me:
+        if self._assignment.reader is self._weak_self:
             self._assignment.reader = None

@@ -64,7 +64,7 @@ async def _fetch_commits(
     return commits
 
 
-class Copied(NamedTuple):
+class MirrorProgress(NamedTuple):
     """How far a mirror has written a topic."""
 
     ends: dict[TopicPartition, int]
@@ -72,9 +72,9 @@ class Copied(NamedTuple):
     """The partitions in which the mirror has yet to catch up with Kafka for the first time."""
 
 
-async def find_copied(cluster: ClusterClient, name: str) -> Copied:
+async def find_mirror_progress(cluster: ClusterClient, name: str) -> MirrorProgress:
     """Return how far a mirror has written a topic. Both fields are empty if the topic has no mirror."""
-    no_mirror = Copied({}, set())
+    no_mirror = MirrorProgress({}, set())
     # Looking up a coordinator would create the groups' topic, which a mere reader should not do.
     if GROUPS_TOPIC not in cluster.cache.topics:
         exists = await cluster.list_topics([GROUPS_TOPIC], timeout=LOOKUP_TIMEOUT_S)
@@ -95,7 +95,7 @@ async def find_copied(cluster: ClusterClient, name: str) -> Copied:
     # with Kafka.
     complete = {index for index, (_, note) in commits.items() if note.complete_ms}
     ends = {TopicPartition(name, index): offset for index, (offset, _) in commits.items()}
-    return Copied(ends, incomplete=set(range(partition_count)) - complete)
+    return MirrorProgress(ends, incomplete=set(range(partition_count)) - complete)
 
 
 async def warn_if_half_copied(cluster: ClusterClient, topics: Iterable[str]) -> None:
@@ -103,7 +103,7 @@ async def warn_if_half_copied(cluster: ClusterClient, topics: Iterable[str]) -> 
     with suppress(RaftlogError, TimeoutError):
         async with asyncio.timeout(_WARNING_TIMEOUT_S):
             for name in topics:
-                copied = await find_copied(cluster, name)
+                copied = await find_mirror_progress(cluster, name)
                 if copied.incomplete:
                     log.warning(
                         "this read may miss records of %r, because group %s has not yet copied the whole "

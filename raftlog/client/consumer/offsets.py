@@ -44,9 +44,9 @@ them.
 Offset: TypeAlias = int | tuple[int, str]
 """An offset to commit (that of the next record to read), either alone or as an (offset, metadata) pair."""
 
-Found: TypeAlias = dict[PartitionView, int | RaftlogError]
+LookupResults: TypeAlias = dict[PartitionView, int | RaftlogError]
 """The result of an offset lookup for each partition: the offset, or the error."""
-Report: TypeAlias = Callable[[Found], Awaitable[None]]
+Report: TypeAlias = Callable[[LookupResults], Awaitable[None]]
 
 LOOKUP_TIMEOUT_S: Final = 30.0
 RESETS: Final = {"earliest": OFFSET_EARLIEST, "latest": OFFSET_LATEST, "none": None}
@@ -85,7 +85,7 @@ class OffsetFinder:
         self,
         views: Sequence[PartitionView],
         timestamp_ms: int,
-        answers: dict[PartitionView, OffsetAnswer] | None = None,
+        responses: dict[PartitionView, OffsetAnswer] | None = None,
     ) -> list[int]:
         """Return the offset that each partition's leader reports for a time.
 
@@ -94,13 +94,13 @@ class OffsetFinder:
         Args:
             views: The partitions.
             timestamp_ms: Milliseconds since the epoch, or OFFSET_EARLIEST or OFFSET_LATEST.
-            answers: If given, receives the leaders' complete responses.
+            responses: If given, receives the leaders' complete responses.
 
         Raises:
             RaftlogError: A partition's lookup failed. This is the error of its last attempt before the
                 timeout.
         """
-        results = await self.find_all(views, timestamp_ms, answers=answers)
+        results = await self.find_all(views, timestamp_ms, responses=responses)
         offsets = []
         for view in views:
             offset = results[view]
@@ -114,17 +114,17 @@ class OffsetFinder:
         views: Iterable[PartitionView],
         timestamp_ms: int,
         report: Report | None = None,
-        answers: dict[PartitionView, OffsetAnswer] | None = None,
-    ) -> Found:
+        responses: dict[PartitionView, OffsetAnswer] | None = None,
+    ) -> LookupResults:
         """Look up offsets like :meth:`find_each`, but return each partition's error instead of raising it.
 
         Args:
             report: If given, also receives each result once, as soon as it arrives. It must not raise.
-            answers: See :meth:`find_each`.
+            responses: See :meth:`find_each`.
         """
-        results: Found = {}
+        results: LookupResults = {}
 
-        async def collect(new_results: Found) -> None:
+        async def collect(new_results: LookupResults) -> None:
             results.update(new_results)
             if report is not None:
                 await report(new_results)
@@ -137,9 +137,9 @@ class OffsetFinder:
                 timeout=self._timeout,
                 tasks=tasks,
                 report=collect,
-                answers={} if answers is None else answers,
+                responses={} if responses is None else responses,
             )
-            await lookup.ask_leaders(list(dict.fromkeys(views)))
+            await lookup.query_leaders(list(dict.fromkeys(views)))
         return results
 
     async def find_each_by_time(self, views: Sequence[PartitionView], timestamp_ms: int) -> list[int]:
@@ -167,13 +167,13 @@ class OffsetFinder:
             ]
 
         exact_offsets = await asyncio.gather(
-            *(self._search(views[number], offsets[number], timestamp_ms) for number in inexact)
+            *(self._scan_for_timestamp(views[number], offsets[number], timestamp_ms) for number in inexact)
         )
         for number, offset in zip(inexact, exact_offsets, strict=True):
             offsets[number] = offset
         return offsets
 
-    async def _search(self, view: PartitionView, offset: int, timestamp_ms: int) -> int:
+    async def _scan_for_timestamp(self, view: PartitionView, offset: int, timestamp_ms: int) -> int:
         """Scan forward from ``offset``, and return the offset of the first record at or after the time."""
         from raftlog.record.codec import decode_batch
 
@@ -229,7 +229,7 @@ class _Lookup:
         cluster, isolation, timestamp_ms, timeout: See :class:`OffsetFinder`.
         tasks: The task group for the requests. The lookup is complete when all of its tasks are.
         report: Receives the results as they arrive.
-        answers: See :meth:`OffsetFinder.find_each`.
+        responses: See :meth:`OffsetFinder.find_each`.
     """
 
     def __init__(
@@ -240,7 +240,7 @@ class _Lookup:
         timeout: float,
         tasks: asyncio.TaskGroup,
         report: Report,
-        answers: dict[PartitionView, OffsetAnswer],
+        responses: dict[PartitionView, OffsetAnswer],
     ) -> None:
         self._cluster = cluster
         self._isolation = isolation
@@ -248,11 +248,11 @@ class _Lookup:
         self._timeout = timeout
         self._tasks = tasks
         self._report = report
-        self._answers = answers
+        self._responses = responses
         self._loop = asyncio.get_running_loop()
         self._deadline = self._loop.time() + timeout
 
-    async def ask_leaders(self, views: Iterable[PartitionView], attempt: int = 1) -> None:
+    async def query_leaders(self, views: Iterable[PartitionView], attempt: int = 1) -> None:
         """Query the connected leaders now, and each other leader as soon as it is found."""
         by_leader: dict[RpcConnection, list[PartitionView]] = {}
         leader_searches: dict[asyncio.Future[RpcConnection], PartitionView] = {}
@@ -264,15 +264,15 @@ class _Lookup:
                 by_leader.setdefault(leader, []).append(view)
 
         for leader, its_partitions in by_leader.items():
-            self._tasks.create_task(self._ask(leader, its_partitions, attempt))
+            self._tasks.create_task(self._query_leader(leader, its_partitions, attempt))
 
         try:
-            await self._ask_as_leaders_are_found(leader_searches, attempt)
+            await self._query_leaders_as_found(leader_searches, attempt)
         finally:
             for future in leader_searches:
                 future.cancel()
 
-    async def _ask_as_leaders_are_found(
+    async def _query_leaders_as_found(
         self, leader_searches: dict[asyncio.Future[RpcConnection], PartitionView], attempt: int
     ) -> None:
         """Remove each search as it ends, and query the leader that it has found or report its error."""
@@ -286,7 +286,7 @@ class _Lookup:
                 return
 
             with_leader = []
-            failed: Found = {}
+            failed: LookupResults = {}
             for future in [search for search in leader_searches if search in done]:
                 view = leader_searches.pop(future)
                 error = future.exception()
@@ -296,11 +296,11 @@ class _Lookup:
                     with_leader.append(view)
 
             if with_leader:
-                self._tasks.create_task(self.ask_leaders(with_leader, attempt))
+                self._tasks.create_task(self.query_leaders(with_leader, attempt))
             if failed:
                 await self._report(failed)
 
-    async def _ask(self, leader: RpcConnection, views: list[PartitionView], attempt: int) -> None:
+    async def _query_leader(self, leader: RpcConnection, views: list[PartitionView], attempt: int) -> None:
         """Query one leader, report the final results, and retry the other partitions after a backoff."""
         results, errors = await self._request_offsets(leader, views)
 
@@ -319,16 +319,16 @@ class _Lookup:
             await self._report(results)
         if to_retry:
             await asyncio.sleep(delay)
-            await self.ask_leaders(to_retry, attempt + 1)
+            await self.query_leaders(to_retry, attempt + 1)
 
     async def _request_offsets(
         self, leader: RpcConnection, views: list[PartitionView]
-    ) -> tuple[Found, dict[PartitionView, RaftlogError]]:
+    ) -> tuple[LookupResults, dict[PartitionView, RaftlogError]]:
         """Send one request to a leader, and return the offsets and the errors by partition."""
         queries = [OffsetQuery(view.topic_id, view.index, self._timestamp_ms) for view in views]
         request = ListOffsetsRequest(queries, self._isolation)
         timeout_s = max(self._deadline - self._loop.time(), _TIMEOUT_MIN_S)
-        results: Found = {}
+        results: LookupResults = {}
         errors: dict[PartitionView, RaftlogError] = {}
 
         try:
@@ -339,7 +339,7 @@ class _Lookup:
             for view, answer in zip(views, response.answers, strict=True):
                 if answer.error is None:
                     results[view] = answer.offset
-                    self._answers[view] = answer
+                    self._responses[view] = answer
                 else:
                     errors[view] = self._cluster.error_from(answer.error)
         return results, errors

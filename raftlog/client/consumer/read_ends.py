@@ -77,7 +77,7 @@ class ReadEnds:
         self._cluster = cluster
         self._isolation = isolation
         self._is_abandoned = is_abandoned
-        self._answers: dict[PartitionView, OffsetAnswer] = {}
+        self._latest_responses: dict[PartitionView, OffsetAnswer] = {}
 
     async def find(self, views: Sequence[PartitionView], timeout: float | None = None) -> list[int]:
         """Return the offset at which the read ends in each partition. See :meth:`wait_for_committed`."""
@@ -88,7 +88,7 @@ class ReadEnds:
     async def find_stable(self, views: Sequence[PartitionView]) -> list[int]:
         """Return the offset up to which each partition is readable now."""
         finder = OffsetFinder(self._cluster, self._isolation)
-        return await finder.find_each(views, OFFSET_LATEST, self._answers)
+        return await finder.find_each(views, OFFSET_LATEST, self._latest_responses)
 
     async def wait_for_committed(
         self, views: Sequence[PartitionView], timeout: float | None = None
@@ -109,17 +109,17 @@ class ReadEnds:
             timeout = inf
         clock = asyncio.get_running_loop().time
         deadline = clock() + min(timeout, WAIT_AGE_S)
-        ends, held_back = await self._wait_in_all(views, deadline)
+        ends, held_back = await self._wait_for_stable_offsets(views, deadline)
 
         # A transaction that has committed during the wait may have records in other partitions, so look up
         # all ends once more.
-        has_any_end_moved = any(end != self._answers[view].offset for view, end in ends.items())
+        has_any_end_moved = any(end != self._latest_responses[view].offset for view, end in ends.items())
         if has_any_end_moved:
             # If a leader is lost now, the read keeps the first ends, which include all that it must return.
             with suppress(TimeoutError):
                 async with asyncio.timeout_at(max(deadline, clock()) + 2 * _POLL_S_MAX):
                     await self.find_stable(views)
-                    ends, held_back = await self._wait_in_all(views, deadline)
+                    ends, held_back = await self._wait_for_stable_offsets(views, deadline)
 
         if held_back and self._warns:
             names = await self._transactional_ids(min(timeout / 4, _NAMING_TIMEOUT_S))
@@ -127,12 +127,12 @@ class ReadEnds:
                 self._warn(identity, names.get(identity), held)
         return ends
 
-    async def _wait_in_all(
+    async def _wait_for_stable_offsets(
         self, views: Sequence[PartitionView], deadline: float
     ) -> tuple[dict[PartitionView, int], _HeldBackBy]:
         """Wait for what was committed at the latest lookup. Return the ends, and what is still held back."""
-        ends = {view: self._answers[view].offset for view in views}
-        committed_ends = {view: self._answers[view].committed_end for view in views}
+        ends = {view: self._latest_responses[view].offset for view in views}
+        committed_ends = {view: self._latest_responses[view].committed_end for view in views}
         # Brokers up to release 1.5 do not report where the committed records end, so assume the worst.
         unknown = [view for view, end in committed_ends.items() if end < 0]
         if unknown:
@@ -143,14 +143,17 @@ class ReadEnds:
         blocked = [view for view in views if committed_ends[view] > ends[view]]
         held_back: _HeldBackBy = {}
         later_ends = await asyncio.gather(
-            *(self._wait_in(view, committed_ends[view], deadline, held_back) for view in blocked)
+            *(
+                self._wait_for_stable_offset(view, committed_ends[view], deadline, held_back)
+                for view in blocked
+            )
         )
         return ends | dict(zip(blocked, later_ends, strict=True)), held_back
 
-    async def _wait_in(
-        self, view: PartitionView, wanted: int, deadline: float, held_back: _HeldBackBy
+    async def _wait_for_stable_offset(
+        self, view: PartitionView, committed_end: int, deadline: float, held_back: _HeldBackBy
     ) -> int:
-        """Wait for a partition's last stable offset to reach ``wanted``, and return its last value.
+        """Wait for a partition's last stable offset to reach ``committed_end``, and return its last value.
 
         The wait ends early at the deadline, or once the blocking transaction is WAIT_AGE_S old. The offsets
         that the transaction still holds back are then added to ``held_back``.
@@ -161,8 +164,8 @@ class ReadEnds:
         state, _ = await cluster.call_leader(view, request, timeout=LOOKUP_TIMEOUT_S)
 
         while True:
-            # The log may have become shorter than `wanted`, if the topic allows unclean elections.
-            if state.last_stable >= min(wanted, state.committed) or self._is_abandoned():
+            # The log may have become shorter than `committed_end`, if the topic allows unclean elections.
+            if state.last_stable >= min(committed_end, state.committed) or self._is_abandoned():
                 return state.last_stable
 
             # The oldest open transaction is the one that holds back the last stable offset.
@@ -174,7 +177,7 @@ class ReadEnds:
             left_s = min(WAIT_AGE_S - age_s, deadline - asyncio.get_running_loop().time())
             # This process cannot end its own transaction while it waits here.
             if left_s <= 0 or cluster.identities.is_own_transaction(identity):
-                held = _HeldBack(view, range(state.last_stable, wanted))
+                held = _HeldBack(view, range(state.last_stable, committed_end))
                 held_back.setdefault(identity, []).append(held)
                 return state.last_stable
 
@@ -201,21 +204,23 @@ class ReadEnds:
                 await asyncio.gather(*map(ask, topic.partitions), return_exceptions=True)
         return names
 
-    def _warn(self, identity: Identity, name: str | None, held: list[_HeldBack]) -> None:
+    def _warn(self, identity: Identity, transactional_id: str | None, held_back: list[_HeldBack]) -> None:
         """Warn that an open transaction keeps the read from getting these offsets, and suggest a remedy."""
-        held.sort(key=lambda part: (part.view.topic, part.view.index))
+        held_back.sort(key=lambda part: (part.view.topic, part.view.index))
         ranges = ", ".join(
-            f"{offsets[0]} to {offsets[-1]} of {view}" for view, offsets in held[:_PARTITIONS_NAMED_MAX]
+            f"{offsets[0]} to {offsets[-1]} of {view}" for view, offsets in held_back[:_PARTITIONS_NAMED_MAX]
         )
-        if len(held) > _PARTITIONS_NAMED_MAX:
-            ranges += f" and more in {len(held) - _PARTITIONS_NAMED_MAX} other partitions"
+        if len(held_back) > _PARTITIONS_NAMED_MAX:
+            ranges += f" and more in {len(held_back) - _PARTITIONS_NAMED_MAX} other partitions"
 
-        remedy = self._remedy_for(identity, name, topic=held[0].view.topic)
+        remedy = self._remedy_for(identity, transactional_id, topic=held_back[0].view.topic)
 
         # An older broker does not report where the committed records end, so the offsets may hold none.
-        is_certain = any(self._answers[part.view].committed_end >= 0 for part in held)
+        is_certain = any(self._latest_responses[part.view].committed_end >= 0 for part in held_back)
         verb = "lacks" if is_certain else "may lack"
-        transaction = f"of producer {identity.producer_id}" if name is None else repr(name)
+        transaction = (
+            f"of producer {identity.producer_id}" if transactional_id is None else repr(transactional_id)
+        )
         log.warning(
             "this read %s committed records, because the open transaction %s holds back the offsets %s. %s",
             verb,

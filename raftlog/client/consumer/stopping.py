@@ -95,7 +95,7 @@ class StopWatcher:
 
     def __init__(self) -> None:
         self._poller: _Poller | None = None
-        self._closer: _Closer | None = None
+        self._recorded_closer: _Closer | None = None
         self._error_at_poll: BaseException | None = None
         """The exception that the program was handling when it last requested records."""
 
@@ -111,7 +111,7 @@ class StopWatcher:
         poller.task = task = _current_task()
         poller.was_cancelled = task is not None and task.cancelling() > 0
         self._error_at_poll = _active_exception()
-        self._closer = None
+        self._recorded_closer = None
 
     def note_awaiting_poller(self, caller: FrameType | None) -> None:
         """Record the poller like :meth:`note_poller`, from inside a coroutine that is already running.
@@ -127,7 +127,7 @@ class StopWatcher:
 
         The first call counts. When a Log closes its consumers, that is the call of the Log's ``close()``.
         """
-        self._closer = self._closer or self._describe_closer(caller)
+        self._recorded_closer = self._recorded_closer or self._describe_closer(caller)
 
     def _describe_closer(self, caller: FrameType | None) -> _Closer:
         is_in_signal_handler = self._is_under_signal_handler(caller)
@@ -136,8 +136,8 @@ class StopWatcher:
     def closing_error(self) -> BaseException | None:
         """Return the exception that has become active between the last poll and this close, if any."""
         error = _active_exception()
-        if error is None and self._closer is not None:
-            error = self._closer.error
+        if error is None and self._recorded_closer is not None:
+            error = self._recorded_closer.error
         # A program that polls and closes inside an ``except`` block was not interrupted by that exception.
         return None if error is self._error_at_poll else error
 
@@ -151,8 +151,9 @@ class StopWatcher:
         # The consumer has never been polled, so there is no work to interrupt.
         if poller is None:
             return None
-        # ``_closer`` is set if a caller was recorded earlier, such as the one that is closing the whole Log.
-        closer = self._closer or self._describe_closer(sys._getframe(1))
+        # ``_recorded_closer`` is set if a caller was recorded earlier, such as the one that is closing the
+        # whole Log.
+        closer = self._recorded_closer or self._describe_closer(sys._getframe(1))
 
         error = self.closing_error()
         is_caused_by_signal = closer.is_in_signal_handler

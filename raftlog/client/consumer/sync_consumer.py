@@ -148,7 +148,7 @@ class Consumer(Handle, Generic[ValueT]):
         try:
             taken = self._take(thread, is_reentrant, timeout, partial(core.take, records_max))
             # Hand the records over. No call may follow, or Ctrl-C could lose them.
-            assignment.undo = None
+            assignment.positions_before_take = None
             return taken
         finally:
             if not is_reentrant and use.user == thread:
@@ -181,7 +181,7 @@ class Consumer(Handle, Generic[ValueT]):
             take = partial(self._core.take_columns, check_count(max_records))
             table = self._take(thread, is_reentrant, timeout, take).table()
             # hand the records over; no call may follow, or Ctrl-C could lose them
-            self._assignment.undo = None
+            self._assignment.positions_before_take = None
             return table
         finally:
             if not is_reentrant and use.user == thread:
@@ -191,7 +191,7 @@ class Consumer(Handle, Generic[ValueT]):
         """Call ``take`` until it returns records or the timeout expires, and return its result.
 
         Afterwards the calling thread has exclusive use of the consumer. The caller must set
-        ``assignment.undo`` to None when it hands the records to the user.
+        ``assignment.positions_before_take`` to None when it hands the records to the user.
         """
         # Here and below, a cheap test guards each call that is rarely needed, because this runs for every
         # poll.
@@ -203,7 +203,7 @@ class Consumer(Handle, Generic[ValueT]):
         core = self._core
         assignment = self._assignment
         # An earlier call was interrupted after it had taken records. Put them back.
-        if assignment.undo is not None:
+        if assignment.positions_before_take is not None:
             restore_after_interrupt(assignment, is_reentrant=is_reentrant)
         if core.config.auto_commit:
             caller_of_poll = sys._getframe(1).f_back
@@ -213,7 +213,7 @@ class Consumer(Handle, Generic[ValueT]):
         while True:
             # Read the counter before taking records, so that the wait below notices any that arrive in
             # between.
-            arrivals_before = core.arrivals
+            arrivals_before = core.arrival_count
             # Take over from an iterator that was reading before, and replace its stop offsets by those of
             # polls.
             if assignment.reader is not None or assignment.stop_offsets is not core.poll_stop_offsets:
@@ -229,7 +229,7 @@ class Consumer(Handle, Generic[ValueT]):
             if records or deadline.over():
                 return records
 
-            assignment.undo = None  # no records were taken, so there is nothing to put back
+            assignment.positions_before_take = None  # no records were taken, so there is nothing to put back
             if core.config.auto_commit:
                 self._perform(core.commit_processed())
             block_until(partial(core.when_arrived, arrivals_before), core.wait_s(deadline))
@@ -504,7 +504,7 @@ class Consumer(Handle, Generic[ValueT]):
         # The consumer is in use if another thread is inside a call, or if this call comes from a signal
         # handler or a callback while records are being taken or partitions are moving.
         is_in_use = use.user is not None and (
-            use.user != thread or assignment.undo is not None or rebalance.in_progress
+            use.user != thread or assignment.positions_before_take is not None or rebalance.in_progress
         )
         if is_in_use:
             self._perform(rebalance.commit_finished())
@@ -553,11 +553,11 @@ class Records(Iteration, Iterator[Record]):
 
     def __next__(self) -> Record:
         assignment = self._assignment
-        this_iterator = self._me
+        this_iterator = self._weak_self
         while True:
             partition = assignment.current
             index = partition.cursor
-            if assignment.reader is this_iterator and index < partition.ready:
+            if assignment.reader is this_iterator and index < partition.unchecked_until_index:
                 record: Record = partition.decoded[index]
                 if self._deserializes:
                     record = self._core.deserialized(record)
@@ -574,7 +574,7 @@ class Records(Iteration, Iterator[Record]):
         Raises:
             StopIteration: The iteration has ended.
         """
-        if self._ends_here():
+        if self._has_ended():
             raise StopIteration
 
         consumer = self._consumer
@@ -592,19 +592,19 @@ class Records(Iteration, Iterator[Record]):
             self.user = thread
             # Register this iterator, by a weak reference, so that other threads are rejected between its
             # records too.
-            use.iteration = self._me
+            use.iteration = self._weak_self
             if self._core.config.auto_commit:
                 # Note who is iterating, so that ``auto_commit`` can later tell whether the last record was
                 # processed or its processing was interrupted.
                 caller_of_next = sys._getframe(1).f_back
                 self._core.in_group.stop_watcher.note_poller(caller_of_next)
-            has_records = consumer._perform(self._find())
+            has_records = consumer._perform(self._wait_for_records())
         except Closed:
             self._is_over = True
         finally:  # no function calls here, so that Ctrl-C cannot interrupt the cleanup
             if not is_reentrant and use.user == thread:
                 use.user = None
-            if not has_records and use.iteration is self._me:
+            if not has_records and use.iteration is self._weak_self:
                 use.iteration = None
 
         if not has_records:

@@ -23,7 +23,7 @@ from raftlog.client.cluster.user_calls import note_call
 from raftlog.client.cluster.waiting import Deadline, Waiters, wait_until
 from raftlog.client.consumer.compaction_check import compacted_beyond
 from raftlog.client.consumer.core import ConsumerCore
-from raftlog.client.consumer.mirrors import find_copied
+from raftlog.client.consumer.mirrors import find_mirror_progress
 from raftlog.client.consumer.missed_tombstones import MissedTombstones, raise_missed
 from raftlog.client.consumer.offsets import LOOKUP_TIMEOUT_S, check_timeout
 from raftlog.client.consumer.table_view import Format, RowBuilder, Rows
@@ -86,21 +86,21 @@ class TableFollower:
         self._cluster = cluster
         self._format = table_format
         self._topic = table_format.topic
-        self._core: ConsumerCore | None = None
+        self._visible_core: ConsumerCore | None = None
         """The consumer that feeds the visible rows. It is None while the topic is being loaded or
         reloaded.
         """
         self._last_error: RaftlogError | None = None
         """The error that ended the last attempt to read the topic."""
-        self._waiting = Waiters()
+        self._progress_waiters = Waiters()
         """Callbacks to call when a position advances."""
-        self._taken = 0
+        self._records_read = 0
         """The number of records read so far. While the load waits for a mirror, only the incomplete
         partitions count, or a busy partition would keep the wait for a blocked one from timing out.
         """
         self._topic_id: bytes | None = None
         """The id of the topic that the visible rows come from."""
-        self._awaited: set[int] = set()
+        self._partitions_awaiting_mirror: set[int] = set()
         """The partitions in which the first load is waiting for a mirror to catch up with Kafka."""
         self._task = cluster.spawn(self._run())
 
@@ -111,7 +111,7 @@ class TableFollower:
         failures = 0
         try:
             while True:
-                records_read_before = self._taken
+                records_read_before = self._records_read
                 try:
                     await self._read()
                 except (LogTruncated, MissedTombstones, OffsetOutOfRange) as error:
@@ -122,7 +122,7 @@ class TableFollower:
                         raise
                     self._last_error = error
                     # The backoff grows only while the attempts read no record.
-                    failures = failures + 1 if self._taken == records_read_before else 1
+                    failures = failures + 1 if self._records_read == records_read_before else 1
                     await asyncio.sleep(BACKOFF.delay(failures, self._cluster.runtime.random))
         except RaftlogError as error:
             if isinstance(error, CorruptBatch):  # its usual hint is for consumers
@@ -131,8 +131,8 @@ class TableFollower:
             self.error = error
         finally:
             self.error = self.error or Closed(f"the table {self._topic!r} is closed")
-            self._core = None
-            self._waiting.wake()
+            self._visible_core = None
+            self._progress_waiters.wake()
 
     async def _read(self) -> None:
         """Read the topic from its beginning, until it is deleted."""
@@ -160,16 +160,16 @@ class TableFollower:
             has_mirror_caught_up = self.is_loaded
 
             while not core.lacks_topic:
-                arrivals_before = core.arrivals
+                arrivals_before = core.arrival_count
                 has_applied_records = self._apply_next_records(core, builder)
 
                 if not has_mirror_caught_up and has_reached(core, ends):
                     has_mirror_caught_up = await self._extend_to_mirror(core, ends)
 
-                # ``_core`` is None until the new rows are visible. Compaction may have replaced a record by
-                # one beyond the ends, so the ends are extended first. Each step may move them, so each checks
-                # them again.
-                if self._core is None:
+                # ``_visible_core`` is None until the new rows are visible. Compaction may have replaced a
+                # record by one beyond the ends, so the ends are extended first. Each step may move them, so
+                # each checks them again.
+                if self._visible_core is None:
                     if refreshes_left and has_reached(core, ends):
                         ends = await core.assignment.stable_offsets()
                         refreshes_left -= 1
@@ -180,7 +180,7 @@ class TableFollower:
                     if has_reached(core, ends) and builder.is_consistent and has_mirror_caught_up:
                         self._publish(builder.rows, core, topic_id)
 
-                self._waiting.wake()
+                self._progress_waiters.wake()
                 if has_applied_records:
                     await asyncio.sleep(0)
                 else:
@@ -192,7 +192,7 @@ class TableFollower:
             if is_current(core):  # otherwise the topic may have been recreated
                 raise
         finally:
-            self._core = None
+            self._visible_core = None
             await core.close()
 
     def _publish(self, rows: Rows, core: ConsumerCore, topic_id: bytes | None) -> None:
@@ -200,7 +200,7 @@ class TableFollower:
         # Set the rows first, because other threads read them once ``is_loaded`` is set.
         self.rows = rows
         self.is_loaded = True
-        self._core = core
+        self._visible_core = core
         self._topic_id = topic_id
 
     def _check_topic_id(self, core: ConsumerCore) -> bytes | None:
@@ -215,15 +215,17 @@ class TableFollower:
 
     def _apply_next_records(self, core: ConsumerCore, builder: RowBuilder) -> bool:
         """Apply some of the buffered records to the rows, and return whether there were any."""
-        core.read_added()
+        core.read_added_partitions()
         records = core.take(RECORDS_PER_STEP)
-        core.assignment.undo = None
+        core.assignment.positions_before_take = None
         builder.apply(records)
 
-        if self._awaited:
-            self._taken += sum(record.partition in self._awaited for record in records)
+        if self._partitions_awaiting_mirror:
+            self._records_read += sum(
+                record.partition in self._partitions_awaiting_mirror for record in records
+            )
         else:
-            self._taken += len(records)
+            self._records_read += len(records)
         return bool(records)
 
     async def _extend_to_mirror(self, core: ConsumerCore, ends: dict[TopicPartition, int]) -> bool:
@@ -233,8 +235,8 @@ class TableFollower:
         """
         # A mirror's commit may become visible before its records do, so the end offsets of the
         # topic could still be lower than those of the mirror.
-        copied_ends, self._awaited = await find_copied(self._cluster, self._topic)
-        is_copied = not self._awaited
+        copied_ends, self._partitions_awaiting_mirror = await find_mirror_progress(self._cluster, self._topic)
+        is_copied = not self._partitions_awaiting_mirror
         minimum_ends = copied_ends if is_copied else await core.assignment.stable_offsets()
         ends |= {name: max(end, ends.get(name, 0)) for name, end in minimum_ends.items()}
         return is_copied
@@ -258,25 +260,25 @@ class TableFollower:
         seen = -1
 
         def has_progressed() -> bool:
-            return self.is_loaded or self._taken > seen
+            return self.is_loaded or self._records_read > seen
 
         while not self.is_loaded:
-            seen = self._taken
+            seen = self._records_read
             if not await self._wait_for(has_progressed, LOOKUP_TIMEOUT_S):
                 raise self._load_timeout_error()
-        self._check()
+        self._raise_if_stopped()
 
     def _load_timeout_error(self) -> RequestTimeout:
         problem = f"table {self._topic!r} is not loaded, and no record has arrived for {LOOKUP_TIMEOUT_S:g} s"
-        if not self._awaited:
+        if not self._partitions_awaiting_mirror:
             cause = "" if self._last_error is None else f": {self._last_error}"
             return RequestTimeout(problem + cause, indeterminate=False)
 
         group = mirror_group(self._topic)
         delete = shell_command("raftlog groups delete", group, cluster=self._cluster.name)
         return RequestTimeout(
-            f"{problem} in partition {min(self._awaited)}: group {group} has not yet copied the whole topic "
-            "from Kafka",
+            f"{problem} in partition {min(self._partitions_awaiting_mirror)}: group {group} has not yet "
+            "copied the whole topic from Kafka",
             indeterminate=False,
             hint="the mirror may be stopped, may be failing, which its log shows, or may be waiting for an "
             f"open transaction in Kafka. If you have stopped it for good, run {delete}",
@@ -301,13 +303,15 @@ class TableFollower:
                 if ends is None or not ends.keys() <= core.assignment.partitions.keys():
                     with contextlib.suppress(RaftlogError):  # the consumer itself detects a deleted topic
                         await core.refresh_partition_counts()
-                        core.read_added()
+                        core.read_added_partitions()
                 if ends is None:
                     left_s = deadline.left()
                     # Spend only a part of the time on waiting for open transactions. The rest is needed to
                     # apply the records.
                     wait_s = None if left_s is None else left_s * _WAIT_SHARE
-                    ends = await self._ask(lambda core: core.assignment.end_offsets(timeout=wait_s))
+                    ends = await self._run_on_current_core(
+                        lambda core: core.assignment.end_offsets(timeout=wait_s)
+                    )
         except RequestTimeout:  # a leader did not respond: keep that more specific error
             raise
         except TimeoutError:
@@ -316,7 +320,7 @@ class TableFollower:
         target_ends = ends
 
         def has_caught_up() -> bool:
-            return is_current(self._core) and has_reached(self._core, target_ends)
+            return is_current(self._visible_core) and has_reached(self._visible_core, target_ends)
 
         if not await self._wait_for(has_caught_up, deadline.left()):
             raise self._catch_up_timeout_error()
@@ -344,9 +348,9 @@ class TableFollower:
                 {name: position_of(core, name) for name in assignment_state.names()}
             )
 
-        return await self._ask(count)
+        return await self._run_on_current_core(count)
 
-    async def _ask(self, question: Callable[[ConsumerCore], Awaitable[T]]) -> T:
+    async def _run_on_current_core(self, question: Callable[[ConsumerCore], Awaitable[T]]) -> T:
         """Run a lookup on the current consumer, and repeat it if the topic is recreated in the meantime."""
         while True:
             core = await self._current_core()
@@ -358,21 +362,21 @@ class TableFollower:
 
     async def _current_core(self) -> ConsumerCore:
         """Return the consumer that feeds the visible rows, waiting while the topic is being reloaded."""
-        await self._wait_for(lambda: is_current(self._core), None)
-        assert self._core is not None, "the wait above ends only when there is a consumer"
-        return self._core
+        await self._wait_for(lambda: is_current(self._visible_core), None)
+        assert self._visible_core is not None, "the wait above ends only when there is a consumer"
+        return self._visible_core
 
     async def _wait_for(self, condition: Callable[[], bool], timeout: float | None) -> bool:
         """Wait until the condition holds. Return False if ``timeout`` seconds pass first."""
         deadline = Deadline(timeout, asyncio.get_running_loop().time)
         while True:
-            self._check()
+            self._raise_if_stopped()
             if condition():
                 return True
-            if not await wait_until(self._waiting.add, deadline.left()):
+            if not await wait_until(self._progress_waiters.add, deadline.left()):
                 return False
 
-    def _check(self) -> None:
+    def _raise_if_stopped(self) -> None:
         if self.error is not None:
             raise self.error.with_traceback(None)
 
@@ -382,7 +386,7 @@ async def _start_at_beginning(core: ConsumerCore) -> None:
     await core.start()
     # The cached metadata may lack added partitions, whose rows would then be missing at first.
     await core.refresh_partition_counts()
-    core.read_added()
+    core.read_added_partitions()
     core.seek_to_beginning(())
 
 

@@ -105,7 +105,7 @@ class Accumulator:
         self._changed: list[PartitionQueue] = []
         self._arrived: list[ProducerBatch] = []
         self._unresolved: dict[ProducerBatch, None] = {}
-        self.expected: dict[Completion, None] = {}
+        self.deferred_placeholders: dict[Completion, None] = {}
         """Placeholders for records whose topic is still being looked up. See ``callback_sends``."""
         self._lingering: dict[ProducerBatch, None] = {}
         """The open batches that are still waiting for more records. They are sent early if a caller needs
@@ -229,7 +229,7 @@ class Accumulator:
 
         def flush() -> None:
             batches.extend(self.close_open_batches())
-            batches.extend(self.expected)
+            batches.extend(self.deferred_placeholders)
             unregister_functions.append(when_all_done(batches, callback))
 
         self.inbox.put(flush)
@@ -276,7 +276,7 @@ class Accumulator:
         self._in_turn = True
 
         backlog = len(inbox.arrivals)
-        self._take(min(backlog, ARRIVALS_MAX))
+        self._move_into_batches(min(backlog, ARRIVALS_MAX))
 
         arrived = self._arrived
         changed = self._changed
@@ -304,7 +304,7 @@ class Accumulator:
 
     def count_unresolved(self) -> int:
         """Count the records that are not yet acknowledged or failed."""
-        count = sum(placeholder.count for placeholder in self.expected)
+        count = sum(placeholder.count for placeholder in self.deferred_placeholders)
         for arrival in self.inbox.arrivals:
             if isinstance(arrival, ProducerBatch):
                 count += arrival.count
@@ -327,7 +327,7 @@ class Accumulator:
         self.gate.close(refusal)
         # A thread that still finds the gate open after adding its record must have added it before the line
         # above, so the record is accepted here.
-        self._take(len(self.inbox.arrivals), closing_gate=open_gate)
+        self._move_into_batches(len(self.inbox.arrivals), closing_gate=open_gate)
 
         batches = self._close_all()
         self.line.wake()
@@ -421,12 +421,12 @@ class Accumulator:
 
     def take_all(self) -> None:
         """Move everything that is in the inbox into batches."""
-        self._take(len(self.inbox.arrivals))
+        self._move_into_batches(len(self.inbox.arrivals))
 
     def _open_gate(self) -> Gate | None:
         return self.gate if self.gate.is_open else None
 
-    def _take(self, count: int, closing_gate: Gate | None = None) -> None:
+    def _move_into_batches(self, count: int, closing_gate: Gate | None = None) -> None:
         """Move ``count`` items from the inbox into batches, and reject records whose transaction has ended.
 
         The body runs once for each record, so it calls no Python function while a record fits into an open
@@ -445,8 +445,8 @@ class Accumulator:
         accepted_gate = closing_gate or open_gate
 
         # ``batch``, its ``builder`` and its ``append`` belong to ``previous``, which is the destination of
-        # the previous record. ``append`` is the codec's own method, ``builder.direct``, which leaves it to
-        # the caller to count the record.
+        # the previous record. ``append`` is the codec's own method, ``builder.unchecked_append``, which
+        # leaves it to the caller to count the record.
         previous = append = None
         batch: Any = None
         builder: Any = None
@@ -481,9 +481,10 @@ class Accumulator:
                     append = None
                 else:
                     builder = batch.builder
-                    append = builder.direct
+                    append = builder.unchecked_append
 
-            # ``append`` returns None if the record does not fit. ``_place`` then opens a new batch.
+            # ``append`` returns None if the record does not fit. ``_append_or_open_batch`` then opens a new
+            # batch.
             if (
                 append is not None
                 and append(
@@ -493,11 +494,11 @@ class Accumulator:
             ):
                 builder.count = index + 1
             else:
-                batch, index = self._place(
+                batch, index = self._append_or_open_batch(
                     where, arrival.timestamp_ms, arrival.key, arrival.value, arrival.headers
                 )
                 builder = batch.builder
-                append = batch.builder.direct
+                append = batch.builder.unchecked_append
 
             batch.bytes += arrival.size
             taken_bytes += arrival.size
@@ -540,7 +541,7 @@ class Accumulator:
         for key_route, route_keys in keys.items():
             key_route.partitioner.cache_hashes(route_keys)
 
-    def _place(
+    def _append_or_open_batch(
         self,
         where: PartitionQueue | Route,
         timestamp_ms: int,
@@ -577,7 +578,7 @@ class Accumulator:
         index = builder.append(*record)
         ensure(index == 0, "an empty batch must accept its first record regardless of size")
         batch = self._open(queue, builder)
-        batch.waited = waited
+        batch.may_have_waited_in_inbox = waited
         return batch, 0
 
     def _refuse_record(self, arrival: _Arrival) -> None:

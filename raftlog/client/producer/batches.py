@@ -40,12 +40,12 @@ class ProducerBatch(Completion):
         "in_doubt_before_attempt",
         "last_error",
         "linger_until",
+        "may_have_waited_in_inbox",
         "order",
         "queue",
         "sent_at",
         "sequence",
         "unsealed",
-        "waited",
         "wall_ms",
     )
 
@@ -69,7 +69,7 @@ class ProducerBatch(Completion):
         """True once no more records can be added to the batch."""
         self.hurried = False
         """True if the batch should skip its linger time, usually because a caller is waiting for it."""
-        self.waited = False
+        self.may_have_waited_in_inbox = False
         """True if the first record may have waited in the inbox since the sender's previous pass. The linger
         time then counts from that pass.
         """
@@ -133,15 +133,15 @@ class PartitionQueue:
         "connection",
         "dirty",
         "failures",
+        "is_paused",
         "open",
         "partitioner",
         "pause_until",
         "ready",
-        "target",
+        "request_partition",
         "topic",
         "used_at",
         "view",
-        "waiting",
         "window",
     )
 
@@ -162,10 +162,10 @@ class PartitionQueue:
         self.bulk_bytes = bulk_bytes
         """The maximum size of the batches that ``send_batch`` builds."""
         # This caches the part of a produce request that names the partition.
-        self.target: ProducePartition | None = None
+        self.request_partition: ProducePartition | None = None
         self.connection: RpcConnection | None = None
         """The connection on which all in-flight batches were sent."""
-        self.waiting = False
+        self.is_paused = False
         """True while the queue sends nothing because it is waiting for a leader, a producer id or a
         backoff.
         """

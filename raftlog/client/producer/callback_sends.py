@@ -100,7 +100,7 @@ class DeferredSends:
         accumulator = self._core.accumulator
         placeholder = Completion(topic, NO_OFFSET, accumulator.inbox.loop)
         placeholder.count = count
-        accumulator.expected[placeholder] = None
+        accumulator.deferred_placeholders[placeholder] = None
 
         waiting = self._waiting.setdefault(topic, [])
         waiting.append(_Deferred(call, placeholder, buffer))
@@ -171,7 +171,7 @@ class _Batches:
         self._keys = keys
         self._partition = partition
         self._timestamp_ms = timestamp_ms
-        self._unread: Iterator[Chunk] | None = None
+        self._remaining_chunks: Iterator[Chunk] | None = None
         self._chunks: list[Chunk] = []
         """The chunks that have been read. Only the last one may have batches that are not buffered yet."""
         self.delivery: BatchDelivery
@@ -185,9 +185,9 @@ class _Batches:
         core = self._core
         try:
             # Only the first call splits the records into chunks.
-            if self._unread is None:
+            if self._remaining_chunks is None:
                 await core.load_topic(self._topic, core.max_block_s, partition=self._partition)
-                self._unread = core.split(
+                self._remaining_chunks = core.split(
                     gate,
                     self._topic,
                     values=self._values,
@@ -197,7 +197,7 @@ class _Batches:
                 )
             if self._chunks:  # A cancelled call may have left the last chunk unfinished.
                 await core.waiting_sends.send_chunk(self._chunks[-1], timeout=None)
-            for chunk in self._unread:
+            for chunk in self._remaining_chunks:
                 self._chunks.append(chunk)
                 await core.waiting_sends.send_chunk(chunk, timeout=None)
         except Exception:

@@ -71,9 +71,9 @@ class InflightWindow(Generic[B]):
 
     __slots__ = (
         "_acknowledged",
-        "_orders",
-        "broken",
+        "_newest_order",
         "draining",
+        "has_sequence_gap",
         "identity",
         "in_flight",
         "inherited",
@@ -96,7 +96,7 @@ class InflightWindow(Generic[B]):
         """True after a batch has failed. Nothing is sent until all other in-flight batches have a
         response.
         """
-        self.broken = False
+        self.has_sequence_gap = False
         """True if the sequence has a gap, so that the window must continue under a new identity."""
         self.identity: Identity | None = None
         self.next_sequence = 0
@@ -105,7 +105,7 @@ class InflightWindow(Generic[B]):
         acknowledged yet.
         """
         self._acknowledged = False
-        self._orders = 0
+        self._newest_order = 0
         """The ``order`` of the newest batch."""
 
     def unresolved(self) -> list[B]:
@@ -125,7 +125,7 @@ class InflightWindow(Generic[B]):
         self.next_sequence = sequence
         self.inherited = sequence > 0
         self._acknowledged = False
-        self.draining = self.broken = False
+        self.draining = self.has_sequence_gap = False
 
     def end(self) -> None:
         """Drop the producer identity once none of its batches is outstanding. :meth:`begin` must be called
@@ -137,26 +137,26 @@ class InflightWindow(Generic[B]):
 
     def may_resend(self) -> bool:
         """Return whether the first batch in ``retry`` may be sent now."""
-        return bool(self.retry) and not self.draining and not self.broken
+        return bool(self.retry) and not self.draining and not self.has_sequence_gap
 
     def may_send_new(self) -> bool:
         """Return whether a new batch may be sent now."""
-        if self.retry or self.draining or self.broken:
+        if self.retry or self.draining or self.has_sequence_gap:
             return False
         # Limit the distance from the oldest batch, not the number in flight. Otherwise, if only one response
         # were late, the leader could accept five later batches and forget the offset of the late one.
-        return not self.in_flight or self._orders + 1 - self.in_flight[0].order < self.size
+        return not self.in_flight or self._newest_order + 1 - self.in_flight[0].order < self.size
 
     def sent_new(self, batch: B) -> None:
         """Record that a batch is being sent for the first time, with ``next_sequence`` as its sequence
         number.
         """
         ensure(
-            not (self.retry or self.draining or self.broken),
+            not (self.retry or self.draining or self.has_sequence_gap),
             "a new batch must not be sent while the window is resending, recovering or broken",
         )
-        self._orders += 1
-        batch.order = self._orders
+        self._newest_order += 1
+        batch.order = self._newest_order
         self.next_sequence = batch.sequence_after()
         self._sent(batch)
 
@@ -195,7 +195,7 @@ class InflightWindow(Generic[B]):
         verdict = judge(
             error,
             oldest=oldest,
-            broken=self.broken,
+            broken=self.has_sequence_gap,
             in_doubt=batch.in_doubt,
             renewable=renewable,
             inherited=self.inherited,
@@ -205,11 +205,11 @@ class InflightWindow(Generic[B]):
         # numbers, which breaks the window. While it is draining, nothing is sent until all batches in flight
         # have a response.
         if verdict is Verdict.FAIL:
-            self.broken = True
+            self.has_sequence_gap = True
         elif verdict in (Verdict.RETRY, Verdict.RENEW):
             insort(self.retry, batch, key=_order)
             self.draining = True
-            self.broken = self.broken or verdict is Verdict.RENEW
+            self.has_sequence_gap = self.has_sequence_gap or verdict is Verdict.RENEW
         self._stop_draining_if_empty()
         return verdict
 
@@ -222,7 +222,7 @@ class InflightWindow(Generic[B]):
         else:
             self.retry.remove(batch)
         batch.attempt += 1
-        self.broken = True
+        self.has_sequence_gap = True
         self._stop_draining_if_empty()
 
     def abandon_in_flight(self) -> None:
@@ -237,14 +237,14 @@ class InflightWindow(Generic[B]):
 
     def needs_identity(self) -> bool:
         """Return whether :meth:`begin` must be called before anything can be sent."""
-        return not self.in_flight and (self.broken or self.identity is None)
+        return not self.in_flight and (self.has_sequence_gap or self.identity is None)
 
     def dissolve(self) -> tuple[list[B], list[B]]:
         """Empty a broken window that has nothing in flight.
 
         Return two ordered lists: the batches that are certainly not in the log, and the batches that may be.
         """
-        ensure(self.broken, "only a broken window is dissolved")
+        ensure(self.has_sequence_gap, "only a broken window is dissolved")
         ensure(not self.in_flight, "a window cannot be dissolved while batches are in flight")
         movable = [batch for batch in self.retry if not batch.in_doubt]
         doubtful = [batch for batch in self.retry if batch.in_doubt]

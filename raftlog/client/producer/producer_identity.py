@@ -37,7 +37,7 @@ class IdentitySource(Protocol):
 
     transactional: bool
     """True if batches belong to transactions, in which case a failed batch fails its whole transaction."""
-    before: CommittedBefore | None
+    previous_commit: CommittedBefore | None
     """The previous transaction's commit, if its markers may not have been written yet. Batches carry it to
     the partitions.
     """
@@ -55,7 +55,7 @@ class IdentitySource(Protocol):
             obtained: Called once, later, with the result.
         """
 
-    def broken(self, identity: Identity | None) -> None:
+    def renew(self, identity: Identity | None) -> None:
         """Report that the producer needs a new id or epoch to write to one of its partitions.
 
         That happens when a batch has failed permanently, or the partition was idle for :data:`IDLE_S`.
@@ -85,7 +85,7 @@ class IdempotentIdentity:
     """
 
     transactional = False
-    before: CommittedBefore | None = None
+    previous_commit: CommittedBefore | None = None
 
     def __init__(self, cluster: ClusterClient, timeout_s: float) -> None:
         self._cluster = cluster
@@ -103,7 +103,7 @@ class IdempotentIdentity:
             # This producer reuses the producer id and the sequence numbers of a closed producer. After
             # IDLE_S, the brokers may have forgotten those sequence numbers, so switch to a new epoch, in
             # which they start from 0.
-            self.broken(lease.identity)
+            self.renew(lease.identity)
             lease = self._lease
         if lease is None:
             return None
@@ -138,7 +138,7 @@ class IdempotentIdentity:
         for _, obtained in waiting:
             obtained(error)
 
-    def broken(self, identity: Identity | None) -> None:
+    def renew(self, identity: Identity | None) -> None:
         """Continue under the next epoch, in which sequences begin at 0."""
         if self._lease is not None and self._lease.identity == identity:
             renewed = identity.renewed()

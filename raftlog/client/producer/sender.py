@@ -131,12 +131,12 @@ class Sender:
         """The batches that have failed since the last warning."""
         self._next_warning_at = 0.0
         # These are the queues that may have unfinished batches. ``_watch_timer`` checks their deadlines.
-        self._active: dict[PartitionQueue, None] = {}
-        self._by_view: dict[PartitionView, PartitionQueue] = {}
+        self._active_queues: dict[PartitionQueue, None] = {}
+        self._queues_by_partition: dict[PartitionView, PartitionQueue] = {}
 
         self._load_topic = load_topic
         self._find_successor = find_successor
-        self._orphans: dict[str, dict[PartitionQueue, None]] = {}
+        self._queues_of_deleted_topics: dict[str, dict[PartitionQueue, None]] = {}
         """The queues of deleted topics that are waiting for the lookup of a recreated topic, by topic
         name.
         """
@@ -145,11 +145,11 @@ class Sender:
         self._linger_timer: asyncio.TimerHandle | None = None
         self._last_pass_at = 0.0
         self._watch_timer: asyncio.TimerHandle | None = None
-        self._retried: ProducerBatch | None = None
+        self._last_retried_batch: ProducerBatch | None = None
         """The batch that was most recently rejected with a retriable error, unless it has completed since."""
         self.stopped = False
 
-        cluster.leaders_changed[self._leaders_changed] = None
+        cluster.leader_change_callbacks[self._leaders_changed] = None
         if identities is None:
             cluster.metadata_age_s = min(cluster.metadata_age_s, UNACKNOWLEDGED_METADATA_AGE_S)
 
@@ -160,7 +160,7 @@ class Sender:
 
         self.stopped = True
         self.accumulator.close()
-        self._cluster.leaders_changed.pop(self._leaders_changed, None)
+        self._cluster.leader_change_callbacks.pop(self._leaders_changed, None)
         for timer in (self._linger_timer, self._watch_timer):
             if timer is not None:
                 timer.cancel()
@@ -176,11 +176,11 @@ class Sender:
         """Return a suffix for an error message that explains why records are unacknowledged, if known.
         Thread-safe.
         """
-        for queue in list(self._active):
+        for queue in list(self._active_queues):
             if reason := self._cluster.leaderless.why(queue.view):
                 return f"; {queue.view} has no leader: {reason}"
 
-        retried = self._retried
+        retried = self._last_retried_batch
         error = self._cluster.full_disk.recent if retried is None else retried.last_error
         if error is None:
             return ""
@@ -191,9 +191,9 @@ class Sender:
         uncertain.
         """
         sequences: dict[PartitionKey, tuple[Identity, int]] = {}
-        for view, queue in self._by_view.items():
+        for view, queue in self._queues_by_partition.items():
             window = queue.window
-            if window.broken:
+            if window.has_sequence_gap:
                 return None
             if window.identity is not None:
                 sequences[view.topic_id, view.index] = window.identity, window.next_sequence
@@ -208,7 +208,7 @@ class Sender:
         """Drop a finished transaction's identity in every partition. None of its batches may be
         outstanding.
         """
-        for queue in self._by_view.values():
+        for queue in self._queues_by_partition.values():
             queue.window.end()
 
     # -- the loop's turns and timers -------------------------------------------------------------------------
@@ -259,13 +259,15 @@ class Sender:
             if self._linger_s > 0:
                 # While the linger timer runs, ``send`` does not wake the loop, so the first record may be as
                 # old as the previous pass.
-                since = self._last_pass_at if was_scheduled_by_linger and batch.waited else now
+                since = (
+                    self._last_pass_at if was_scheduled_by_linger and batch.may_have_waited_in_inbox else now
+                )
                 batch.linger_until = since + self._linger_s
                 self._lingering.append(batch)
             else:
                 batch.hurried = True
-            self._active[batch.queue] = None
-            self._by_view[batch.queue.view] = batch.queue
+            self._active_queues[batch.queue] = None
+            self._queues_by_partition[batch.queue.view] = batch.queue
 
     def _linger_expired(self) -> None:
         self._linger_timer = None
@@ -277,13 +279,13 @@ class Sender:
         now = self._loop.time()
         overdue_topics: set[str] = set()
 
-        for queue in list(self._active):
+        for queue in list(self._active_queues):
             self._expire(queue, now)
             waited_s = now - queue.window.in_flight[0].sent_at if queue.window.in_flight else 0.0
             # Steer records without a key away from a partition that responds slowly.
             if waited_s >= OVERDUE_RESPONSE_S:
                 queue.partitioner.avoid(queue.view.index)
-            elif not queue.waiting:
+            elif not queue.is_paused:
                 queue.partitioner.stop_avoiding(queue.view.index)
 
             if waited_s >= self._request_timeout_s:
@@ -297,14 +299,14 @@ class Sender:
                     self._advance(queue)
 
             if queue.is_empty():
-                del self._active[queue]
+                del self._active_queues[queue]
                 self._forget_if_deleted(queue)
 
         self._outbox.flush()
         if overdue_topics:
             self._cluster.refresh_soon(overdue_topics)
-        if self._active:
-            deadline = min(self._first_deadline(queue) for queue in self._active)
+        if self._active_queues:
+            deadline = min(self._first_deadline(queue) for queue in self._active_queues)
             self._watch_timer = self._loop.call_at(min(now + WATCH_S, deadline), self._check_deadlines)
 
     def _first_deadline(self, queue: PartitionQueue) -> float:
@@ -349,11 +351,11 @@ class Sender:
         it reads the window's attributes before it calls the window's methods.
         """
         window = queue.window
-        while not queue.waiting and not self.stopped:
+        while not queue.is_paused and not self.stopped:
             if queue.view.deleted:
                 self._move_to_recreated_topic(queue)
                 return
-            if not (queue.ready or queue.open or window.retry or window.broken):
+            if not (queue.ready or queue.open or window.retry or window.has_sequence_gap):
                 return  # nothing to send; most calls end here
 
             now = self._loop.time()
@@ -365,7 +367,7 @@ class Sender:
 
             # A window is *broken* if a failed batch has left a gap in its sequence numbers. It then needs a
             # new producer epoch.
-            may_need_identity = window.broken or window.identity is None
+            may_need_identity = window.has_sequence_gap or window.identity is None
             if may_need_identity and window.needs_identity() and not self._begin_window(queue):
                 return
             # Choose the batch.
@@ -373,7 +375,7 @@ class Sender:
             if not resend and not window.may_send_new():
                 return
             if resend and now < queue.pause_until:
-                queue.waiting = True
+                queue.is_paused = True
                 self._loop.call_at(queue.pause_until, self._resume, queue)
                 return
             batch = window.retry[0] if resend else self.accumulator.next_batch(queue, now)
@@ -385,7 +387,7 @@ class Sender:
             if connection is None:
                 if not resend:
                     self.accumulator.put_back(queue, [batch])
-                self._seek(queue)
+                self._pause_until_leader_is_found(queue)
                 return
             if window.in_flight and connection is not queue.connection:
                 # Another user of this client has found a new leader. Resend to it whatever the old leader has
@@ -411,7 +413,9 @@ class Sender:
                 window.sent_new(batch)
             queue.connection = connection
             batch.sent_at = now
-            self._outbox.add(connection, queue.target or self._target(queue), batch)
+            self._outbox.add(
+                connection, queue.request_partition or self._build_request_partition(queue), batch
+            )
 
     def _is_too_late(self, batch: ProducerBatch) -> bool:
         """Return whether a batch with sequence number 0 is too old to be sent safely.
@@ -428,10 +432,10 @@ class Sender:
             batch.wall_ms = now_ms
         return now_ms - batch.wall_ms > 1000 * min(self._delivery_timeout_s, IDLE_S)
 
-    def _target(self, queue: PartitionQueue) -> ProducePartition:
-        before = None if self._identities is None else self._identities.before
-        queue.target = ProducePartition(queue.view.topic_id, queue.view.index, before)
-        return queue.target
+    def _build_request_partition(self, queue: PartitionQueue) -> ProducePartition:
+        before = None if self._identities is None else self._identities.previous_commit
+        queue.request_partition = ProducePartition(queue.view.topic_id, queue.view.index, before)
+        return queue.request_partition
 
     def _handle_response(
         self,
@@ -514,7 +518,7 @@ class Sender:
             self._fail(batch, error)
             return
 
-        self._retried = batch
+        self._last_retried_batch = batch
         if isinstance(error, StorageFull):
             self._cluster.full_disk.note(error)
         if isinstance(error, NotLeader):
@@ -534,7 +538,7 @@ class Sender:
         """Send a partition's batches with acks=0, completing each one as soon as it is written to the
         socket.
         """
-        while not queue.waiting and not self.stopped:
+        while not queue.is_paused and not self.stopped:
             if queue.view.deleted:
                 self._move_to_recreated_topic(queue)
                 return
@@ -545,16 +549,18 @@ class Sender:
             connection = self._cluster.route(queue.view)
             if connection is None:
                 self.accumulator.put_back(queue, [batch])
-                self._seek(queue)
+                self._pause_until_leader_is_found(queue)
                 return
             if connection.buffered_bytes > UNSENT_BYTES_MAX:
                 self.accumulator.put_back(queue, [batch])
-                queue.waiting = True
+                queue.is_paused = True
                 self._cluster.keep_running(partial(self._drain, queue, connection))
                 return
 
             batch.encode(self._compression, None, NO_SEQUENCE)
-            self._outbox.add(connection, queue.target or self._target(queue), batch)
+            self._outbox.add(
+                connection, queue.request_partition or self._build_request_partition(queue), batch
+            )
             self._resolve(batch, NO_OFFSET)
 
     def discard_records(self) -> None:
@@ -575,18 +581,18 @@ class Sender:
     # -- waiting ---------------------------------------------------------------------------------------------
 
     def _resume(self, queue: PartitionQueue) -> None:
-        queue.waiting = False
+        queue.is_paused = False
         queue.partitioner.stop_avoiding(queue.view.index)
         self._advance(queue)
         self._outbox.flush()
 
-    def _seek(self, queue: PartitionQueue) -> None:
-        queue.waiting = True
+    def _pause_until_leader_is_found(self, queue: PartitionQueue) -> None:
+        queue.is_paused = True
         queue.partitioner.avoid(queue.view.index)
         self._cluster.seek_leader(queue.view).add_done_callback(partial(self._leader_found, queue))
 
     def _leader_found(self, queue: PartitionQueue, future: asyncio.Future[RpcConnection]) -> None:
-        queue.waiting = False
+        queue.is_paused = False
         queue.partitioner.stop_avoiding(queue.view.index)
         error = future.exception()
         if self.stopped:
@@ -600,7 +606,7 @@ class Sender:
 
     def _leaders_changed(self, views: list[PartitionView]) -> None:
         for view in views:
-            queue = self._by_view.get(view)
+            queue = self._queues_by_partition.get(view)
             if queue is not None and view.deleted:
                 self._advance(queue)
                 continue
@@ -624,15 +630,15 @@ class Sender:
 
     def forget_deleted_partitions(self) -> None:
         """Drop the idle queues of deleted topics."""
-        for queue in list(self._by_view.values()):
+        for queue in list(self._queues_by_partition.values()):
             self._forget_if_deleted(queue)
 
     def _forget_if_deleted(self, queue: PartitionQueue) -> None:
         # Keep a queue that is still active, or whose partition the open transaction has written to. In the
         # second case, the commit needs the queue to detect that its records were deleted with the topic.
-        is_needed = queue in self._active or (self._transactional and queue.window.has_acknowledged)
+        is_needed = queue in self._active_queues or (self._transactional and queue.window.has_acknowledged)
         if queue.view.deleted and not is_needed:
-            self._by_view.pop(queue.view, None)
+            self._queues_by_partition.pop(queue.view, None)
 
     def _move_to_recreated_topic(self, queue: PartitionQueue) -> None:
         """Move the unacknowledged batches of a deleted topic to the recreated topic of the same name.
@@ -644,9 +650,9 @@ class Sender:
             return
 
         topic = queue.view.topic
-        orphans = self._orphans.get(topic)
+        orphans = self._queues_of_deleted_topics.get(topic)
         if orphans is not None:  # The topic is already being looked up.
-            queue.waiting = True
+            queue.is_paused = True
             orphans[queue] = None
             return
 
@@ -660,8 +666,8 @@ class Sender:
             self._fail_queue(queue, error)
             return
         if successor is None:
-            queue.waiting = True
-            self._orphans[topic] = {queue: None}
+            queue.is_paused = True
+            self._queues_of_deleted_topics[topic] = {queue: None}
             self._cluster.keep_running(partial(self._look_up_recreated_topic, topic))
             return
 
@@ -672,8 +678,8 @@ class Sender:
         for batch in moved:
             batch.move(successor)
         self.accumulator.put_back(successor, moved)
-        self._active[successor] = None
-        self._by_view[successor.view] = successor
+        self._active_queues[successor] = None
+        self._queues_by_partition[successor.view] = successor
         self._advance(successor)
 
     def has_acknowledged(self, partition: PartitionView) -> bool:
@@ -681,7 +687,7 @@ class Sender:
         topic_id = partition.topic_id
         return any(
             queue.window.has_acknowledged
-            for view, queue in self._by_view.items()
+            for view, queue in self._queues_by_partition.items()
             if view.topic_id == topic_id
         )
 
@@ -698,8 +704,8 @@ class Sender:
         """Resume the waiting queues of a deleted topic after its lookup, or fail them if the lookup
         failed.
         """
-        for queue in self._orphans.pop(topic, ()):
-            queue.waiting = False
+        for queue in self._queues_of_deleted_topics.pop(topic, ()):
+            queue.is_paused = False
             if failure is None:
                 self._advance(queue)
             elif isinstance(failure, UnknownTopic):
@@ -717,9 +723,11 @@ class Sender:
         window = queue.window
         identities = self._identities
         assert identities is not None, "with acks=0 there is no window"
-        has_settled_identity = window.identity is not None and not window.broken and not window.unresolved()
+        has_settled_identity = (
+            window.identity is not None and not window.has_sequence_gap and not window.unresolved()
+        )
         if has_settled_identity and not self._transactional:
-            identities.broken(window.identity)
+            identities.renew(window.identity)
             window.end()
 
     def _begin_window(self, queue: PartitionQueue) -> bool:
@@ -733,8 +741,8 @@ class Sender:
         # A failed batch has left a gap in the sequence numbers, so the partition continues under a new epoch.
         # Batches that are certainly not in the log are sent again. Those that may be must fail, or they could
         # be duplicated.
-        if window.broken:
-            identities.broken(window.identity)
+        if window.has_sequence_gap:
+            identities.renew(window.identity)
             movable, doubtful = window.dissolve()
             self.accumulator.put_back(queue, movable)
             for batch in doubtful:
@@ -748,23 +756,25 @@ class Sender:
             return False
         start = identities.begin_window(queue.view)
         if start is None:
-            queue.waiting = True
+            queue.is_paused = True
             identities.obtain(
-                queue.view, lambda: not queue.is_empty() and not self.stopped, partial(self._obtained, queue)
+                queue.view,
+                lambda: not queue.is_empty() and not self.stopped,
+                partial(self._on_identity_obtained, queue),
             )
             return False
 
         identity, sequence = start
         window.begin(identity, sequence)
         if self._transactional:
-            # ``queue.target`` caches the part of a produce request that names the partition. If the previous
-            # commit also began this transaction, that part names the commit too, because the new records may
-            # reach the partition before the commit marker does. The commit differs for each transaction, so
-            # clear the cache.
-            queue.target = None
+            # ``queue.request_partition`` caches the part of a produce request that names the partition. If
+            # the previous commit also began this transaction, that part names the commit too, because the new
+            # records may reach the partition before the commit marker does. The commit differs for each
+            # transaction, so clear the cache.
+            queue.request_partition = None
         return True
 
-    def _obtained(self, queue: PartitionQueue, error: RaftlogError | None) -> None:
+    def _on_identity_obtained(self, queue: PartitionQueue, error: RaftlogError | None) -> None:
         if self.stopped:
             return
         if error is not None:
@@ -775,8 +785,8 @@ class Sender:
 
     def _resolve(self, batch: ProducerBatch, base_offset: int, error: BaseException | None = None) -> None:
         batch.complete(base_offset, error)
-        if batch is self._retried:
-            self._retried = None
+        if batch is self._last_retried_batch:
+            self._last_retried_batch = None
         self.accumulator.release(batch)  # before the callbacks, which may send again
         batch.run_callbacks()
 

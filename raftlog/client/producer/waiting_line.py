@@ -181,7 +181,7 @@ class WaitingLine:
         self._sleeping: dict[Place, Call] = {}
         self._is_waking = False
 
-        self._first: Place | None = None
+        self._first_waiting_for_room: Place | None = None
         """The first of the places that wait only for room."""
         self._first_size = 0
         self.generation = 0
@@ -242,8 +242,8 @@ class WaitingLine:
         self._buffer.set_has_line(bool(self.places))
 
         # The first place may have been holding back all other sends, until there was room for it.
-        was_holding = place is self._first and self._hold_timer is not None
-        if place is self._first:
+        was_holding = place is self._first_waiting_for_room and self._hold_timer is not None
+        if place is self._first_waiting_for_room:
             self._forget_first()
 
         if not self.places:
@@ -327,11 +327,15 @@ class WaitingLine:
         else:
             if progress is Progress.SOME_BATCHES:
                 self._begin_next_turn(place)
-            if self._first is None or place.turn < self._first.turn:
+            if self._first_waiting_for_room is None or place.turn < self._first_waiting_for_room.turn:
                 self._make_first(place, send.size)
 
     def _is_held(self, place: Place) -> bool:
-        return self._hold_timer is not None and self._first is not None and self._first.turn < place.turn
+        return (
+            self._hold_timer is not None
+            and self._first_waiting_for_room is not None
+            and self._first_waiting_for_room.turn < place.turn
+        )
 
     def _is_behind_its_keys(self, place: Place) -> bool:
         for lane in place.claim.yields_to:
@@ -361,7 +365,10 @@ class WaitingLine:
         if generation < self.generation:
             self._bytes_ahead -= size
         # Once the batches that were ahead have made room for the first place, hold all later sends.
-        if self._first is not None and self._bytes_ahead + self._first_size <= self._buffer.buffer_bytes:
+        if (
+            self._first_waiting_for_room is not None
+            and self._bytes_ahead + self._first_size <= self._buffer.buffer_bytes
+        ):
             self._stop_holding()
             self._hold_timer = self._loop.call_later(self._hold_s, self._hold_has_stalled)
         self.wake()
@@ -377,18 +384,18 @@ class WaitingLine:
         if self._hold_timer is not None:
             self.wake()  # The sends that were held may pass the new first place.
         self._forget_first()
-        self._first = place
+        self._first_waiting_for_room = place
         self._first_size = size
         self._count_all_as_ahead()
 
     def _give_up_first_place(self, place: Place) -> None:
-        if place is self._first:
+        if place is self._first_waiting_for_room:
             self._forget_first()
             self.wake()
 
     def _forget_first(self) -> None:
         self._stop_holding()
-        self._first = None
+        self._first_waiting_for_room = None
         self._hold_s = HOLD_S
 
     def _count_all_as_ahead(self) -> None:

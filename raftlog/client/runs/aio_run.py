@@ -39,7 +39,7 @@ class Run(Handle, Generic[ValueT]):
     @property
     def finished(self) -> tuple[str, ...]:
         """The names of the finished steps. See :attr:`raftlog.Run.finished`."""
-        return tuple(self._core.kept)
+        return tuple(self._core.stored_results)
 
     @property
     def stale(self) -> tuple[str, ...]:
@@ -84,9 +84,9 @@ class Run(Handle, Generic[ValueT]):
                     result = await result
                 stored = core.encode(name, result, arguments)
                 self._check_open()
-                await core.keep(name, stored)
+                await core.store_result(name, stored)
             except BaseException:  # re-raised below
-                core.failed(name)
+                core.note_step_failed(name)
                 raise
         return core.decode(name, stored)
 

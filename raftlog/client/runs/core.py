@@ -90,9 +90,9 @@ class RunCore:
         self._is_closed = False
 
     @property
-    def kept(self) -> dict[str, StoredResult]:
+    def stored_results(self) -> dict[str, StoredResult]:
         """The stored result of each finished step, by step name and in order of completion."""
-        return self._store.kept
+        return self._store.stored_results
 
     async def open(self) -> None:
         """Load the results of the run's finished steps, and fence any other program that has the run open.
@@ -134,11 +134,11 @@ class RunCore:
 
     # -- steps -----------------------------------------------------------------------------------------------
 
-    def begin(self, step: str, arguments: bytes) -> StoredResult | None:
+    def begin(self, step: str, arguments_digest: bytes) -> StoredResult | None:
         """Register the start of a step, and return its stored result if it has one. Thread-safe.
 
         Args:
-            arguments: the digest of the step's arguments.
+            arguments_digest: the digest of the step's arguments.
 
         Raises:
             ConfigError: this program has already used the step name.
@@ -151,9 +151,9 @@ class RunCore:
                 hint='give each step a unique name, such as f"load {day}"',
             )
 
-        stored = self.kept.get(step)
+        stored = self.stored_results.get(step)
         # An empty digest means that an older release stored the result, so the arguments cannot be compared.
-        if stored is not None and stored.arguments not in (b"", arguments):
+        if stored is not None and stored.arguments not in (b"", arguments_digest):
             # This cannot be an error in 1.x, because working programs pass the time or a temporary folder.
             warn_deprecated(
                 f"returning the stored result of step {step!r} in run {self.name!r} for changed arguments",
@@ -166,7 +166,7 @@ class RunCore:
         self._started_steps.add(step)
         return stored
 
-    def failed(self, step: str) -> None:
+    def note_step_failed(self, step: str) -> None:
         """Allow a step that raised to be started again under the same name."""
         self._started_steps.discard(step)
 
@@ -190,24 +190,24 @@ class RunCore:
                 hint="return plain values and store the rest in files, or pass another serde to log.run",
             ) from error
 
-    def decode(self, step: str, kept: StoredResult) -> Any:
+    def decode(self, step: str, stored: StoredResult) -> Any:
         """Deserialise a stored result. New results go through this too, so a step returns the same value on
         every execution.
 
         Raises:
             DeserializationError: the result was written with a different serde.
         """
-        if kept.kind:
-            return None if kept.kind == NONE else kept.value
+        if stored.kind:
+            return None if stored.kind == NONE else stored.value
         try:
-            return self._serde.deserialize(kept.value)
+            return self._serde.deserialize(stored.value)
         except Exception as error:  # user code may raise anything
             raise DeserializationError(
                 f"cannot read the result of step {step!r} in run {self.name!r}: {error}",
                 hint="use the serde that wrote it, or delete it with run.forget()",
             ) from error
 
-    async def keep(self, step: str, kept: StoredResult) -> None:
+    async def store_result(self, step: str, result: StoredResult) -> None:
         """Commit a step's result, together with the results of any other steps that are waiting to be
         committed.
 
@@ -217,7 +217,7 @@ class RunCore:
             ProducerFenced: another program has taken over the run.
             RecordTooLarge: the result is too large.
         """
-        self._pending_results[step] = kept
+        self._pending_results[step] = result
         try:
             async with self._write_lock:
                 # While this call was waiting for the lock, another step's transaction may have included its
@@ -225,7 +225,7 @@ class RunCore:
                 if step not in self._pending_results:
                     return
 
-                results = {step: kept, **self._small_pending_results()}
+                results = {step: result, **self._small_pending_results()}
                 try:
                     await self._write(results, f"the result of step {step!r} was not stored")
                 except RecordTooLarge:
@@ -233,7 +233,7 @@ class RunCore:
                         raise
                     # Retry with this step's result alone, because the oversized result may belong to another
                     # step.
-                    results = {step: kept}
+                    results = {step: result}
                     await self._write(results, f"the result of step {step!r} was not stored")
 
                 for written_step in results:
@@ -259,15 +259,15 @@ class RunCore:
         """Delete the results of these steps in one transaction, or all results if ``steps`` is empty.
 
         Raises:
-            RaftlogError: the same errors as :meth:`keep`.
+            RaftlogError: the same errors as :meth:`store_result`.
         """
         names = [check_name(step, "a step") for step in steps]
         async with self._write_lock:
             for step in names:
-                if step not in self.kept and (remark := did_you_mean(step, self.kept)):
+                if step not in self.stored_results and (remark := did_you_mean(step, self.stored_results)):
                     log.warning("run %r has no result of step %r to forget%s", self.name, step, remark)
 
-            changes = dict.fromkeys(names or self.kept)
+            changes = dict.fromkeys(names or self.stored_results)
             await self._write(changes, "no results were deleted", renew=not names)
             self._started_steps.difference_update(changes)
             self.stale_steps[:] = [step for step in self.stale_steps if step not in changes]

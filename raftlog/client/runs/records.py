@@ -73,27 +73,27 @@ class RunContents:
 
     head: HeadRecord | None = None
     head_offset: int = 0
-    kept: dict[str, StoredResult] = field(default_factory=dict)
+    stored_results: dict[str, StoredResult] = field(default_factory=dict)
 
-    def note(self, record: Record) -> None:
+    def apply_record(self, record: Record) -> None:
         """Apply the next record. Ignore records that were not written by a run."""
         try:
             if record.key is None:
                 self.head = msgspec.json.decode(record.value or b"", type=HeadRecord)
                 self.head_offset = record.offset
-                self.kept = {}
+                self.stored_results = {}
             elif self.head is not None:
-                apply_result(self.kept, record.key.decode(), record)
+                apply_result(self.stored_results, record.key.decode(), record)
         except (ValueError, RecursionError, msgspec.DecodeError):
             return
 
 
-def apply_result(kept: dict[str, StoredResult], step: str, record: Record) -> None:
-    """Store a step's result as the newest entry of ``kept``, or remove it if the record is a tombstone."""
-    kept.pop(step, None)
+def apply_result(results: dict[str, StoredResult], step: str, record: Record) -> None:
+    """Store a step's result as the newest entry of ``results``, or remove it if the record is a tombstone."""
+    results.pop(step, None)
     if record.value is not None:
         headers = dict(record.headers)
-        kept[step] = StoredResult(
+        results[step] = StoredResult(
             value=record.value,
             kind=headers.get(KIND_HEADER) or b"",
             arguments=headers.get(ARGUMENTS_HEADER) or b"",

@@ -60,7 +60,7 @@ class RunStore:
     """
 
     def __init__(self, cluster: ClusterClient, name: str, retention_ms: int | None) -> None:
-        self.kept: dict[str, StoredResult] = {}
+        self.stored_results: dict[str, StoredResult] = {}
         """The stored result of each finished step, by step name and in order of completion."""
         self.topic_name: Final = topics.topic_of(name)
         self._cluster = cluster
@@ -140,7 +140,7 @@ class RunStore:
             await self._load()
 
         if renew or not self._has_head or self.renewal_in_s <= 0:
-            await self._renew(changes, deadline)
+            await self._write_checkpoint(changes, deadline)
         else:
             await self._append(changes, deadline)
 
@@ -166,7 +166,7 @@ class RunStore:
 
         topic = await topics.find_or_create(cluster, self.topic_name, self._head.retention_ms)
         contents = RunContents()
-        await read(cluster, TopicPartition(topic.name, 0), contents.note)
+        await read(cluster, TopicPartition(topic.name, 0), contents.apply_record)
 
         # The head is the record that begins the newest checkpoint of all results.
         head = contents.head
@@ -185,7 +185,7 @@ class RunStore:
             )
 
         if is_first_load and head is not None:
-            self.kept = contents.kept
+            self.stored_results = contents.stored_results
             self._migrated_steps = []
             self._head = msgspec.structs.replace(self._head, retention_ms=head.retention_ms)
         elif is_first_load:
@@ -216,12 +216,12 @@ class RunStore:
         metadata = await cluster.metadata(None, timeout=CALL_TIMEOUT_S)
         names = {row.name for row in metadata.topics}
         is_shared = shared_topic.TOPIC in names
-        self.kept = await shared_topic.results_of(cluster, self._head.run) if is_shared else {}
-        self._migrated_steps = [*self.kept]
+        self.stored_results = await shared_topic.results_of(cluster, self._head.run) if is_shared else {}
+        self._migrated_steps = [*self.stored_results]
         if self._expired_topic_cleanup is None:
             self._expired_topic_cleanup = cluster.spawn(topics.sweep(cluster, names - {self.topic_name}))
 
-    async def _renew(self, changes: Changes, deadline: Deadline) -> None:
+    async def _write_checkpoint(self, changes: Changes, deadline: Deadline) -> None:
         """Write a new checkpoint: a head record and all results, including ``changes``, in one transaction.
 
         The records before it are then deleted. Rewriting the results restarts their retention time.
@@ -229,7 +229,7 @@ class RunStore:
         assert self._producer is not None, "the run must be taken over first"
         assert self._topic is not None, "the run must be loaded first"
         began = asyncio.get_running_loop().time()
-        results = dict(self.kept)
+        results = dict(self.stored_results)
         _apply(changes, results)
 
         async with self._producer.transaction() as transaction:
@@ -243,7 +243,7 @@ class RunStore:
                 await shared_topic.remove(transaction, self._head.run, step)
             await _commit(transaction, deadline)
 
-        self.kept = results
+        self.stored_results = results
         self._migrated_steps = []
         self._renewed_at = began
         self._has_head = True
@@ -255,7 +255,7 @@ class RunStore:
         async with self._producer.transaction() as transaction:
             await self._send(transaction, changes)
             await _commit(transaction, deadline)
-        _apply(changes, self.kept)
+        _apply(changes, self.stored_results)
 
     async def _send(self, transaction: Transaction, changes: Changes) -> None:
         for step, kept in changes.items():
@@ -266,7 +266,7 @@ class RunStore:
     async def close(self) -> None:
         """Close the run, and delete its topic if it has no results."""
         try:
-            if self._has_head and not self.kept:
+            if self._has_head and not self.stored_results:
                 await self._end_and_delete()
             if self._expired_topic_cleanup is not None:
                 await asyncio.wait([self._expired_topic_cleanup])
@@ -286,7 +286,9 @@ class RunStore:
         self._head = msgspec.structs.replace(self._head, has_ended=True)
         try:
             async with asyncio.timeout(topics.CLEANUP_TIMEOUT_S):
-                await self._renew({}, Deadline(topics.CLEANUP_TIMEOUT_S, asyncio.get_running_loop().time))
+                await self._write_checkpoint(
+                    {}, Deadline(topics.CLEANUP_TIMEOUT_S, asyncio.get_running_loop().time)
+                )
                 await topics.delete(self._cluster, topic)
         except (RaftlogError, TimeoutError) as error:
             log.info("could not delete the topic of run %r yet: %r", self._head.run, error)

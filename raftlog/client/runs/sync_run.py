@@ -48,7 +48,7 @@ class Run(IoHandle[RunCore], Generic[ValueT]):
     @property
     def finished(self) -> tuple[str, ...]:
         """The names of the steps that this program or earlier ones have finished, in order of completion."""
-        return tuple(self._core.kept)
+        return tuple(self._core.stored_results)
 
     @property
     def stale(self) -> tuple[str, ...]:
@@ -100,9 +100,9 @@ class Run(IoHandle[RunCore], Generic[ValueT]):
             stored = core.encode(name, result, arguments)
             self._check_open()
             # ``keep=True`` lets the commit continue even if this thread is interrupted.
-            self._io.call(core.keep(name, stored), keep=True)
+            self._io.call(core.store_result(name, stored), survives_interrupt=True)
         except BaseException:  # re-raised below
-            core.failed(name)
+            core.note_step_failed(name)
             raise
         return core.decode(name, stored)
 
@@ -116,7 +116,7 @@ class Run(IoHandle[RunCore], Generic[ValueT]):
             ProducerFenced: another program has taken over the run.
         """
         self._check_open()
-        self._io.call(self._core.forget(steps), keep=True)
+        self._io.call(self._core.forget(steps), survives_interrupt=True)
 
     def close(self) -> None:
         """Close the run, and delete its topic if it has no results. Closing a closed run does nothing."""

@@ -172,7 +172,7 @@ class DeadLetterTopics:
             if await self._raise_size_limit(letter):
                 return letter
 
-            first_added = _added_from(letter.headers)
+            first_added = _index_of_added_headers(letter.headers)
             last_name, _ = letter.headers[-1]
             is_already_reduced = first_added == 0 and last_name == _LEFT_OUT
             if not is_already_reduced:
@@ -229,7 +229,7 @@ def _substitute_key(topic: str, partition: int, offset: int) -> bytes:
     return f"{topic}/{partition}/{offset}".encode()
 
 
-def _added_from(headers: Headers) -> int:
+def _index_of_added_headers(headers: Headers) -> int:
     """Return the index of the first header that a dead letter has added. The original record may itself be a
     dead letter, whose headers come earlier.
     """
@@ -238,7 +238,7 @@ def _added_from(headers: Headers) -> int:
 
 def added_headers(letter: Record) -> Headers:
     """Return the headers that a dead letter has added to those of its original record."""
-    return letter.headers[_added_from(letter.headers) :]
+    return letter.headers[_index_of_added_headers(letter.headers) :]
 
 
 def original_record(letter: Record) -> Record | None:
@@ -256,7 +256,7 @@ def original_record(letter: Record) -> Record | None:
     # A record without a key may have been given a substitute, so that the dead-letter topic would accept it.
     key = None if letter.key == _substitute_key(topic, partition, offset) else letter.key
     # Keep only the record's own headers. Those that describe the failure were appended to them.
-    headers = letter.headers[: _added_from(letter.headers)]
+    headers = letter.headers[: _index_of_added_headers(letter.headers)]
     return Record(
         topic,
         partition,

@@ -246,12 +246,12 @@ class Gate:
             weakref.WeakKeyDictionary()
         )
 
-        self._error_at: float | None = None
+        self._crashed_at: float | None = None
         self._job = job
         self._process = f"{os.getpid()}-{os.urandom(4).hex()}"
         self._is_closed_for_good = False
         self._loops: list[GatedLoop] = []
-        self._ended: dict[LoopId, tuple[Progress, GatedLoop]] = {}
+        self._ended_loops: dict[LoopId, tuple[Progress, GatedLoop]] = {}
         """Maps each loop id to (the summed counters of its ended processing loops, the loop that ended last).
         The other ended loops are not kept, because a program may create any number of them.
         """
@@ -271,7 +271,7 @@ class Gate:
                 description = describe_error(error)
                 now = self.clock()
                 self.error = description
-                self._error_at = now
+                self._crashed_at = now
                 self.note_change()
             elif (loop := self.loop_of_thread.pop(thread, None)) is not None:
                 # The thread of a processing loop has crashed. The loop may already count as ended normally,
@@ -308,9 +308,9 @@ class Gate:
 
             reports = self._report_active_loops(now)
 
-            ended = [last._report("ended", sums, now) for sums, last in self._ended.values()]
+            ended = [last._report("ended", sums, now) for sums, last in self._ended_loops.values()]
             # The program has crashed, but other threads keep the process alive. Report that as a failed loop.
-            if self._error_at is not None and (dead_s := now - self._error_at) >= _EXIT_S:
+            if self._crashed_at is not None and (dead_s := now - self._crashed_at) >= _EXIT_S:
                 reports.append(LoopReport(LoopId("own"), "failed", dead_s, error=self.error))
             # The report is final once the supervisor has told the program to stop, and none of its loops is
             # still at work.
@@ -321,15 +321,17 @@ class Gate:
         )
 
     def _report_active_loops(self, now: float) -> list[LoopReport]:
-        """Report the loops that have not ended. Remove the others, and add their counters to ``_ended``."""
+        """Report the loops that have not ended. Remove the others, and add their counters to
+        ``_ended_loops``.
+        """
         reports = []
         for loop in list(self._loops):
             state = loop.state
             progress = loop._current_progress()
             if state == "ended":
                 self._loops.remove(loop)
-                earlier, _ = self._ended.get(loop.id, (Progress(), None))
-                self._ended[loop.id] = earlier.plus(progress), loop
+                earlier, _ = self._ended_loops.get(loop.id, (Progress(), None))
+                self._ended_loops[loop.id] = earlier.plus(progress), loop
             else:
                 reports.append(loop._report(state, progress, now))
         return reports

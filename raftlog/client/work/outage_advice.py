@@ -35,7 +35,7 @@ class OutageAdvice:
 
     def __init__(self, owner: str) -> None:
         self._owner = owner
-        self._given: set[str] = set()
+        self._logged_advice: set[str] = set()
 
     def note_dead_letter(self, error: BaseException, *, is_counting: bool) -> None:
         """Log the remedy if a record becomes a dead letter because of the network.
@@ -52,8 +52,8 @@ class OutageAdvice:
         else:
             advice = _AFTER_OTHER_FAILURE
 
-        if advice not in self._given:
-            self._given.add(advice)
+        if advice not in self._logged_advice:
+            self._logged_advice.add(advice)
             log.warning(
                 "%s: giving up on a record that has failed because of the network, and may be good. %s",
                 self._owner,

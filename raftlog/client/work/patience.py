@@ -58,13 +58,13 @@ class RefusalGrace:
         """Return whether refusals are ordinary failures at present."""
         return now < self.suspended_at + SUSPENSION_S
 
-    def covers(self, record: object, place: str, refused_since: float, now: float) -> bool:
+    def covers(self, record: object, record_name: str, refused_since: float, now: float) -> bool:
         """Return whether a record's latest refused call is excused, and so uses up no attempt.
 
         A call is *refused* if it cannot connect to a service, or gets a response such as HTTP 429. That
         normally says nothing about the record. But a record that has been refused for NETWORK_WAIT_S may name
-        a dead host of its own, and then no record is excused for a while. ``place`` names the record in the
-        log.
+        a dead host of its own, and then no record is excused for a while. ``record_name`` names the record in
+        the log.
         """
         if self.is_suspended(now):
             return False
@@ -77,7 +77,7 @@ class RefusalGrace:
             "%s: the calls for %s have been refused for %.0f s, so it may need a host that no longer exists. "
             "For the next hour, or until it succeeds, %s is treated like any other failure. %s",
             self._owner,
-            place,
+            record_name,
             now - refused_since,
             self._refusal,
             OWN_HOSTS_ADVICE,

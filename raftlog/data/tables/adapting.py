@@ -61,7 +61,7 @@ def adapt(
     converted = rows
     for name in rows.column_names:
         if name in present and name not in kept and name in converted.column_names:
-            converted = _with_fitting_column(converted, name, present=present, rules=rules, origin=origin)
+            converted = _with_fitting_column(converted, name, table_types=present, rules=rules, origin=origin)
     return rows if converted is rows else _arranged_table(converted, present, rules, kept)
 
 
@@ -111,32 +111,32 @@ def _warn_of_extra_column(name: str, path: tuple[str, ...]) -> None:
 
 
 def _arranged_table(
-    rows: pa.Table, present: Mapping[str, pa.DataType], rules: TableRules, kept: Collection[str]
+    rows: pa.Table, table_types: Mapping[str, pa.DataType], rules: TableRules, key_columns: Collection[str]
 ) -> pa.Table:
     columns = {
         name: column.combine_chunks() if column.type.num_fields and column.num_chunks != 1 else column
         for name, column in zip(rows.column_names, rows.columns, strict=True)
     }
-    arranged = _arranged_fields(columns, present, rules, kept)
+    arranged = _arranged_fields(columns, table_types, rules, key_columns)
     return rows if arranged is None else pa.table(arranged)
 
 
 def _arranged_fields(
     fields: Mapping[str, Any],
-    present: Mapping[str, pa.DataType],
+    table_types: Mapping[str, pa.DataType],
     rules: TableRules,
-    kept: Collection[str] = (),
+    key_columns: Collection[str] = (),
 ) -> dict[str, Any] | None:
     """Drop the new sibling columns that have no values, and give aliases to the fields that need them, at any
     depth. Return None if nothing changes.
 
     A sibling, such as ``price__text``, takes the values that do not fit its base column. An alias replaces a
-    name that the table cannot have. ``present`` has the table's types at this level, and the fields in
-    ``kept`` are never renamed.
+    name that the table cannot have. ``table_types`` has the table's types at this level, and the fields in
+    ``key_columns`` are never renamed.
     """
-    used = _without_empty_siblings(fields, present)
+    used = _without_empty_siblings(fields, table_types)
 
-    aliases = _aliases({name: column.type for name, column in used.items()}, present, rules, kept)
+    aliases = _aliases({name: column.type for name, column in used.items()}, table_types, rules, key_columns)
     if rules.taken_names:  # Those names are taken only at the top level.
         rules = replace(rules, taken_names=frozenset())
 
@@ -145,7 +145,9 @@ def _arranged_fields(
     for name, column in used.items():
         stored_name = aliases.get(name, name)
         inner = (
-            _arranged(column, present.get(stored_name, pa.null()), rules) if column.type.num_fields else None
+            _arranged(column, table_types.get(stored_name, pa.null()), rules)
+            if column.type.num_fields
+            else None
         )
         arranged[stored_name] = column if inner is None else inner
         has_changed |= inner is not None
@@ -163,21 +165,21 @@ def _without_empty_siblings(
     }
 
 
-def _arranged(array: Any, present: pa.DataType, rules: TableRules) -> pa.Array | None:
+def _arranged(array: Any, table_type: pa.DataType, rules: TableRules) -> pa.Array | None:
     """Drop the empty extra columns of the structs in an array, and rename the fields whose names the table
     cannot have (see :func:`_arranged_fields`). Return None if nothing changes.
 
-    ``present`` is the table's type for the array, or null if the table has none.
+    ``table_type`` is the table's type for the array, or null if the table has none.
     """
     if isinstance(array, pa.ChunkedArray):
         # ``_arranged_table`` has combined each nested column into a single chunk.
         array = array.chunk(0)
     kind = array.type
     if kinds.is_struct(kind):
-        return _arranged_struct(array, present, rules)
+        return _arranged_struct(array, table_type, rules)
 
     if kinds.is_map(kind):
-        stored_item = present.item_type if kinds.is_map(present) else pa.null()
+        stored_item = table_type.item_type if kinds.is_map(table_type) else pa.null()
         items = _arranged(array.values.field(1), stored_item, rules)
         if items is None:
             return None
@@ -186,7 +188,7 @@ def _arranged(array: Any, present: pa.DataType, rules: TableRules) -> pa.Array |
             [array.values.field(0), items], fields=[kind.key_field, kind.item_field]
         )
     elif kinds.is_list(kind) or kinds.is_large_list(kind):
-        values = _arranged(array.values, present.value_type if is_list(present) else pa.null(), rules)
+        values = _arranged(array.values, table_type.value_type if is_list(table_type) else pa.null(), rules)
         if values is None:
             return None
         kind = pa.list_(values.type) if kinds.is_list(kind) else pa.large_list(values.type)
@@ -214,29 +216,29 @@ def _arranged_struct(array: Any, table_type: pa.DataType, rules: TableRules) -> 
 
 def _aliases(
     fields: Mapping[str, pa.DataType],
-    present: Mapping[str, pa.DataType],
+    table_types: Mapping[str, pa.DataType],
     rules: TableRules,
-    kept: Collection[str],
+    key_columns: Collection[str],
 ) -> dict[str, str]:
     """Return a replacement name (alias) for each new field whose name cannot be added next to the table's
-    columns, ``present``. The fields in ``kept`` never get one.
+    columns, ``table_types``. The fields in ``key_columns`` never get one.
     """
-    new = [name for name, kind in fields.items() if name not in present and has_type(kind)]
+    new = [name for name, kind in fields.items() if name not in table_types and has_type(kind)]
     # ``stored_name`` gives the form in which the table compares names, such as lower case. Without it, any
     # name is allowed.
     if not new or rules.stored_name is None:
         return {}
     names = _ColumnNames(rules.stored_name, rules)
-    for name, kind in present.items():
+    for name, kind in table_types.items():
         names.add(name, kind)
 
     aliases = {}
-    kept_first = sorted(new, key=lambda name: name not in kept)
+    kept_first = sorted(new, key=lambda name: name not in key_columns)
     for name in kept_first:
         is_unavailable = names.is_unavailable(name, fields[name])
         # A field that the table already stores under its alias must keep going there.
-        has_alias = alias_of(name) in present
-        if name not in kept and (is_unavailable or has_alias):
+        has_alias = alias_of(name) in table_types
+        if name not in key_columns and (is_unavailable or has_alias):
             aliases[name] = alias_of(name)
             while aliases[name] in fields:  # The records also have a field that is named like the alias.
                 aliases[name] += "_"
@@ -281,36 +283,36 @@ def _prefixes(name: str) -> list[str]:
 
 
 def _with_fitting_column(
-    rows: pa.Table, name: str, present: Mapping[str, pa.DataType], rules: TableRules, origin: Origin
+    rows: pa.Table, name: str, table_types: Mapping[str, pa.DataType], rules: TableRules, origin: Origin
 ) -> pa.Table:
-    """Cast a column to the table's type in ``present`` if that is lossless. Otherwise move the values that do
-    not fit to its siblings, which are extra columns such as ``price__text``.
+    """Cast a column to the table's type in ``table_types`` if that is lossless. Otherwise move the values
+    that do not fit to its siblings, which are extra columns such as ``price__text``.
     """
     given = rows.select([name])
     column = rows.column(name)
-    if column.type == present[name] or not _is_json(column.type):
+    if column.type == table_types[name] or not _is_json(column.type):
         return rows
 
     family = [other for other in rows.column_names if name in (other, base_of(other))]
     # The table's own column may be able to hold the values that the stream has put into a sibling.
-    has_new_sibling = column.type != pa.string() and _has_sibling_missing_in_table(rows, family, present)
+    has_new_sibling = column.type != pa.string() and _has_sibling_missing_in_table(rows, family, table_types)
 
     # A cast to integers would turn NaN into null.
-    keeps_nan = _has_real_nan(column, origin) and kinds.is_integer(present[name])
+    keeps_nan = _has_real_nan(column, origin) and kinds.is_integer(table_types[name])
 
     # Try a plain cast first, unless it would succeed with a wrong result, or the values of a new sibling have
     # to be placed too. The fallback turns the column and its siblings back into JSON, and decodes that with
     # the table's types.
-    if not (keeps_nan or has_new_sibling or _needs_decoding(column.type, present[name], rules)):
+    if not (keeps_nan or has_new_sibling or _needs_decoding(column.type, table_types[name], rules)):
         try:
-            fitted = fit(given, extended(pa.schema({name: present[name]}), given.schema))
+            fitted = fit(given, extended(pa.schema({name: table_types[name]}), given.schema))
             return rows.set_column(rows.column_names.index(name), name, fitted.column(name))
         except InvalidRecord:
             # Any other value that does not fit can go to a sibling, but an integer that NumPy has rounded is
             # wrong there too.
-            if _may_be_rounded_integers(column, present[name]):
+            if _may_be_rounded_integers(column, table_types[name]):
                 raise
-    return _decoded_again(rows, name, family, present, rules)
+    return _decoded_again(rows, name, family, table_types, rules)
 
 
 def _has_real_nan(column: pa.ChunkedArray, origin: Origin) -> bool:
@@ -325,10 +327,12 @@ def _has_real_nan(column: pa.ChunkedArray, origin: Origin) -> bool:
 
 
 def _has_sibling_missing_in_table(
-    rows: pa.Table, family: list[str], present: Mapping[str, pa.DataType]
+    rows: pa.Table, family: list[str], table_types: Mapping[str, pa.DataType]
 ) -> bool:
     """Return whether a column and its siblings (``family``) include a sibling that the table lacks."""
-    stored = set(field_paths(pa.struct({member: present[member] for member in family if member in present})))
+    stored = set(
+        field_paths(pa.struct({member: table_types[member] for member in family if member in table_types}))
+    )
     return any(
         base_of(path[-1]) is not None and path not in stored
         for path in field_paths(pa.struct(rows.select(family).schema))
@@ -336,15 +340,15 @@ def _has_sibling_missing_in_table(
 
 
 def _decoded_again(
-    rows: pa.Table, name: str, family: list[str], present: Mapping[str, pa.DataType], rules: TableRules
+    rows: pa.Table, name: str, family: list[str], table_types: Mapping[str, pa.DataType], rules: TableRules
 ) -> pa.Table:
     """Turn a column and its siblings (``family``) back into JSON, and decode that with the table's types."""
     values = rows.select(family).to_pylist(maps_as_pydicts="lossy")
     texts = [json.dumps(_without_siblings(value)).encode() for value in values]
 
-    seen = Objects({name: shape_keeping_names(present[name])})
+    seen = Objects({name: shape_keeping_names(table_types[name])})
     seen.learn(texts)
-    decoded, reasons = schema_for(seen, present, rules).decode(pa.array(texts, pa.binary()))
+    decoded, reasons = schema_for(seen, table_types, rules).decode(pa.array(texts, pa.binary()))
     if reasons:
         raise InvalidRecord(f"column {name!r} does not fit the table: {next(iter(reasons.values()))}")
 

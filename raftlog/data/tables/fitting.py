@@ -207,7 +207,7 @@ def lacking(rows: pa.Table, target: pa.Schema, widens: bool = False) -> list[pa.
         return fields
 
     # Widen an integer column only if some value does not fit the table's present type.
-    for field in additional_fields(rows.schema, target, integers=True):
+    for field in additional_fields(rows.schema, target, widens_integers=True):
         try:
             if field not in fields:
                 rows.column(field.name).cast(target.field(field.name).type)
@@ -216,11 +216,11 @@ def lacking(rows: pa.Table, target: pa.Schema, widens: bool = False) -> list[pa.
     return fields
 
 
-def additional_fields(schema: pa.Schema, target: pa.Schema, integers: bool = False) -> list[pa.Field]:
+def additional_fields(schema: pa.Schema, target: pa.Schema, widens_integers: bool = False) -> list[pa.Field]:
     """Return the columns of ``schema`` that must be added to the table or widened in it.
 
     A column is returned if the table lacks it, lacks some of its nested fields, or stores it with less
-    precision. If ``integers`` is true, a narrower integer type also counts as less precision.
+    precision. If ``widens_integers`` is true, a narrower integer type also counts as less precision.
     """
     fields = []
     for field in schema:
@@ -231,8 +231,8 @@ def additional_fields(schema: pa.Schema, target: pa.Schema, integers: bool = Fal
             fields.append(pa.field(field.name, kind))
             continue
         present = target.field(field.name)
-        if not _type_covers(present.type, kind, integers):
-            widened = _with_required_fields(_widened_type(present.type, kind, integers), present.type)
+        if not _type_covers(present.type, kind, widens_integers):
+            widened = _with_required_fields(_widened_type(present.type, kind, widens_integers), present.type)
             fields.append(pa.field(field.name, widened, present.nullable))
     return fields
 
@@ -253,26 +253,27 @@ def _like(field: pa.Field, present: pa.Field) -> pa.Field:
     return pa.field(field.name, _with_required_fields(field.type, present.type), present.nullable)
 
 
-def _widened_type(present: Kind, kind: Kind, integers: bool) -> Kind:
+def _widened_type(table_type: Kind, kind: Kind, widens_integers: bool) -> Kind:
     """Return the type to which a table's column must be widened, so that it can hold values of type ``kind``.
 
-    Nested parts keep the table's type (``present``) where that is sufficient. Their values are cast instead.
+    Nested parts keep the table's type (``table_type``) where that is sufficient. Their values are cast
+    instead.
     """
-    # If ``integers`` is true, integer types are widened too, and not only floats.
-    if _type_covers(present, kind, integers):
-        return _storable_type(present)
+    # If ``widens_integers`` is true, integer types are widened too, and not only floats.
+    if _type_covers(table_type, kind, widens_integers):
+        return _storable_type(table_type)
     if kinds.is_struct(kind):
-        parts = {part.name: part.type for part in present}
+        parts = {part.name: part.type for part in table_type}
         return pa.struct(
-            part.with_type(_widened_type(parts[part.name], part.type, integers))
+            part.with_type(_widened_type(parts[part.name], part.type, widens_integers))
             if part.name in parts
             else part
             for part in kind
         )
     if kinds.is_map(kind):
-        return pa.map_(kind.key_type, _widened_type(present.item_type, kind.item_type, integers))
+        return pa.map_(kind.key_type, _widened_type(table_type.item_type, kind.item_type, widens_integers))
     if _is_list(kind):
-        return pa.list_(_widened_type(present.value_type, kind.value_type, integers))
+        return pa.list_(_widened_type(table_type.value_type, kind.value_type, widens_integers))
     return kind
 
 
@@ -283,24 +284,24 @@ def extended(target: pa.Schema, schema: pa.Schema) -> pa.Schema:
     return pa.schema(list(_extended_type(pa.struct(list(target)), pa.struct(list(schema)))))
 
 
-def _extended_type(present: Kind, kind: Kind) -> Kind:
-    """Return the table's type ``present``, extended by the nested fields that only the rows' type ``kind``
+def _extended_type(table_type: Kind, kind: Kind) -> Kind:
+    """Return the table's type ``table_type``, extended by the nested fields that only the rows' type ``kind``
     has.
 
-    A null ``present`` means that the table has no type here yet. Parts that are always null are not added,
+    A null ``table_type`` means that the table has no type here yet. Parts that are always null are not added,
     because they cannot be stored.
     """
-    if kinds.is_null(present):
-        return present if _storable_type(kind) is None else _drop_null_parts(kind)
-    if kinds.is_struct(present) and kinds.is_struct(kind):
-        return _extended_struct(present, kind)
-    if _is_list(present) and _is_list(kind):
-        element = _extended_type(present.value_type, kind.value_type)
-        return present if element == present.value_type else pa.list_(element)
-    if kinds.is_map(present) and kinds.is_map(kind):
-        item = _extended_type(present.item_type, kind.item_type)
-        return present if item == present.item_type else pa.map_(present.key_type, item)
-    return present
+    if kinds.is_null(table_type):
+        return table_type if _storable_type(kind) is None else _drop_null_parts(kind)
+    if kinds.is_struct(table_type) and kinds.is_struct(kind):
+        return _extended_struct(table_type, kind)
+    if _is_list(table_type) and _is_list(kind):
+        element = _extended_type(table_type.value_type, kind.value_type)
+        return table_type if element == table_type.value_type else pa.list_(element)
+    if kinds.is_map(table_type) and kinds.is_map(kind):
+        item = _extended_type(table_type.item_type, kind.item_type)
+        return table_type if item == table_type.item_type else pa.map_(table_type.key_type, item)
+    return table_type
 
 
 def _extended_struct(table_type: Kind, kind: Kind) -> Kind:
@@ -357,24 +358,24 @@ def _storable_scalar_type(kind: Kind) -> Kind:
     return kind
 
 
-def _type_covers(present: Kind, kind: Kind, integers: bool) -> bool:
-    """Return whether the table's type ``present`` has every nested part of ``kind``, with enough numeric
+def _type_covers(table_type: Kind, kind: Kind, widens_integers: bool) -> bool:
+    """Return whether the table's type ``table_type`` has every nested part of ``kind``, with enough numeric
     precision.
 
     Other incompatibilities are not detected here. They raise an error when the values are cast.
     """
-    if kinds.is_struct(present) and kinds.is_struct(kind):
-        parts = {part.name: part.type for part in present}
+    if kinds.is_struct(table_type) and kinds.is_struct(kind):
+        parts = {part.name: part.type for part in table_type}
         return all(
-            part.name in parts and _type_covers(parts[part.name], part.type, integers) for part in kind
+            part.name in parts and _type_covers(parts[part.name], part.type, widens_integers) for part in kind
         )
-    if _is_list(present) and _is_list(kind):
-        return _type_covers(present.value_type, kind.value_type, integers)
-    if kinds.is_map(present) and kinds.is_map(kind):
-        return _type_covers(present.item_type, kind.item_type, integers)
-    checks = (kinds.is_floating, kinds.is_integer) if integers else (kinds.is_floating,)
-    if any(check(present) and check(kind) for check in checks):
-        return bool(present.bit_width >= kind.bit_width)
+    if _is_list(table_type) and _is_list(kind):
+        return _type_covers(table_type.value_type, kind.value_type, widens_integers)
+    if kinds.is_map(table_type) and kinds.is_map(kind):
+        return _type_covers(table_type.item_type, kind.item_type, widens_integers)
+    checks = (kinds.is_floating, kinds.is_integer) if widens_integers else (kinds.is_floating,)
+    if any(check(table_type) and check(kind) for check in checks):
+        return bool(table_type.bit_width >= kind.bit_width)
     return True
 
 

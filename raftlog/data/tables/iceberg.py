@@ -376,7 +376,7 @@ class IcebergTable:
         tried.append(snapshot.snapshot_id)
         if positions is not None:
             # Also store the offsets in a table property, because the snapshot may expire.
-            store.keep(txn, table.io, snapshot.snapshot_id, offsets)
+            store.store_in_properties(txn, table.io, snapshot.snapshot_id, offsets)
         txn.commit_transaction()
 
     def _prepare_branch(self, table: Table) -> Snapshot | None:
@@ -425,7 +425,7 @@ class IcebergTable:
                 _create(self._catalog, self.name, self._creation.columns(schema), self._creation.partition_by)
                 table = self._load()
             # The result has the columns to add or to widen. ``integers=True`` also widens integer columns.
-            if fields := additional_fields(schema, table.schema().as_arrow(), integers=True):
+            if fields := additional_fields(schema, table.schema().as_arrow(), widens_integers=True):
                 with table.transaction() as txn:
                     try:
                         txn.update_schema().union_by_name(pa.schema(fields), table.format_version).commit()

@@ -106,7 +106,9 @@ class OffsetStore:
         text = positions.encode()
         return {self._key: text if len(text) <= SUMMARY_CHARACTERS_MAX else IN_MANIFEST_LIST}
 
-    def keep(self, txn: Transaction, io: FileIO, snapshot_id: int, positions: Positions) -> None:
+    def store_in_properties(
+        self, txn: Transaction, io: FileIO, snapshot_id: int, positions: Positions
+    ) -> None:
         """Store the pipeline's offsets in a table property. If they are too long for the snapshot's summary,
         also store them in the snapshot's manifest list.
 
@@ -206,7 +208,9 @@ class OffsetStore:
             hint=_NEW_GROUP_HINT,
         )
 
-    def _check_for_rollback(self, metadata: TableMetadata, kept: _OffsetsProperty, head: Snapshot) -> None:
+    def _check_for_rollback(
+        self, metadata: TableMetadata, last_commit: _OffsetsProperty, head: Snapshot
+    ) -> None:
         """Check whether the table may have been rolled back, when its snapshot history is too short to tell.
 
         This applies if the history no longer reaches back to the pipeline's last snapshot. Raise ConfigError
@@ -214,18 +218,18 @@ class OffsetStore:
         user can override the check with a table property.
         """
         override = NOT_ROLLED_BACK_PREFIX + self.pipeline
-        if metadata.properties.get(override) == str(kept.snapshot):
+        if metadata.properties.get(override) == str(last_commit.snapshot):
             return
 
         unknown = f"the history of {self.name} no longer reaches back to the last rows of {self.pipeline!r}"
-        last_snapshot = metadata.snapshot_by_id(kept.snapshot)
-        rows = kept.rows if last_snapshot is None else _rows_of(last_snapshot)
+        last_snapshot = metadata.snapshot_by_id(last_commit.snapshot)
+        rows = last_commit.rows if last_snapshot is None else _rows_of(last_snapshot)
         if _rows_of(head) < rows:
             raise ConfigError(
                 f"cannot determine where to resume: {unknown}, and it has {_rows_of(head)} rows instead "
                 f"of {rows}: perhaps it was rolled back",
                 hint=f"if rows were only deleted, set the table's property {override!r} to "
-                f"'{kept.snapshot}'. If it was rolled back, {_NEW_GROUP_HINT}",
+                f"'{last_commit.snapshot}'. If it was rolled back, {_NEW_GROUP_HINT}",
             )
         logger.warning(
             "%s. Resuming after those rows, which is correct unless they were rolled back", unknown

@@ -70,7 +70,7 @@ After that, a summary lists only the files since the previous summary, which kee
 _SUMMARIES_AT_ONCE_MAX: Final = 64
 _KNOWN_FOLDERS_MAX: Final = 1024
 
-_committed: Final[dict[tuple[str, str], int]] = {}
+_last_manifest_numbers: Final[dict[tuple[str, str], int]] = {}
 """The number of the last manifest that this process has committed, by (table URL, pipeline's subfolder)."""
 
 
@@ -235,10 +235,10 @@ class ParquetFolder:
         """
         # Remove and reinsert the entry, so that the folders that were written longest ago are forgotten
         # first.
-        is_first = _committed.pop((self.url, folder), None) is None
-        _committed[self.url, folder] = number
-        for key in list(_committed)[:-_KNOWN_FOLDERS_MAX]:
-            _committed.pop(key, None)
+        is_first = _last_manifest_numbers.pop((self.url, folder), None) is None
+        _last_manifest_numbers[self.url, folder] = number
+        for key in list(_last_manifest_numbers)[:-_KNOWN_FOLDERS_MAX]:
+            _last_manifest_numbers.pop(key, None)
         return is_first
 
     def _remove_other_attempts(self, folder: str, written: Written, is_first: bool) -> None:
@@ -318,7 +318,7 @@ class ParquetFolder:
 
     def _newest_number(self, folder: str) -> int:
         """Return the number of the newest manifest, or 0 if there is none."""
-        number = _committed.get((self.url, folder), 0)
+        number = _last_manifest_numbers.get((self.url, folder), 0)
         # To avoid listing the whole folder, start at the manifest that this process committed last, and try
         # the following numbers. If that manifest has been deleted, fall back to the listing.
         if number and self._exists(folder, number):

@@ -116,7 +116,7 @@ class ParquetTarget:
     def __init__(
         self, folder: ParquetFolder, pipeline: str | None, first: pa.Schema, options: dict[str, Any]
     ) -> None:
-        self._first = first
+        self._initial_schema = first
         self._folder = folder
         self._pipeline = pipeline
         self._options = options
@@ -133,9 +133,11 @@ class ParquetTarget:
         """Run the Dataset and write its files. Run it again if its blocks disagree on the type of a new
         column.
         """
-        # Start with the columns of the folder's files, or with the initial schema (``_first``) if it has
-        # none.
-        columns = before = extended(pa.schema([]), self._folder.columns(self._pipeline) or self._first)
+        # Start with the columns of the folder's files, or with the initial schema (``_initial_schema``) if it
+        # has none.
+        columns = before = extended(
+            pa.schema([]), self._folder.columns(self._pipeline) or self._initial_schema
+        )
         origin = prepare_for_table(ds, columns or None, RULES)
         prefix = file_prefix(step)
 

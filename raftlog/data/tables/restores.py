@@ -44,7 +44,7 @@ class RestoreCheck:
         self._group = group
         self._progress = progress
         digest = digest_of(table)
-        self._known = {
+        self._table_ranges_in_group = {
             name: committed.tables[digest]
             for name, committed in progress.items()
             if digest in committed.tables
@@ -64,12 +64,14 @@ class RestoreCheck:
         """
         log_starts_of_abandoned = self._find_abandoned(stored)
         # A reset erases the list of tables from the group's offset. The user has therefore not reset a
-        # partition if the group still lists this table (``_known``), or has no offset at all. The values are
-        # the offsets that the hint suggests.
+        # partition if the group still lists this table (``_table_ranges_in_group``), or has no offset at all.
+        # The values are the offsets that the hint suggests.
         undecided = {
-            name: max(self._known[name].position, first) if name in self._known else first
+            name: max(self._table_ranges_in_group[name].position, first)
+            if name in self._table_ranges_in_group
+            else first
             for name, first in log_starts_of_abandoned.items()
-            if name in self._known or name not in self._progress
+            if name in self._table_ranges_in_group or name not in self._progress
         }
         if undecided:
             name = min(undecided)
@@ -126,7 +128,8 @@ class RestoreCheck:
             for name, offset in stored.items()
             if offset >= GAP_OFFSETS
             and (
-                name not in self._known or self._known[name].position // GAP_OFFSETS != offset // GAP_OFFSETS
+                name not in self._table_ranges_in_group
+                or self._table_ranges_in_group[name].position // GAP_OFFSETS != offset // GAP_OFFSETS
             )
         }
 
@@ -192,7 +195,9 @@ class RestoreCheck:
         A restored topic has a new id, so ``read`` is asked for the offsets that the table stores under the
         former ids.
         """
-        former_ids = {name: self._progress[name].former_ids for name in names if name in self._known}
+        former_ids = {
+            name: self._progress[name].former_ids for name in names if name in self._table_ranges_in_group
+        }
         former_topics = {topic_id: name.topic for name, ids in former_ids.items() for topic_id in ids}
         if not former_topics:
             return {}
@@ -206,7 +211,7 @@ class RestoreCheck:
         translated: dict[TopicPartition, int] = {}
         untranslated: dict[TopicPartition, tuple[str, int]] = {}
         for name, ids in former_ids.items():
-            table_range = self._known[name]
+            table_range = self._table_ranges_in_group[name]
             if name.topic in unrelated_id_of and table_range.before_restore:
                 # Between the topic's deletion and its restore, a producer created another topic with the same
                 # name. The offsets in the table belong to that unrelated topic, so ignore them. Continue at

@@ -202,7 +202,7 @@ class _Sink(Datasink[_Result]):
             result.rejected |= block.rejected
             rows = block.rows
             upserts = block.upserts
-            if self._changes_nothing(block):
+            if self._changes_nothing(block, upsert_count=len(upserts)):
                 continue
 
             result.has_rows = True
@@ -224,11 +224,11 @@ class _Sink(Datasink[_Result]):
                 result.files += files.write_rows(fit(with_columns(rows, columns, needed), columns), ctx)
         return result
 
-    def _changes_nothing(self, block: Block) -> bool:
+    def _changes_nothing(self, block: Block, upsert_count: int) -> bool:
         """Return whether a block has no rows left, or only deletes that cannot match a row of the table."""
         if not len(block.deletes):  # ``deletes`` has one item per row.
             return True
-        if self._keyed is None or len(block.upserts):
+        if self._keyed is None or upsert_count:
             return False
         table_has_key = set(self._keyed.key) <= set(self._columns.names)
         return not table_has_key

@@ -82,7 +82,9 @@ def with_unchanged_values(block: Block, key: Sequence[str], table: pa.Schema, re
 
     # For each field, ``sources`` has the row of ``history`` from which each row takes its value, and
     # ``unknown`` marks the events for which there is no such row.
-    sources, unknown = _find_sources(history, stored=len(stored), block=block, key=key, groups=groups)
+    sources, unknown = _find_sources(
+        history, stored_count=len(stored), block=block, key=key, columns_by_field=groups
+    )
     for field, names in groups.items():
         for name in names:
             # A column that has a value of its own in the event is a real column with a sibling's name.
@@ -132,32 +134,36 @@ def _field_of(column: str, table: pa.Schema) -> str:
 
 
 def _find_sources(
-    history: pa.Table, stored: int, block: Block, key: Sequence[str], groups: dict[str, list[str]]
+    history: pa.Table,
+    stored_count: int,
+    block: Block,
+    key: Sequence[str],
+    columns_by_field: dict[str, list[str]],
 ) -> tuple[dict[str, np.ndarray], dict[str, np.ndarray]]:
     """Follow the versions of each row.
 
     Args:
-        history: The table's ``stored`` rows, followed by the rows of the block.
+        history: The table's ``stored_count`` rows, followed by the rows of the block.
 
     Returns:
         For each field, the index of the row in ``history`` from which each row takes its value; and for each
         field, a mask of the block's rows that must be rejected because that value is unknown.
     """
-    has_placeholder, has_value = _placeholder_and_value_masks(history, groups)
+    has_placeholder, has_value = _placeholder_and_value_masks(history, columns_by_field)
 
-    sources = {field: np.arange(len(history)) for field in groups}
+    sources = {field: np.arange(len(history)) for field in columns_by_field}
     latest: dict[tuple[Any, ...], int] = {}
     incomplete: dict[tuple[Any, ...], list[tuple[int, str]]] = defaultdict(list)
     """For each key, the events since its last complete one, each with a field that has no value."""
     for row, identity in enumerate(zip(*(history.column(name).to_pylist() for name in key), strict=True)):
         previous = latest.get(identity)
-        event = row - stored
+        event = row - stored_count
         latest[identity] = row
         if event < 0:  # The row comes from the table.
             continue
 
         unresolved = []
-        for field in groups:
+        for field in columns_by_field:
             if has_placeholder[field][row] and not block.deletes[event]:
                 # A create event has a placeholder if an update changed the primary key. The previous row
                 # with the new key, if there was one, is a different row. A deleted row has no known values.
@@ -176,7 +182,7 @@ def _find_sources(
         else:
             incomplete.pop(identity, None)
 
-    return sources, _masks_by_field(incomplete.values(), groups, len(block.rows))
+    return sources, _masks_by_field(incomplete.values(), columns_by_field, len(block.rows))
 
 
 def _masks_by_field(
@@ -191,12 +197,12 @@ def _masks_by_field(
 
 
 def _placeholder_and_value_masks(
-    history: pa.Table, groups: dict[str, list[str]]
+    history: pa.Table, columns_by_field: dict[str, list[str]]
 ) -> tuple[dict[str, np.ndarray], dict[str, np.ndarray]]:
     """Mark for each field the rows with a placeholder in any of its columns, and those with a real value."""
     has_placeholder = {}
     has_value = {}
-    for field, names in groups.items():
+    for field, names in columns_by_field.items():
         columns = [history.column(name) for name in names]
         has_placeholder[field] = np.logical_or.reduce([_placeholders(column) for column in columns])
         has_value[field] = (

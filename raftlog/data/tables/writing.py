@@ -203,7 +203,7 @@ class _Write:
         self._target = target
         self._group = group
         self._dataset_offsets = offsets
-        self._table = digest_of(str(target))
+        self._table_digest = digest_of(str(target))
         # A source that was read for this group can be moved to start at the table's offsets instead.
         self._movable_sources = [
             source
@@ -213,8 +213,10 @@ class _Write:
         _add_missing_topic_ids(log, offsets)
 
         # If the Dataset is a stream's current micro-batch, the stream must learn how far this table has got.
-        self._batches = open_batches(group, offsets)
-        self._starts_at_group_offsets = bool(self._movable_sources or self._batches or note.group == group)
+        self._stream_batches = open_batches(group, offsets)
+        self._starts_at_group_offsets = bool(
+            self._movable_sources or self._stream_batches or note.group == group
+        )
         """True if the Dataset starts at the group's committed offsets, rather than at an explicit
         ``start``.
         """
@@ -222,7 +224,7 @@ class _Write:
         # Dataset.
         self._sibling_table_starts = (
             tables_written_from_read(group, note.id)
-            if self._starts_at_group_offsets and not self._batches
+            if self._starts_at_group_offsets and not self._stream_batches
             else {}
         )
 
@@ -246,7 +248,7 @@ class _Write:
         them.
         """
         for name, progress in self._group_progress.items():
-            if (known := progress.tables.get(self._table)) is not None and known.needs_tombstones_from:
+            if (known := progress.tables.get(self._table_digest)) is not None and known.needs_tombstones_from:
                 self._tombstones.watch.set_needed_from(*self._key(name), known.needs_tombstones_from)
 
     def _find_required_starts(self) -> None:
@@ -271,7 +273,9 @@ class _Write:
 
         # Where the table has no offset, it starts where the group's metadata says that its first write
         # started. If neither is known for any partition, it follows the other tables.
-        self._required_starts = (self._origins() | self._table_offsets) or self._starts_from_siblings()
+        self._required_starts = (
+            self._first_write_offsets() | self._table_offsets
+        ) or self._starts_from_siblings()
         """For each partition, the offset of the next record that the table needs. Partitions for which it is
         unknown are omitted.
         """
@@ -284,9 +288,9 @@ class _Write:
         dataset_offsets = self._dataset_offsets
         required_starts = self._required_starts
         self._warn_of_ignored_reset()
-        # ``_batches`` is not empty if the Dataset is a stream's micro-batch. The table may be past that batch
-        # already.
-        if self._batches and self._has_nothing_for_table():
+        # ``_stream_batches`` is not empty if the Dataset is a stream's micro-batch. The table may be past
+        # that batch already.
+        if self._stream_batches and self._has_nothing_for_table():
             self._report_to_streams(required_starts)
             return
 
@@ -303,10 +307,10 @@ class _Write:
 
         self._report_to_streams(offsets)
         # Remember where this table started, so that a new table that gets the same Dataset starts there too.
-        self._sibling_table_starts[self._table] = dataset_offsets.starts | self._origins()
+        self._sibling_table_starts[self._table_digest] = dataset_offsets.starts | self._first_write_offsets()
 
         # In a stream, another table may still need this batch. The stream then advances the group itself.
-        may_need_batch_again = bool(self._batches) and not self._is_only_table()
+        may_need_batch_again = bool(self._stream_batches) and not self._is_only_table()
         self._commit_group(dataset_offsets.starts if may_need_batch_again else offsets, offsets)
 
     def _check_starts_at_table_offsets(self, step: Step) -> None:
@@ -320,15 +324,17 @@ class _Write:
         except StaleOffsets as stale:
             # The consumer group's offsets differ from those stored in the table. Correct the group's offsets,
             # or the pipeline would fail in the same way when it is run again.
-            # In a stream (``_batches``), another table may still need this batch, so the group is never moved
-            # forward.
+            # In a stream (``_stream_batches``), another table may still need this batch, so the group is
+            # never moved forward.
             behind = {name: min(at, dataset_offsets.starts.get(name, at)) for name, at in required.items()}
             self._report_to_streams(required)
-            self._commit_group(behind if self._batches else required, required)
+            self._commit_group(behind if self._stream_batches else required, required)
 
             # A Dataset that was read for the group, but has no source that could be moved, was materialized.
             # If the group has other tables too, add a hint that says how to recover.
-            is_materialized = self._starts_at_group_offsets and not (self._movable_sources or self._batches)
+            is_materialized = self._starts_at_group_offsets and not (
+                self._movable_sources or self._stream_batches
+            )
             if not (is_materialized and self._other_tables()):
                 raise
             raise StaleOffsets(
@@ -349,7 +355,7 @@ class _Write:
         # process crashed right after the commit, the rows would not be processed again, and unstored
         # warnings would be lost.
         self._findings = store_findings(self._log, self._group, self._target.result)
-        if self._batches and given.starts.keys() - self._group_progress.keys():
+        if self._stream_batches and given.starts.keys() - self._group_progress.keys():
             # Commit the start offsets first. Otherwise, after a crash, the next run might resolve
             # "latest" to a later offset.
             self._commit_group(given.starts, offsets.starts)
@@ -364,7 +370,7 @@ class _Write:
 
     # -- where to begin --------------------------------------------------------------------------------------
 
-    def _origins(self) -> dict[TopicPartition, int]:
+    def _first_write_offsets(self) -> dict[TopicPartition, int]:
         """Return the offsets at which the first write to this table started, as recorded in the group's
         offset metadata.
 
@@ -372,9 +378,9 @@ class _Write:
         offset.
         """
         return {
-            name: progress.tables[self._table].origin
+            name: progress.tables[self._table_digest].origin
             for name, progress in self._group_progress.items()
-            if self._table in progress.tables
+            if self._table_digest in progress.tables
             and (self._starts_at_group_offsets or self._dataset_offsets.starts.get(name) == progress.offset)
         }
 
@@ -417,7 +423,7 @@ class _Write:
         behind = {name: at for name, at in self._required_starts.items() if at < starts.get(name, at)}
         if not behind:
             return {}
-        firsts = self._first_offsets(behind)
+        firsts = self._log_starts(behind)
 
         offsets_before_skip = {}
         for name, at in behind.items():
@@ -429,7 +435,7 @@ class _Write:
             gone = f"{self._target} lacks records {at} to {first - 1} of {name.topic}[{name.partition}]"
             # A reset of the group erases the list of its tables.
             was_reset_to_first = (
-                progress is not None and self._table not in progress.tables and starts[name] == first
+                progress is not None and self._table_digest not in progress.tables and starts[name] == first
             )
             if not was_reset_to_first:
                 raise self._records_gone_error(name, gone, firsts)
@@ -457,7 +463,7 @@ class _Write:
 
     def _recovery_advice(self, name: TopicPartition, firsts: Mapping[TopicPartition, int]) -> str:
         """Return how the table can get the deleted records of a topic, which now begins at ``firsts``."""
-        if name in self._group_progress and self._table in self._group_progress[name].tables:
+        if name in self._group_progress and self._table_digest in self._group_progress[name].tables:
             return recovery_advice(name.topic, self._log.name)
         # A restore of the topic finds a table's offsets through its group, whose reset has erased that link.
         # The table could then continue only if its writer may translate offsets in the archive.
@@ -557,7 +563,7 @@ class _Write:
         if self._required_starts or not any(starts.values()):
             return
 
-        firsts = self._first_offsets(starts)
+        firsts = self._log_starts(starts)
         for name, start in starts.items():
             tables = self._group_progress.get(name, GroupProgress(start)).tables
             origin = min([firsts.get(name, start), *(extent.origin for extent in tables.values())])
@@ -572,7 +578,7 @@ class _Write:
                 self._group,
             )
 
-    def _first_offsets(self, partitions: Iterable[TopicPartition]) -> Mapping[TopicPartition, int]:
+    def _log_starts(self, partitions: Iterable[TopicPartition]) -> Mapping[TopicPartition, int]:
         """Return the earliest offsets that the topics of these partitions still have."""
         topics = sorted({name.topic for name in partitions})
         spans = find_spans(
@@ -598,18 +604,18 @@ class _Write:
     def _other_tables(self) -> set[str]:
         """Return the name hashes of the other tables that the consumer group's pipeline has written to."""
         tables = {table for progress in self._group_progress.values() for table in progress.tables}
-        return tables - {self._table}
+        return tables - {self._table_digest}
 
     def _is_only_table(self) -> bool:
         """Return whether the stream's previous micro-batch was written only to this table."""
         known = [self._group_progress.get(name) for name in self._dataset_offsets]
         return self._required_starts == self._dataset_offsets.starts and all(
-            progress is not None and progress.tables.keys() == {self._table} for progress in known
+            progress is not None and progress.tables.keys() == {self._table_digest} for progress in known
         )
 
     def _report_to_streams(self, positions: Mapping[TopicPartition, int]) -> None:
-        for batch in self._batches:
-            batch.reached[self._table] = {**self._dataset_offsets.starts, **positions}
+        for batch in self._stream_batches:
+            batch.offsets_by_table[self._table_digest] = {**self._dataset_offsets.starts, **positions}
 
     def _commit_group(
         self, offsets: Mapping[TopicPartition, int], positions: Mapping[TopicPartition, int]
@@ -628,20 +634,22 @@ class _Write:
             if name not in self._table_offsets:
                 origin = self._required_starts.get(name, self._dataset_offsets.starts.get(name, 0))
             else:
-                origin = progress.tables.get(self._table, TableRange(0, 0)).origin
+                origin = progress.tables.get(self._table_digest, TableRange(0, 0)).origin
 
             progress = progress.with_findings(self._findings, int(time.time()))
-            progress = progress.with_history(self._table, self._target.result.long_history, int(time.time()))
+            progress = progress.with_history(
+                self._table_digest, self._target.result.long_history, int(time.time())
+            )
             progress = replace(progress, has_upserts=progress.has_upserts or self._target.upserts)
 
             extent = TableRange(origin, positions[name], self._tombstones.watch.needed_from(*self._key(name)))
-            known = progress.tables.get(self._table)
+            known = progress.tables.get(self._table_digest)
             if name in self._translated_offsets and known is not None and known.position == extent.position:
                 # A restore of the topic has renumbered its records, but the table still stores an offset from
                 # before the restore. Keep ``before_restore``, which the next run needs to translate that
                 # offset.
                 extent = extent._replace(before_restore=known.before_restore)
-            rows[name] = progress.with_table(offset, self._table, extent).to_commit()
+            rows[name] = progress.with_table(offset, self._table_digest, extent).to_commit()
         _try_commit_offsets(self._log, self._group, rows, self._dataset_offsets.topic_ids)
 
     def _step_of(self, offsets: Offsets) -> Step:

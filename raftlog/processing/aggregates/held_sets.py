@@ -74,7 +74,7 @@ class HeldSets:
         self._addresses_at = addresses_at
         self._sets: list[tuple[dict[Any, None], dict[str, None]]] = []
         """For each cached set, its values and their string forms, both in order of first arrival."""
-        self._stores: set[Store] = set()
+        self._stores_with_references: set[Store] = set()
         """The state stores whose entries currently refer to cached sets."""
         self._large_folds = Counter[Store]()
 
@@ -93,7 +93,7 @@ class HeldSets:
             entry = store.entries.get(address, b"")
             if len(entry) >= _ENTRY_BYTES_MIN and b'["agg.distinct",[' in entry:
                 store.put(address, with_forms(entry, list(map(self._held, forms_in(entry)))))
-                self._stores.add(store)
+                self._stores_with_references.add(store)
 
     def _held(self, stored: Any) -> Any:
         if type(stored) is dict:
@@ -137,8 +137,9 @@ class HeldSets:
         if isinstance(effect, Raised):
             is_too_large = isinstance(effect.error, RecordTooLarge)
         else:
-            # ``_stores`` is empty while no set is cached, and the call's own size check is then enough.
-            is_too_large = bool(self._stores) and any(
+            # ``_stores_with_references`` is empty while no set is cached, and the call's own size check is
+            # then enough.
+            is_too_large = bool(self._stores_with_references) and any(
                 len(address) + _size_written_back(entry) > bytes_max
                 for address, entry in (effect.changes or {}).items()
                 if entry
@@ -154,8 +155,8 @@ class HeldSets:
 
     def write_back(self) -> None:
         """Write the cached sets back into the state entries that refer to them, and empty the cache."""
-        while self._stores:
-            store = self._stores.pop()
+        while self._stores_with_references:
+            store = self._stores_with_references.pop()
             # Search all entries that have changed since the last commit for references to cached sets.
             # Remembering the original addresses would not be enough, because a session window's entry moves
             # to a new address when the session grows.

@@ -90,7 +90,7 @@ class CallOutcomes:
         self._group = work.group
         self._policy = policy
         self._report = report
-        self._check = check
+        self._output_check = check
         self._queue = queue
         self._stats = stats
         self._abandoned_threads = abandoned_threads
@@ -103,7 +103,7 @@ class CallOutcomes:
         """The trials for the records that are failing now. A *trial* is a call that only shows whether the
         function works, and whose outputs are never written.
         """
-        self.postponed: Record | None = None
+        self.last_postponed_record: Record | None = None
         """The record for which the function has last raised RetryLater."""
         self._has_warned_of_order = False
         self._has_warned_of_threads = False
@@ -143,7 +143,7 @@ class CallOutcomes:
             await self.conclude(items[:1], [raised], ticket)
         elif isinstance(error, RetryLater):
             self._postpone(items, error)
-        elif not self._may_repeat:
+        elif not self._may_repeat_calls:
             # The batch cannot be halved, because no record may be passed twice.
             self._fail_whole_batch(items, error, ticket)
         else:
@@ -157,7 +157,7 @@ class CallOutcomes:
     def _repeat_wanted_items(self, items: list[Item[Any]], error: BaseException, ticket: Ticket) -> None:
         """Repeat a failed batch, without the items that were discarded during the call."""
         # The call may have exceeded its time limit. Stop the worker if too many such calls still hang.
-        self._check_threads(items[0].record)
+        self._check_abandoned_threads(items[0].record)
         if still_wanted := [item for item in items if not item.is_discarded]:
             self._repeat_batch(still_wanted, error, ticket)
         release_frames(error)
@@ -174,7 +174,7 @@ class CallOutcomes:
         (cause, failure) = _failure_of(items[0], error)
         self._report.note_error(reason_of(error), now)
 
-        if self._policy.excuses(items[0], cause, failure, now):
+        if self._policy.is_excused_refusal(items[0], cause, failure, now):
             self._policy.refused([(items[0], cause, failure)], ticket, now, batch=items)
         else:
             self._policy.pacer.note_cost(failure, ticket, now)
@@ -182,12 +182,12 @@ class CallOutcomes:
             self._queue.put_back(items, half_size)
 
     @property
-    def _may_repeat(self) -> bool:
+    def _may_repeat_calls(self) -> bool:
         return may_repeat_calls(self._config)
 
     def _call_singly(self, items: list[Item[Any]]) -> None:
         """Pass one record at a time from now on, so that all rows of a call belong to its record."""
-        if not self._may_repeat:
+        if not self._may_repeat_calls:
             raise self._report.invalid_return_error(items[0].record, InvalidReturnValue(Unpaired.ADVICE))
 
         if self._queue.size > 1:
@@ -208,7 +208,7 @@ class CallOutcomes:
         other function, the records are passed one at a time.
         """
         advice = "sort a copy, and return the results in the order in which you receive the records"
-        if not self._may_repeat:
+        if not self._may_repeat_calls:
             problem = (
                 f"results after reordering its list, so it is unclear which record each belongs to: {advice}"
             )
@@ -244,7 +244,7 @@ class CallOutcomes:
             # first.
             if type(result) is Raised and isinstance(result.error, UncheckedOutputs):
                 try:
-                    result = await self._check.check_after_lookup(result.error.outputs)
+                    result = await self._output_check.check_after_lookup(result.error.outputs)
                 except (FailedResult, InvalidReturnValue) as error:
                     result = Raised(error)
 
@@ -264,7 +264,9 @@ class CallOutcomes:
             self.accept(succeeded, their_outputs, ticket, has_overtaken=bool(failed))
 
         are_few = len(failed) <= max(1, _FEW_FAILED_SHARE * len(items))
-        self._conclude_failures(failed, ticket, good=succeeded, good_results=their_outputs, are_few=are_few)
+        self._conclude_failures(
+            failed, ticket, good=succeeded, good_results=their_outputs, are_failures_few=are_few
+        )
 
     def _conclude_failures(
         self,
@@ -273,13 +275,13 @@ class CallOutcomes:
         *,
         good: list[Item[Any]],
         good_results: list[Any],
-        are_few: bool,
+        are_failures_few: bool,
     ) -> None:
         """Postpone, retry or dead-letter each failed item of one call.
 
         Args:
             good: the items of the same call that have succeeded, with their results in ``good_results``.
-            are_few: whether so few items have failed that an outage is unlikely.
+            are_failures_few: whether so few items have failed that an outage is unlikely.
         """
         now = asyncio.get_running_loop().time()
         postponed: list[tuple[Item[Any], RetryLater]] = []
@@ -290,10 +292,14 @@ class CallOutcomes:
                 continue
             if isinstance(cause, RetryLater):
                 postponed.append((item, cause))
-            elif self._policy.excuses(item, cause, failure, now):
+            elif self._policy.is_excused_refusal(item, cause, failure, now):
                 # A service has refused the call, as with HTTP 429, which does not count as an attempt.
                 refused.append((item, cause, failure))
-            elif good and not failure.is_retried and self._is_decided(failure, good, good_results, are_few):
+            elif (
+                good
+                and not failure.is_retried
+                and self._is_outage_ruled_out(failure, good, good_results, are_failures_few)
+            ):
                 # The failure gets no retries, and needs none to rule out an outage.
                 self._report.make_dead_letter(item, cause, item.attempts + 1)
             else:
@@ -322,7 +328,9 @@ class CallOutcomes:
         )
         self._postpone([item for item, _ in postponed], longest)
 
-    def _is_decided(self, failure: Failure, good: list[Item[Any]], results: list[Any], are_few: bool) -> bool:
+    def _is_outage_ruled_out(
+        self, failure: Failure, good: list[Item[Any]], results: list[Any], are_few: bool
+    ) -> bool:
         """Return whether a failed result in a batch can be dead-lettered at once, because the batch's
         successful results rule out an outage.
         """
@@ -359,7 +367,7 @@ class CallOutcomes:
 
     def _note_failure(self, item: Item[Any], error: BaseException, failure: Failure, ticket: Ticket) -> None:
         now = asyncio.get_running_loop().time()
-        self._check_threads(item.record)
+        self._check_abandoned_threads(item.record)
         item.attempts += 1
         item.reason = reason_of(error)
         self._report.note_error(item.reason, now)
@@ -379,14 +387,14 @@ class CallOutcomes:
         if ending is Ending.MISSPELT:
             return self._report.no_success_error(record, error, "no record of that topic has been valid")
         if ending is Ending.NEVER_WORKED:
-            why = f"the same code has failed for {deadline.most_failing} records and succeeded for none"
+            why = f"the same code has failed for {deadline.peak_failing_count} records and succeeded for none"
             return self._report.no_success_error(record, error, why)
         if ending is Ending.OUTAGE:
-            return self._report.outage_error(record, error, deadline.most_failing)
+            return self._report.outage_error(record, error, deadline.peak_failing_count)
         details = {} if deadline.given_up_on is None else {"outage_s": OUTAGE_AT_END_S}
         return self._report.broken_function_error(record, error, **details)
 
-    def _postpone(self, items: list[Item[Any]], signal: RetryLater) -> None:
+    def _postpone(self, items: list[Item[Any]], retry_later: RetryLater) -> None:
         """Pause all calls, because the function has raised RetryLater for these items.
 
         The items are called again after the pause. They become dead letters if at-most-once forbids a second
@@ -394,13 +402,13 @@ class CallOutcomes:
         """
         now = asyncio.get_running_loop().time()
         record = items[0].record
-        self.postponed = record
-        self._report.note_error(reason_of(signal), now)
-        may_continue = self._policy.postponed(items, signal.delay, now)
+        self.last_postponed_record = record
+        self._report.note_error(reason_of(retry_later), now)
+        may_continue = self._policy.postponed(items, retry_later.delay, now)
 
-        if not self._may_repeat:
+        if not self._may_repeat_calls:
             for item in items:
-                self._report.make_dead_letter(item, signal, attempts=1)
+                self._report.make_dead_letter(item, retry_later, attempts=1)
         elif may_continue:
             # An item that has failed before is left out, because the failure policy schedules its retry.
             self._queue.put_back(
@@ -411,13 +419,13 @@ class CallOutcomes:
                 record,
                 f"at {place_of(record)}, because the function has asked to be retried later for more than "
                 f"{OUTAGE_AT_END_S:.0f} s, and a call with until= does not wait longer: "
-                + format_error(signal),
+                + format_error(retry_later),
                 hint="start it again later: it resumes from the group's committed offsets",
                 outage_s=OUTAGE_AT_END_S,
-            ) from signal
-        release_frames(signal)
+            ) from retry_later
+        release_frames(retry_later)
 
-    def _check_threads(self, record: Record) -> None:
+    def _check_abandoned_threads(self, record: Record) -> None:
         """Warn of the first thread that hangs after ``time_limit``, and stop the worker if too many do."""
         abandoned = self._abandoned_threads()
         if abandoned > 0 and not self._has_warned_of_threads:

@@ -23,9 +23,9 @@ class CallTotals(msgspec.Struct):
 class CallWatch:
     """Follows a series of calls that one thread or asyncio task makes, one after another.
 
-    The function's thread enters each call in ``_running``, and removes it when the call returns. To abandon a
-    call, the event loop removes it first. Removing a key from a dict is atomic, so exactly one of the two
-    succeeds, and the thread of an abandoned call neither delivers a result nor makes further calls.
+    The function's thread enters each call in ``_running_call``, and removes it when the call returns. To
+    abandon a call, the event loop removes it first. Removing a key from a dict is atomic, so exactly one of
+    the two succeeds, and the thread of an abandoned call neither delivers a result nor makes further calls.
 
     Args:
         now: the event loop's time.
@@ -35,25 +35,25 @@ class CallWatch:
         self.results: Final[deque[Any]] = deque()
         """The result of each call that has ended. Only the last one can be a ``Raised``."""
         self.started_at: Final = now
-        self.since = now
+        self.call_seen_at = now
         """When the event loop first saw the call that is running."""
         self.future: asyncio.Future[Any] | None = None
         """Ends with the series of calls."""
-        self.collect: Callable[[], None] | None = None
+        self.collect_results: Callable[[], None] | None = None
         """Called from time to time, to take the results so far."""
-        self.abandoned: Raised | None = None
+        self.abandon_reason: Raised | None = None
         """The reason why a call was abandoned, if one was."""
         self.batch_size = 1
         """The number of records in each call."""
         self.bulk_count = 0
         """The number of records and timers of a stateful step, which may handle many without a call."""
 
-        # Calls are numbered from 1. ``_running`` maps the number of the running call to its argument, and
-        # ``_count`` is the number of the latest call. ``_seen`` starts at 1, so that the first call is timed
-        # from ``now``.
-        self._running: dict[int, Any] = {}
-        self._count = 0
-        self._seen = 1
+        # Calls are numbered from 1. ``_running_call`` maps the number of the running call to its argument,
+        # and ``_latest_call_number`` is the number of the latest call. ``_observed_call_number`` starts at 1,
+        # so that the first call is timed from ``now``.
+        self._running_call: dict[int, Any] = {}
+        self._latest_call_number = 0
+        self._observed_call_number = 1
         """The number of the running call when the event loop last observed it."""
         self._is_stopped = False
 
@@ -61,22 +61,22 @@ class CallWatch:
 
     def call(self, function: Callable[[Any], Any], argument: Any, convert: Convert) -> Any:
         """Make one call, and return its result or a ``Raised``. Return None if the call was abandoned."""
-        number = self._count = self._count + 1
-        self._running[number] = argument
+        number = self._latest_call_number = self._latest_call_number + 1
+        self._running_call[number] = argument
         result = None if self._is_stopped else call_guarded(function, argument, convert)
-        was_abandoned = self._running.pop(number, None) is None
+        was_abandoned = self._running_call.pop(number, None) is None
         return None if was_abandoned else result
 
     def call_each(self, function: Callable[[Any], Any], arguments: Iterable[Any], convert: Convert) -> None:
         """Call the function for each argument until a call fails, and append the outcomes to ``results``."""
         # This repeats the lines of call(), because a method call would add a tenth to a cheap function.
-        running = self._running
+        running = self._running_call
         append = self.results.append
         for argument in arguments:
             if self._is_stopped:
                 return
 
-            number = self._count = self._count + 1
+            number = self._latest_call_number = self._latest_call_number + 1
             running[number] = argument
             result = call_guarded(function, argument, convert)
             if running.pop(number, None) is None:  # The event loop has abandoned the call.
@@ -102,8 +102,8 @@ class CallWatch:
 
             # Register the call, so that the event loop can observe it, and can abandon it by removing the
             # entry.
-            number = self._count = self._count + 1
-            self._running[number] = argument
+            number = self._latest_call_number = self._latest_call_number + 1
+            self._running_call[number] = argument
             try:
                 result = await await_guarded(function, argument, convert)
             except GeneratorExit as error:
@@ -112,7 +112,7 @@ class CallWatch:
                 # closed.
                 result = exit_as_failure(error, own_task)
 
-            if self._running.pop(number, None) is None:  # The event loop has abandoned the call.
+            if self._running_call.pop(number, None) is None:  # The event loop has abandoned the call.
                 return
             self.results.append(result)
             if type(result) is Raised:
@@ -121,27 +121,29 @@ class CallWatch:
     # -- on the event loop -----------------------------------------------------------------------------------
 
     def observe(self, now: float) -> Any:
-        """Update ``since``, and return the argument of the running call, or None if no call is running."""
+        """Update ``call_seen_at``, and return the argument of the running call, or None if no call is
+        running.
+        """
         # At most one call is running. Copy the dict, because the function's thread may change it meanwhile.
-        for number, argument in self._running.copy().items():
-            if number != self._seen:
-                self._seen = number
-                self.since = now
+        for number, argument in self._running_call.copy().items():
+            if number != self._observed_call_number:
+                self._observed_call_number = number
+                self.call_seen_at = now
             return argument
-        self.since = now
+        self.call_seen_at = now
         return None
 
     def mean_call_s(self) -> float:
         """Return the mean duration of the calls so far."""
-        return (asyncio.get_running_loop().time() - self.started_at) / max(self._count, 1)
+        return (asyncio.get_running_loop().time() - self.started_at) / max(self._latest_call_number, 1)
 
     def add_to(self, totals: CallTotals, ended_at: float | None = None) -> None:
         """Add the calls that have ended. Without ``ended_at``, use the latest :meth:`observe`."""
         if ended_at is None:
-            count = self._seen - 1
-            ended_at = self.since
+            count = self._observed_call_number - 1
+            ended_at = self.call_seen_at
         else:
-            count = max(self._count, self.bulk_count)
+            count = max(self._latest_call_number, self.bulk_count)
         if count:
             totals.calls += count
             totals.records += count * self.batch_size
@@ -149,9 +151,9 @@ class CallWatch:
 
     def abandon(self, error: BaseException) -> None:
         """Make the call that was observed last fail with this error, unless it has ended in the meantime."""
-        if self._running.pop(self._seen, None) is not None:
-            self.abandoned = Raised(error)
-            self.results.append(self.abandoned)
+        if self._running_call.pop(self._observed_call_number, None) is not None:
+            self.abandon_reason = Raised(error)
+            self.results.append(self.abandon_reason)
             self.stop()
 
     def stop(self) -> None:

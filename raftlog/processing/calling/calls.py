@@ -76,7 +76,7 @@ class Calls:
         """Called on the function's thread for an item with ``needs_permit``. False discards the item."""
         self.after_joining: AfterJoining | None = None
         """The check that the source's consumer makes whenever it has joined the group."""
-        self.replacement: tuple[Callable[[Record], Any], Convert] | None = None
+        self.replacement_function: tuple[Callable[[Record], Any], Convert] | None = None
         """What to call for each record in place of the user's function, and how to convert its result."""
         self.sampler: Sampler | None = None
         """Chooses the columns for each batch, if they are inferred."""
@@ -126,8 +126,8 @@ class Calls:
         A call is *stuck* if it has been running for unusually long. A worker is *waiting* if its calls keep
         failing, or if it is a mirror that cannot copy from Kafka.
         """
-        if self.running.stuck is not None:
-            argument, since = self.running.stuck
+        if self.running.oldest_stuck_call is not None:
+            argument, since = self.running.oldest_stuck_call
             records = argument if isinstance(argument, list) else [argument]
             self.report.note_stuck(records[0], len(records), since, now)
             return True
@@ -136,7 +136,7 @@ class Calls:
         if waiting_since is not None and self.is_waiting:
             # Name the oldest failing record or, if none is failing, the one for which the function has last
             # raised RetryLater.
-            oldest = next((item.record for item in self.policy.failing), self.outcomes.postponed)
+            oldest = next((item.record for item in self.policy.failing), self.outcomes.last_postponed_record)
             self.report.note_waiting(
                 oldest,
                 waiting_since,
@@ -219,7 +219,7 @@ class Calls:
         now = max(now, loop.time())
         wake_at = math.inf
 
-        if self.is_winding_down and not self._finishes_sequence:
+        if self.is_winding_down and not self._makes_waiting_calls_when_stopping:
             # The worker is stopping, so it drops the calls that have not started.
             queue.clear()
             policy.drop_retries(has_running_calls=bool(self.running))
@@ -232,7 +232,7 @@ class Calls:
             # New records are ready once their batch is full or has waited long enough. A stopping worker does
             # not wait for that.
             ready_at = 0.0 if self.is_winding_down and queue else queue.ready_at()
-            choice = policy.next_call(now, self.running.recent, has_new=ready_at <= now)
+            choice = policy.next_call(now, self.running.count_without_slow, has_new=ready_at <= now)
             if choice is Next.NOTHING:
                 wake_at = min(policy.pacer.wake_at, ready_at if ready_at > now else math.inf)
                 break
@@ -273,7 +273,7 @@ class Calls:
         return items
 
     @property
-    def _finishes_sequence(self) -> bool:
+    def _makes_waiting_calls_when_stopping(self) -> bool:
         """Whether a worker that is stopping still makes the calls that are waiting."""
         if self._config.semantics == "at-most-once":
             return True
@@ -304,21 +304,21 @@ class Calls:
         """
         not_begun = deque(items)
         begun = deque[Item[Any]]()
-        function, convert = self.replacement or (
+        function, convert = self.replacement_function or (
             self.converter.deserializing(self.caller.function),
             self.converter.convert,
         )
         if len(items) > 1:
-            watch.collect = partial(self._collect, begun, watch.results, ticket)
+            watch.collect_results = partial(self._accept_successes_so_far, begun, watch.results, ticket)
 
         # The function's thread moves each item from ``not_begun`` to ``begun`` when it starts the item's
         # call.
         records = self._begin_each(not_begun, begun)
         await wait_for_calls(watch, self.caller.call_each(watch, function, records, convert))
-        self._collect(begun, watch.results, ticket)
+        self._accept_successes_so_far(begun, watch.results, ticket)
 
-        # A result that ``_collect`` has left is a failure, and belongs to the first item that is still in
-        # ``begun``.
+        # A result that ``_accept_successes_so_far`` has left is a failure, and belongs to the first item that
+        # is still in ``begun``.
         failed = [begun.popleft()] if watch.results else []
         if begun or not_begun:
             self._queue.put_back([item for item in (*begun, *not_begun) if not item.is_discarded])
@@ -341,7 +341,7 @@ class Calls:
                 begun.append(item)
                 yield item.record
 
-    def _collect(self, begun: deque[Item[Any]], results: deque[Any], ticket: Ticket) -> None:
+    def _accept_successes_so_far(self, begun: deque[Item[Any]], results: deque[Any], ticket: Ticket) -> None:
         """Accept the successful results of a sequence so far."""
         # The function's thread may append more meanwhile, and only the last result can be a failure.
         count = len(results)

@@ -48,7 +48,7 @@ _NOT_INHERITED: Final = frozenset(
 """These headers are instructions about the input record itself, and would be obeyed again on an output."""
 _BYTES: Final = (bytes, bytearray, memoryview)
 _SCALARS: Final = (str, int, float)
-_FIXED: Final = frozenset({bytes, type(None)})
+_IMMUTABLE_TYPES: Final = frozenset({bytes, type(None)})
 _NO_HEADERS: Final = ()
 
 
@@ -65,7 +65,7 @@ def _copy_of(output: Output, value: Any) -> Output:
             raise FailedResult(error) from None
 
     key = output.key
-    if type(value) is not bytes or type(key) not in _FIXED:
+    if type(value) is not bytes or type(key) not in _IMMUTABLE_TYPES:
         value = fixed_bytes(value)
         key = encoded(key, encode_key)
     # This runs for every output, and positional arguments are faster than keywords.
@@ -132,19 +132,19 @@ class Converter:
         self.convert: Final = self.result_of if config.order == "partition" else self._result_of_task
         """Converts and checks the function's return value for one record or task."""
         self._last_readable: bytes | None = None
-        self.rechecks: Final = config.retries if work.waits_out_outages else 0
+        self.immediate_retries: Final = config.retries if work.waits_out_outages else 0
         """How many times to retry a deserializer or a timestamp function immediately after it has raised."""
 
         self._reads_json = config.value_deserializer is serde.json.deserialize
         self._serializer = config.value_serializer
-        self._inherits = config.inherit_metadata
-        self.keeps_bytes = self._serializer is None and not self._inherits
+        self._inherits_metadata = config.inherit_metadata
+        self.passes_bytes_unchanged = self._serializer is None and not self._inherits_metadata
         """Whether plain bytes need no conversion, and stand for one output with the input's key."""
 
-        self._has_seen_pair = False
+        self._has_warned_of_pair = False
         # Only the last stage has the pipeline's own name as its group. Each earlier one is a ``regroup``.
         self._is_regroup = work.group != work.pipeline
-        self._may_mean_keys = self._is_regroup and config.state is None
+        self._is_regroup_function = self._is_regroup and config.state is None
         """Whether the user's function is the ``fn`` argument of a ``regroup``.
 
         Such a function must return outputs. Users sometimes return a key or a boolean by mistake, and get a
@@ -180,7 +180,7 @@ class Converter:
         failing.
         """
         outcome, is_proven = recheck(
-            deserializer, raw, error=first, last_good=self._last_readable, retries=self.rechecks
+            deserializer, raw, error=first, last_good=self._last_readable, retries=self.immediate_retries
         )
         if type(outcome) is not Raised:
             return outcome
@@ -206,7 +206,11 @@ class Converter:
         Raises:
             InvalidReturnValue, FailedResult, UncheckedOutputs.
         """
-        if type(returned) is bytes and self.keeps_bytes and self._check.sink_accepts(returned, record.key):
+        if (
+            type(returned) is bytes
+            and self.passes_bytes_unchanged
+            and self._check.sink_accepts(returned, record.key)
+        ):
             return returned
         return self._check.checked(self.outputs_of(returned, record))
 
@@ -237,20 +241,24 @@ class Converter:
         if self._serializer is not None:
             # The function of a ``regroup`` stage has returned a bare string or number, which the user may
             # have meant as a key.
-            if self._may_mean_keys and isinstance(returned, _SCALARS):
+            if self._is_regroup_function and isinstance(returned, _SCALARS):
                 self._warn_of_bare_value(returned)
-            outputs = self._serialized(returned, record, self._serializer)
+            outputs = self._serialize_outputs(returned, record, self._serializer)
         else:
-            outputs = self._encoded(returned, record)
-            if type(returned) is tuple and not self._has_seen_pair:
+            outputs = self._encode_outputs(returned, record)
+            if type(returned) is tuple and not self._has_warned_of_pair:
                 self._warn_if_key_value_pair(returned)
 
-        return [_inheriting(output, record) for output in outputs] if self._inherits else outputs
+        return (
+            [_with_inherited_metadata(output, record) for output in outputs]
+            if self._inherits_metadata
+            else outputs
+        )
 
     def _warn_if_key_value_pair(self, returned: tuple[Any, ...]) -> None:
         """Warn of a tuple of two byte strings, which the user has probably meant as a key and a value."""
         if [*map(type, returned)] == [bytes, bytes]:
-            self._has_seen_pair = True
+            self._has_warned_of_pair = True
             log.warning(
                 "group %s: the function returned a tuple of two values, which becomes two records: "
                 "return raftlog.Output(value, key) for one record with a key, or a list if you do want "
@@ -259,7 +267,7 @@ class Converter:
             )
 
     def _warn_of_bare_value(self, returned: object) -> None:
-        self._may_mean_keys = False
+        self._is_regroup_function = False
         likely_argument = "where" if isinstance(returned, bool) else "key"
         log.warning(
             "group %s: the function of regroup returned a bare %s, which is taken as the record's new value, "
@@ -270,21 +278,21 @@ class Converter:
             likely_argument,
         )
 
-    def _encoded(self, returned: Any, record: Record, *, takes_objects: bool = True) -> list[Output]:
+    def _encode_outputs(self, returned: Any, record: Record, *, allows_objects: bool = True) -> list[Output]:
         """Convert a return value without a serializer. A bare value inherits the input record's key.
 
         Each output is copied before the next is requested, because the function may reuse its buffers.
 
         Args:
-            takes_objects: whether a bare value may be something other than bytes.
+            allows_objects: whether a bare value may be something other than bytes.
         """
         if returned is None:
             return []
         if isinstance(returned, Output):
             # An output that holds only immutable objects needs no copy.
             is_immutable = (
-                type(returned.value) in _FIXED
-                and type(returned.key) in _FIXED
+                type(returned.value) in _IMMUTABLE_TYPES
+                and type(returned.key) in _IMMUTABLE_TYPES
                 and returned.headers is _NO_HEADERS
             )
             return [returned if is_immutable else _copy_of(returned, encoded(returned.value, encode_value))]
@@ -293,21 +301,25 @@ class Converter:
 
         if isinstance(returned, list | tuple | Iterator):
             # A tuple could be meant as a key and a value, so it must not silently become two records.
-            elements_may_be_objects = takes_objects and not isinstance(returned, tuple)
+            elements_may_be_objects = allows_objects and not isinstance(returned, tuple)
             return [
                 output
                 for element in returned
-                for output in self._encoded(element, record, takes_objects=elements_may_be_objects)
+                for output in self._encode_outputs(element, record, allows_objects=elements_may_be_objects)
             ]
 
-        if takes_objects and isinstance(returned, Record):
+        if allows_objects and isinstance(returned, Record):
             return self._encoded_record(returned, record)
 
         # In a ``regroup`` stage, a bare string is rejected, because it could be meant as a key or as a value.
-        if takes_objects and _is_one_value(returned) and not (self._is_regroup and isinstance(returned, str)):
+        if (
+            allows_objects
+            and _is_one_value(returned)
+            and not (self._is_regroup and isinstance(returned, str))
+        ):
             return [Output(encoded(returned, encode_value), record.key)]
 
-        return self._encoded_iterable(returned, record, allows_objects=takes_objects)
+        return self._encoded_iterable(returned, record, allows_objects=allows_objects)
 
     def _encoded_iterable(self, returned: Any, record: Record, *, allows_objects: bool) -> list[Output]:
         """Convert a return value of no usual type. Raise InvalidReturnValue unless it holds bytes or
@@ -317,10 +329,10 @@ class Converter:
             # Accept only bytes and outputs here, because a DataFrame, for example, yields its column names.
             # On an error, name the container and not one of its elements.
             with suppress(InvalidReturnValue):
-                return self._encoded(iter(returned), record, takes_objects=False)
+                return self._encode_outputs(iter(returned), record, allows_objects=False)
 
         _reject_coroutine(returned)
-        advice = self._advice_for(returned, takes_objects=allows_objects)
+        advice = self._advice_for(returned, allows_objects=allows_objects)
         raise InvalidReturnValue(f"a value of type {type(returned).__name__}, {advice}")
 
     def _encoded_record(self, returned: Record, record: Record) -> list[Output]:
@@ -329,12 +341,12 @@ class Converter:
             return [Output(raw, returned.key)]
         # A value that was read as JSON stays JSON, even if it is a string or a number.
         if self._reads_json and not isinstance(returned.value, _BYTES):
-            return self._serialized(returned, record, json_values.encode)
-        return self._encoded(Output(returned.value, returned.key), record)
+            return self._serialize_outputs(returned, record, json_values.encode)
+        return self._encode_outputs(Output(returned.value, returned.key), record)
 
-    def _advice_for(self, returned: Any, *, takes_objects: bool) -> str:
+    def _advice_for(self, returned: Any, *, allows_objects: bool) -> str:
         """Return the end of the error message for a return value whose type is not supported."""
-        if not takes_objects:
+        if not allows_objects:
             return "in a tuple: return raftlog.Output(value, key) for one record, or a list for several"
         if self._is_regroup and isinstance(returned, _SCALARS):
             return (
@@ -356,7 +368,9 @@ class Converter:
         is_equal = call_guarded(lambda deserialize: deserialize(raw) == value, self._deserializer)
         return raw if is_equal is True else None
 
-    def _serialized(self, returned: Any, record: Record, serializer: Callable[[Any], bytes]) -> list[Output]:
+    def _serialize_outputs(
+        self, returned: Any, record: Record, serializer: Callable[[Any], bytes]
+    ) -> list[Output]:
         """Convert the function's return value to outputs, by applying the user's ``value_serializer``.
 
         A list is one value, whereas a generator yields several. A bare value inherits the key of the input
@@ -424,7 +438,7 @@ class Converter:
         return self.convert(returned, record)
 
 
-def _inheriting(output: Output, record: Record) -> Output:
+def _with_inherited_metadata(output: Output, record: Record) -> Output:
     """Give an output the timestamp and the headers of its input, except where it has its own."""
     headers = own = output.headers
     if record.headers:

@@ -37,34 +37,34 @@ class RunningCalls:
         self, config: ProcessConfig, changed: Callable[[], None], failed: Callable[[BaseException], None]
     ) -> None:
         self.check_s = CHECK_S
-        self.stuck: tuple[Any, float] | None = None
+        self.oldest_stuck_call: tuple[Any, float] | None = None
         """The argument and the start time of the oldest call that counts as stuck, if there is one."""
         self.stall_s = 0.0
         """The longest time for which the event loop could not run during a call."""
 
         self._time_limit = config.time_limit
         self._threads = config.threads
-        self._changed = changed
-        self._failed = failed
+        self._on_changed = changed
+        self._on_error = failed
 
-        # Each task makes a series of calls, which its *watch* follows. ``_slow`` has the watches whose
-        # current call has been running for SLOW_S or longer.
+        # Each task makes a series of calls, which its *watch* follows. ``_slow_watches`` has the watches
+        # whose current call has been running for SLOW_S or longer.
         self._watches: dict[asyncio.Task[None], CallWatch] = {}
-        self._slow: set[CallWatch] = set()
+        self._slow_watches: set[CallWatch] = set()
         self._timer: asyncio.TimerHandle | None = None
-        # ``_busy_s`` and ``_ended`` are totals of the tasks that have ended. ``_slowest_s`` is the longest
-        # duration of a slow call so far, which raises the time after which a call counts as stuck.
+        # ``_busy_s`` and ``_ended_totals`` are totals of the tasks that have ended. ``_slowest_s`` is the
+        # longest duration of a slow call so far, which raises the time after which a call counts as stuck.
         self._busy_s = 0.0
-        self._ended = CallTotals()
+        self._ended_totals = CallTotals()
         self._slowest_s = 0.0
 
     def __len__(self) -> int:
         return len(self._watches)
 
     @property
-    def recent(self) -> int:
+    def count_without_slow(self) -> int:
         """The number of running calls that are not slow."""
-        return len(self._watches) - len(self._slow)
+        return len(self._watches) - len(self._slow_watches)
 
     def busy_s(self, now: float) -> float:
         """Return the total duration of all calls so far, divided by the number of threads."""
@@ -73,7 +73,7 @@ class RunningCalls:
 
     def totals(self) -> CallTotals:
         """Sum up all calls that have ended, also in sequences that are still running."""
-        totals = copy(self._ended)
+        totals = copy(self._ended_totals)
         for watch in self._watches.values():
             watch.add_to(totals)
         return totals
@@ -92,7 +92,7 @@ class RunningCalls:
         try:
             await job(watch)
         except Exception as error:  # noqa: BLE001  the worker's loop raises it
-            self._failed(error)
+            self._on_error(error)
         finally:
             watch.stop()
 
@@ -100,15 +100,15 @@ class RunningCalls:
         watch = self._watches.pop(task)
         now = task.get_loop().time()
         self._busy_s += now - watch.started_at
-        watch.add_to(self._ended, now)
-        if watch in self._slow:
-            self._note_slow_call_ended(watch, now - watch.since)
+        watch.add_to(self._ended_totals, now)
+        if watch in self._slow_watches:
+            self._note_slow_call_ended(watch, now - watch.call_seen_at)
             self._observe(now)
-        self._changed()
+        self._on_changed()
 
     def _note_slow_call_ended(self, watch: CallWatch, seconds: float) -> None:
-        self._slow.remove(watch)
-        if watch.abandoned is None:
+        self._slow_watches.remove(watch)
+        if watch.abandon_reason is None:
             # One call that returns after hours must not hide the next one that hangs.
             self._slowest_s = max(self._slowest_s, min(seconds, self._stuck_after_s))
 
@@ -126,11 +126,11 @@ class RunningCalls:
         self._timer = None
         self._observe(loop.time())
         for watch in list(self._watches.values()):
-            if watch.collect is not None:
-                watch.collect()
+            if watch.collect_results is not None:
+                watch.collect_results()
         if self._watches:
             self._schedule_check(loop)
-        self._changed()
+        self._on_changed()
 
     def _observe(self, now: float) -> None:
         """Check how long each running call has taken, and abandon those that have exceeded ``time_limit``.
@@ -138,26 +138,26 @@ class RunningCalls:
         Also note which calls are *slow*, so that they no longer keep the failure policy from starting others,
         and which one is *stuck*, for the worker's status.
         """
-        self.stuck = None
+        self.oldest_stuck_call = None
         for watch in self._watches.values():
-            previous_since = watch.since
+            previous_since = watch.call_seen_at
             argument = watch.observe(now)
-            # ``observe`` changes ``since`` once the call that it saw last time has ended.
-            if watch.since != previous_since and watch in self._slow:
+            # ``observe`` changes ``call_seen_at`` once the call that it saw last time has ended.
+            if watch.call_seen_at != previous_since and watch in self._slow_watches:
                 self._note_slow_call_ended(watch, now - previous_since)
             # The watch is between two calls.
             if argument is None:
                 continue
 
-            running_s = now - watch.since
+            running_s = now - watch.call_seen_at
             if running_s >= SLOW_S:
-                self._slow.add(watch)
+                self._slow_watches.add(watch)
             if self._time_limit is not None and running_s >= self._time_limit:
                 watch.abandon(
                     TimeLimitExceeded(f"the call did not return within time_limit={self._time_limit:g} s")
                 )
-            elif running_s >= self._stuck_after_s and self.stuck is None:
-                self.stuck = argument, watch.since
+            elif running_s >= self._stuck_after_s and self.oldest_stuck_call is None:
+                self.oldest_stuck_call = argument, watch.call_seen_at
 
     async def wait_until_idle(self) -> None:
         """Wait until all running calls have ended."""
@@ -182,7 +182,7 @@ async def wait_for_calls(watch: CallWatch, future: asyncio.Future[Any]) -> None:
         task = asyncio.current_task()
         if task is None or task.cancelling():
             raise
-        if watch.abandoned is None:  # the function has cancelled the task in which it runs
+        if watch.abandon_reason is None:  # the function has cancelled the task in which it runs
             watch.observe(task.get_loop().time())
             watch.abandon(error)
 

@@ -17,7 +17,7 @@ from raftlog.processing.item import stored_record
 from raftlog.queues.browsing import read_from
 from raftlog.record.types import Record
 
-_OFFSETS: Final = 200
+_OFFSETS_PER_DIRECTION: Final = 200
 """How many offsets are read before a batch, and how many after it, in all partitions together."""
 _BACKOFF_S: Final = 0.25
 _PARTITIONS_MAX: Final = 16
@@ -37,7 +37,7 @@ class Sampler:
         self._caller = caller
         self._columns = columns
         self._lock = asyncio.Lock()
-        self._has_history = False
+        self._remembers_earlier_records = False
 
     async def plan(self, items: list[Record], is_stopping: Callable[[], bool]) -> Any:
         """Return the ``Plan`` for a batch, which says which columns the function receives.
@@ -62,7 +62,7 @@ class Sampler:
                 else:
                     plan = await self._caller.run(partial(self._columns.plan, records, around))
                     # From now on the worker remembers earlier records, so only later ones need to be read.
-                    self._has_history = True
+                    self._remembers_earlier_records = True
             return plan
 
     async def _read_around(self, records: list[Record]) -> tuple[list[Record], list[Record]]:
@@ -73,16 +73,16 @@ class Sampler:
         sampled_partitions = list(offsets)[-_PARTITIONS_MAX:]
 
         # The partitions share one budget of offsets to read in each direction.
-        count = _OFFSETS // len(sampled_partitions)
+        count = _OFFSETS_PER_DIRECTION // len(sampled_partitions)
         before: list[Record] = []
         after: list[Record] = []
         for partition in sampled_partitions:
             after += await self._read(*partition, max(offsets[partition]) + 1, count)
-            if not self._has_history:  # Later, the worker remembers the earlier records itself.
+            if not self._remembers_earlier_records:  # Later, the worker remembers the earlier records itself.
                 before += await self._read(*partition, min(offsets[partition]), -count)
 
-        is_too_small = len(before) + len(records) + len(after) < _OFFSETS // 4
-        if is_too_small and not self._has_history:
+        is_too_small = len(before) + len(records) + len(after) < _OFFSETS_PER_DIRECTION // 4
+        if is_too_small and not self._remembers_earlier_records:
             before = await self._read_latest(records[0].topic, except_in=offsets) + before
         return before, after
 
@@ -95,7 +95,7 @@ class Sampler:
 
         records: list[Record] = []
         for view, end in zip(others, ends, strict=True):
-            latest = await self._read(view.topic, view.index, end, -(_OFFSETS // len(others)))
+            latest = await self._read(view.topic, view.index, end, -(_OFFSETS_PER_DIRECTION // len(others)))
             records = latest + records
         return records
 

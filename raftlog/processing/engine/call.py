@@ -68,9 +68,9 @@ class StateCall:
         self.sink_accepts: Final = sink_accepts or (lambda value, key: False)
 
         # With event time, an output also needs the timestamp of its record.
-        self._keeps_bytes = converter.keeps_bytes and config.event_time is None
+        self._passes_bytes_unchanged = converter.passes_bytes_unchanged and config.event_time is None
         self._event_time = config.event_time
-        self._regrouped = work.regrouped
+        self._regrouped_topics = work.regrouped
         self._where = where_of(function)
 
         self.now_ms = FOREVER
@@ -86,7 +86,7 @@ class StateCall:
         output.
         """
 
-        self._last_timed: Record | None = None
+        self._last_record_with_time: Record | None = None
         """The latest record for which the timestamp function has worked."""
         self._has_checked_speed = False
         self._has_slots = isinstance(function, Operator)
@@ -96,7 +96,7 @@ class StateCall:
         """Whether to try ``Operator.fire_run``, whose outputs only ``sink_accepts`` checks."""
         has_record_shortcut = type(self.operator).consume_run is not Operator.consume_run
         # A shortcut's early results are checked only by ``sink_accepts`` too, and inherit no headers.
-        allows_early_results = self.fires_runs and converter.keeps_bytes
+        allows_early_results = self.fires_runs and converter.passes_bytes_unchanged
         self.consumes_runs = has_record_shortcut and (
             allows_early_results or not self.operator.batches_results
         )
@@ -143,7 +143,7 @@ class StateCall:
         extract = None if self._event_time is None else self._event_time.timestamp
         # In a regrouped topic, the previous stage has already stored the event time as the record's
         # timestamp.
-        if extract is None or record.topic in self._regrouped:
+        if extract is None or record.topic in self._regrouped_topics:
             return record.timestamp_ms
         if record.value is None and isinstance(extract, TimeField) and self._is_table(record.topic):
             # A tombstone has no value from which to read the time field. Use its timestamp, so that it can
@@ -166,11 +166,11 @@ class StateCall:
             blame(error, "timestamp")
             raise
         except Exception as error:  # noqa: BLE001  the timestamp function is user code, and may raise anything
-            at = self._extract_again(extract, record, error)
+            at = self._retry_time_extraction(extract, record, error)
 
-        if self._last_timed is None:
+        if self._last_record_with_time is None:
             self._warn_if_unit_seems_wrong(at)
-        self._last_timed = record
+        self._last_record_with_time = record
         return at
 
     def _warn_if_unit_seems_wrong(self, at: int) -> None:
@@ -182,16 +182,18 @@ class StateCall:
         position = self.operator.table_input
         return self.work.feeds_table or (position is not None and topic == self.work.source[position])
 
-    def _extract_again(self, extract: Callable[[Record], int], record: Record, first: Exception) -> int:
+    def _retry_time_extraction(
+        self, extract: Callable[[Record], int], record: Record, first: Exception
+    ) -> int:
         """Retry a timestamp function that has raised, and return the event time. Raise its error if it keeps
         failing.
         """
-        retries = 0 if retry_signal(first) else self._converter.rechecks
+        retries = 0 if retry_signal(first) else self._converter.immediate_retries
         outcome, is_proven = recheck(
             lambda candidate: index(extract(self.deserialized(candidate))),
             record,
             error=first,
-            last_good=self._last_timed,
+            last_good=self._last_record_with_time,
             retries=retries,
         )
 
@@ -231,7 +233,11 @@ class StateCall:
             # In the two most common cases, no output or plain bytes, the scope itself serves as the effect.
             if returned is None:
                 return scope
-            if type(returned) is bytes and self._keeps_bytes and self.sink_accepts(returned, record.key):
+            if (
+                type(returned) is bytes
+                and self._passes_bytes_unchanged
+                and self.sink_accepts(returned, record.key)
+            ):
                 scope.value = returned
                 return scope
 
@@ -273,7 +279,8 @@ class StateCall:
             return Effect()
         if type(returned) is Effect:
             return returned
-        if type(returned) is bytes and self._converter.keeps_bytes:  # the usual case, so it takes a shortcut
+        # The usual case, so it takes a shortcut.
+        if type(returned) is bytes and self._converter.passes_bytes_unchanged:
             time = None if self._event_time is None else record.timestamp_ms
             return Effect((Output(returned, record.key, None, (), None, time),))
 

@@ -46,7 +46,7 @@ def copy_run(step: Step, part: PartitionState) -> bool:
     longest = columns.value_bytes_max + max(map(len, keys)) + _bytes_max_of(headers)
     if longest > step.call.output_bytes_max:
         # An output may be too large for the sink, so these records get the check of each single output.
-        step.single_until[part] = records[-1].offset
+        step.no_bulk_until_offset[part] = records[-1].offset
         return False
 
     run = OutputRun(

@@ -122,7 +122,7 @@ class KeyedFunction(Operator):
                 timer += record.timestamp_ms - NEVER
             # A timer in the past moves up to the watermark, so that it fires only at the next advance, and
             # cannot loop.
-            timer = _not_yet_due(timer, scope)
+            timer = _clamp_to_watermark(timer, scope)
         self._store(scope, state.value, timer)
         return effect
 
@@ -151,7 +151,7 @@ class KeyedFunction(Operator):
             is_draining = scope.watermark == FOREVER
             catch_up_until = scope.part.newest if is_draining else FOREVER
             if timer <= at or timer > catch_up_until:
-                timer = _not_yet_due(timer, scope)
+                timer = _clamp_to_watermark(timer, scope)
         self._store(scope, state.value, timer)
         return effect
 
@@ -187,6 +187,6 @@ def _is_late(scope: Scope, record: Record) -> bool:
     return at < scope.watermark or at < scope.part.input_of(record.topic).clock.watermark
 
 
-def _not_yet_due(timer: int, scope: Scope) -> int:
+def _clamp_to_watermark(timer: int, scope: Scope) -> int:
     """Move a past timer to the watermark, where it fires only at the next advance, and so cannot loop."""
     return min(max(timer, scope.watermark, 0), FOREVER)

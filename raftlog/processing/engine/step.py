@@ -89,7 +89,7 @@ class Step:
         """For each partition, how many changed entries shortcuts have added to the next commit with items
         that stand for many records or timers.
         """
-        self.single_until: Final[dict[PartitionState, int]] = {}
+        self.no_bulk_until_offset: Final[dict[PartitionState, int]] = {}
         """For each partition, the offset up to which :meth:`columns` offers no records. A shortcut sets it
         after a failure that its next attempt would repeat.
         """
@@ -102,21 +102,21 @@ class Step:
         self._operator = call.operator
         self._cache: EntryCache | None = None
         self._verdicts = verdicts
-        self._reject = reject
+        self._dead_letter = reject
 
         self._late_topic = late_topic_of(call.work.pipeline)
         self._has_state = config.state is not None
         self._event_time = time = config.event_time
         self.extracts_time: Final = time is not None and time.timestamp is not None
 
-        self._unfinished = deque(self.items)
-        self._room = config.batch_records
+        self._unfinished_partitions = deque(self.items)
+        self._remaining_capacity = config.batch_records
         """How many more records and timers fit in this step."""
         self._permits = 0
         """How many calls may succeed in the current run."""
         # This says whether keys in the current partition must be converted from the old state format.
-        self._converts = False
-        self._items: list[Item[Record]]
+        self._converts_old_format = False
+        self._current_partition_items: list[Item[Record]]
         """The items of the partition that is being processed."""
         self._call_in_partition: Callable[..., Effect]
         self.watch: CallWatch
@@ -124,12 +124,12 @@ class Step:
     @property
     def is_complete(self) -> bool:
         """Whether another run would make no call."""
-        return not self._unfinished or self._room <= 0 or self.is_cut_short
+        return not self._unfinished_partitions or self._remaining_capacity <= 0 or self.is_cut_short
 
     @property
     def is_full(self) -> bool:
         """Whether the step has ``batch_records`` items, which suggests a backlog."""
-        return self._room <= 0
+        return self._remaining_capacity <= 0
 
     def run(self, watch: CallWatch, permits: int) -> None:
         """Make calls until the step is complete, a call fails, or ``permits`` calls have succeeded.
@@ -148,8 +148,8 @@ class Step:
 
         is_abandoned = False
         try:
-            while self._unfinished and self._run_partition(self._unfinished[0]):
-                self._unfinished.popleft()
+            while self._unfinished_partitions and self._run_partition(self._unfinished_partitions[0]):
+                self._unfinished_partitions.popleft()
         except _Paused:
             pass
         except _Abandoned:
@@ -206,13 +206,13 @@ class Step:
 
         part.note_clock(call.now_ms)
         call.warn_if_slow(part)
-        self._items = self.items[part]
+        self._current_partition_items = self.items[part]
         # A key whose state is still in the old format must be converted before its call.
-        self._converts = operator.converts_main_entries and part.version >= NEW_FORMAT
+        self._converts_old_format = operator.converts_main_entries and part.version >= NEW_FORMAT
         self._call_in_partition = partial(call.call, part)
 
         # The shortcut for runs of records is not used while retried dead letters are waiting.
-        consumes_runs = call.consumes_runs and not any(source.retried for source in part.inputs)
+        consumes_runs = call.consumes_runs and not any(source.retried_count for source in part.inputs)
         # The loop runs once for each record, so it keeps what it needs in local variables.
         first_timer = part.store.first_timer
         has_next_record = part.has_next_record
@@ -220,7 +220,7 @@ class Step:
 
         # Due timers come before the next record. For both, first offer the operator its shortcut, which
         # handles many at once. A shortcut is not allowed while an upcoming call has a stored outcome.
-        while self._room > 0 and self.successes < self._permits and not self.is_cut_short:
+        while self._remaining_capacity > 0 and self.successes < self._permits and not self.is_cut_short:
             timer = first_timer(part.watermark)
             if timer is not None:
                 if call.fires_runs and verdicts.are_all_used and operator.fire_run(self, part):
@@ -235,16 +235,16 @@ class Step:
                 return True
 
             if item is not None:
-                self._items.append(item)
-                self._room -= 1
+                self._current_partition_items.append(item)
+                self._remaining_capacity -= 1
         return False
 
     # -- for shortcuts ---------------------------------------------------------------------------------------
 
     @property
-    def count_max(self) -> int:
+    def remaining_count(self) -> int:
         """How many more records or timers the current call of :meth:`run` may process."""
-        return min(self._room, self._permits - self.successes)
+        return min(self._remaining_capacity, self._permits - self.successes)
 
     def time_max(self, source: Input) -> int:
         """Return the highest time with which an input's next record is valid, and certainly no outlier."""
@@ -256,20 +256,20 @@ class Step:
         """
         parser = self.call.parser
         waiting = part.inputs[0].waiting
-        if parser is None or waiting[0].offset <= self.single_until.get(part, -1):
+        if parser is None or waiting[0].offset <= self.no_bulk_until_offset.get(part, -1):
             return None
 
         columns = self._columns.get(part)
         if columns is None or waiting[0].offset > columns.records[-1].offset:
-            columns = self._columns[part] = parser.parse(list(islice(waiting, self.count_max)))
+            columns = self._columns[part] = parser.parse(list(islice(waiting, self.remaining_count)))
 
         start = columns.position_of(waiting[0])
-        return columns, start, min(columns.next_irregular(start), start + self.count_max)
+        return columns, start, min(columns.next_irregular(start), start + self.remaining_count)
 
     def add(self, item: Item[Record], successes: int) -> None:
         """Add an item for which this many calls have succeeded. A successful timer must have an output."""
-        self._items.append(item)
-        self._room -= item.size
+        self._current_partition_items.append(item)
+        self._remaining_capacity -= item.size
         self.successes += successes
         if item.kind == "timer" and successes:
             self._timer_successes += successes
@@ -300,14 +300,14 @@ class Step:
         """Return the time of an input's first record, or the failure to extract it."""
         if not self.extracts_time or source.is_regrouped:
             return source.waiting[0].timestamp_ms
-        if source.later_times and source.first_time is None and not source.retried:
-            source.first_time = source.later_times.pop(source.waiting[0].offset, None)
-        at = source.first_time
+        if source.later_times and source.next_record_time is None and not source.retried_count:
+            source.next_record_time = source.later_times.pop(source.waiting[0].offset, None)
+        at = source.next_record_time
         if at is None:
-            at = source.first_time = self.attempt(self.call.time_of, Item(source.waiting[0]))
+            at = source.next_record_time = self.attempt(self.call.time_of, Item(source.waiting[0]))
         return at
 
-    def set_aside(self, part: PartitionState, item: Item[Record]) -> None:
+    def send_to_late_topic(self, part: PartitionState, item: Item[Record]) -> None:
         """Send a late record to the topic for late records, with headers that say where it came from."""
         record = item.record
         item.kind = "late"
@@ -342,18 +342,18 @@ class Step:
                 item.kind = "timer"
                 self._call_timer(part, item)
             elif not self._accept_watermarks(part, source, item):
-                # The watermarks come from a second upstream stage. Setting ``overrun`` makes the worker stop
-                # with an error at this record.
-                part.overrun = record
+                # The watermarks come from a second upstream stage. Setting ``fatal_record`` makes the worker
+                # stop with an error at this record.
+                part.fatal_record = record
                 return None
         elif record.key is None and self._has_state:
-            self._reject(
+            self._dead_letter(
                 item,
                 InvalidRecord("a record needs a key to have state", hint="raftlog.regroup can give it one"),
             )
-        elif part.watermark == FOREVER and not source.retried:
+        elif part.watermark == FOREVER and not source.retried_count:
             # A drain has closed every window, so this record cannot be processed any more.
-            part.overrun = record
+            part.fatal_record = record
             return None
         elif self._event_time is None:
             self._call(part, item, record.timestamp_ms)
@@ -361,11 +361,11 @@ class Step:
             return None
 
         # The record is finished. A retried dead letter has no place in the input, and does not advance its
-        # offset. ``source.retried`` counts such dead letters, which are at the front of ``waiting``.
+        # offset. ``source.retried_count`` counts such dead letters, which are at the front of ``waiting``.
         source.waiting.popleft()
-        source.first_time = None
-        if source.retried:
-            source.retried -= 1
+        source.next_record_time = None
+        if source.retried_count:
+            source.retried_count -= 1
         else:
             source.offset = record.offset + 1
         return item
@@ -390,12 +390,12 @@ class Step:
         if not 0 <= at <= self.call.time_max:
             error = self.call.time_error(at, is_regrouped=source.is_regrouped)
             if error is not None:
-                self._reject(item, error)
+                self._dead_letter(item, error)
                 return True
 
         # An *outlier* is a record whose time is far ahead of those around it. It must not advance the
         # watermark. Retried dead letters are not in time order, so none of them is an outlier.
-        may_be_outlier = at > source.clock.ordinary_time_max and not source.retried
+        may_be_outlier = at > source.clock.ordinary_time_max and not source.retried_count
         is_far_ahead = may_be_outlier and is_outlier(source, at, self._peek_time)
         if is_far_ahead is None:
             # Only the times of later records can show whether this one is an outlier.
@@ -416,8 +416,8 @@ class Step:
         # Here the record sees the earlier watermark, and advances it only after its call.
         key = item.record.key or b""
         # The key's state is still in the old format.
-        if self._converts and KEY_PREFIX + key in part.store.entries:
-            self._convert(part, key)
+        if self._converts_old_format and KEY_PREFIX + key in part.store.entries:
+            self._convert_to_new_format(part, key)
         # Move the large parts of the key's entries into the operator's cache, so that they are not decoded
         # again for each record.
         if self._cache is not None:
@@ -437,9 +437,9 @@ class Step:
         The record becomes a dead letter at once if it was judged bad while the step was paused, or if a later
         record with valid fields shows that this one is at fault. Otherwise the failure policy decides.
         """
-        if self._adopt_verdict(part, item) or self._reject_if_witnessed(part, item, failure):
+        if self._adopt_verdict(part, item) or self._dead_letter_if_later_record_is_valid(part, item, failure):
             return
-        source.first_time = None
+        source.next_record_time = None
         self.current = item
         self.pause(failure)
 
@@ -451,10 +451,12 @@ class Step:
         If the operator says that results have missed the record, also copy it to the topic for late records.
         """
         if self._operator.was_missed(part, source, at):
-            self.set_aside(part, item)
+            self.send_to_late_topic(part, item)
         self._operator.note_behind(part, at, is_late=item.kind == "late")
 
-    def _reject_if_witnessed(self, part: PartitionState, item: Item[Record], failure: Raised) -> bool:
+    def _dead_letter_if_later_record_is_valid(
+        self, part: PartitionState, item: Item[Record], failure: Raised
+    ) -> bool:
         """Dead-letter a record with an invalid field at once, if a later record in the batch has valid
         fields.
 
@@ -465,7 +467,7 @@ class Step:
         is_invalid = item.kind == "record" and isinstance(failure.error, InvalidField)
         waits_out_outages = self.call.work.waits_out_outages
         if is_invalid and waits_out_outages and columns and columns.has_valid_after(item.record):
-            self._reject(item, failure.error)
+            self._dead_letter(item, failure.error)
         return item.is_dead
 
     def _peek_time(self, source: Input, record: Record) -> int | None:
@@ -503,7 +505,7 @@ class Step:
             try:
                 forwarded = forwarded_in(item.record)
             except msgspec.DecodeError as error:
-                self._reject(item, error)
+                self._dead_letter(item, error)
                 return True
             if source.clock.has_other_writer(forwarded):
                 return False
@@ -518,7 +520,7 @@ class Step:
         Return None if the key's state had to be converted to the new format first, which replaces the timer.
         """
         timer = self.call.timer_record(part, at, address)
-        if self._converts and self._convert(part, timer.key or b""):
+        if self._converts_old_format and self._convert_to_new_format(part, timer.key or b""):
             return None
 
         item: Item[Record] = Item(timer, kind="timer")
@@ -594,20 +596,20 @@ class Step:
             if self._cache is not None and (error := self._cache.size_error(effect, call.bytes_max)):
                 # Dead-letter the record at once, because each retry would decode the whole large entry and
                 # then fail in the same way.
-                self._reject(item, error)
+                self._dead_letter(item, error)
                 return
             if type(effect) is Raised:
                 if isinstance(effect.error, NeedsNewFormat):
                     raise effect.error.error from None
                 # An invalid field makes a dead letter at once if a later record has valid fields. Otherwise
                 # ``pause`` raises.
-                if self._reject_if_witnessed(part, item, effect):
+                if self._dead_letter_if_later_record_is_valid(part, item, effect):
                     return
                 self.pause(effect)
             self.successes += effect.ran_user_code
 
         if effect.changes is None:  # The record is late.
-            self.set_aside(part, item)
+            self.send_to_late_topic(part, item)
             return
         # An effect is a list of outputs. An empty one may still hold a result of plain bytes in ``value``.
         if not effect:
@@ -636,7 +638,7 @@ class Step:
         for address, entry in changes.items():
             store.put(address, entry)
 
-    def _convert(self, part: PartitionState, key: bytes) -> bool:
+    def _convert_to_new_format(self, part: PartitionState, key: bytes) -> bool:
         """Bring a key to the new format, and return whether that was necessary."""
         if KEY_PREFIX + key not in part.store.entries:
             return False
@@ -646,7 +648,9 @@ class Step:
     def failed_item(self, part: PartitionState) -> Item[Record]:
         """Return the item at which the step has paused, ready to become a dead letter."""
         record = self.current.record
-        is_retried_dead_letter = any(source.retried and source.waiting[0] is record for source in part.inputs)
+        is_retried_dead_letter = any(
+            source.retried_count and source.waiting[0] is record for source in part.inputs
+        )
         if is_retried_dead_letter:
             self.current.was_judged = True
         elif type(record) is TimerRecord:

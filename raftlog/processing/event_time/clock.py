@@ -50,12 +50,13 @@ def combined(watermarks: Sequence[int], limits: Sequence[int], confirmed: int = 
 
 
 class InputClock:
-    """The watermark of one source partition. Only its methods change its attributes, except ``unapplied``.
+    """The watermark of one source partition. Only its methods change its attributes, except
+    ``unapplied_lookup``.
 
     Args:
         lateness_ms: how far the watermark stays behind the records, or None if it does not follow them.
         idle_after_ms: the ``idle`` timeout, or None if silence does not advance this watermark.
-        bound: see :attr:`Work.silence_bound`.
+        silence_bound: see :attr:`Work.silence_bound`.
         replay_batch: the stage's ``batch_records`` if the input needs a :class:`Replay`, and otherwise 0.
     """
 
@@ -63,14 +64,14 @@ class InputClock:
         self,
         lateness_ms: int | None,
         idle_after_ms: int | None,
-        bound: Callable[[int], int] | None = None,
+        silence_bound: Callable[[int], int] | None = None,
         replay_batch: int = 0,
     ) -> None:
         # ``replay_batch`` is the stage's ``batch_records`` if the input's position must be tracked while it
-        # replays a backlog, and otherwise 0. ``bound`` takes the newest event time, and returns how far
-        # silence may advance the watermark.
+        # replays a backlog, and otherwise 0. ``silence_bound`` takes the newest event time, and returns how
+        # far silence may advance the watermark.
         self._replay_batch: Final = replay_batch
-        self._bound: Final = bound
+        self._silence_bound: Final = silence_bound
         self.lateness_ms: Final = lateness_ms
         self._idle_after_ms: Final = idle_after_ms
 
@@ -83,7 +84,7 @@ class InputClock:
         records.
         """
         self._grace_until_ms = NEVER
-        self._grace_end: int | None = None
+        self._grace_end_offset: int | None = None
         """The partition's end offset at the end of the grace period in which producers may send the records
         that they buffered during an outage. The watermark does not advance until this offset has been
         processed.
@@ -96,14 +97,14 @@ class InputClock:
         # stored value, or silence would close one more window after each restart.
         self.newest = saved.watermark if saved.newest == NEVER and saved.watermark < FOREVER else saved.newest
         """The highest event time so far."""
-        self._deferred_ms = NEVER
+        self._highest_capped_time_ms = NEVER
         """The highest event time that was capped by ``ceiling_ms``. The watermark catches up to it when the
         cap is lifted.
         """
 
         self.quiet_since_ms = saved.quiet_since_ms
         # This is how far idleness has already advanced the watermark since ``quiet_since_ms``.
-        self._idle_ms = saved.idle_ms
+        self._advanced_while_idle_ms = saved.idle_ms
         self.load_until = saved.load_until
         """While a join's table is being loaded, the offset that it must reach before the watermark may
         advance. Otherwise 0.
@@ -116,11 +117,11 @@ class InputClock:
         self._idle_limit = NEVER
         """How far the partition's watermark may pass this input's own, because the input is idle."""
 
-        self._silence: tuple[int | None, int, int, int] | None = None
+        self._interrupted_silence: tuple[int | None, int, int, int] | None = None
         """The state of idleness before the latest activity, which :meth:`note_dropped` may restore."""
-        self._undropped = 0
+        self._undropped_record_count = 0
         """How many of the records that have ended that silence have not been dropped."""
-        self.unapplied: Lookup | None = None
+        self.unapplied_lookup: Lookup | None = None
         """The latest lookup that found nothing to poll, if polled records were still waiting."""
 
         self.replay: Replay | None = None
@@ -141,7 +142,7 @@ class InputClock:
             upstream=self.upstream,
             newest=self.newest,
             quiet_since_ms=self.quiet_since_ms if has_idle_timeout else None,
-            idle_ms=self._idle_ms if has_idle_timeout else 0,
+            idle_ms=self._advanced_while_idle_ms if has_idle_timeout else 0,
             load_until=self.load_until,
             position=UNSET if self.replay is None else self.replay.position,
         )
@@ -210,7 +211,7 @@ class InputClock:
         # After an outage, a ceiling holds the watermark back until the producers have sent their buffered
         # records. Remember the real time, so that the watermark can catch up afterwards.
         if at > self.ceiling_ms:
-            self._deferred_ms = max(self._deferred_ms, at)
+            self._highest_capped_time_ms = max(self._highest_capped_time_ms, at)
             at = self.ceiling_ms
 
         # These lines repeat advance_to, which saves a call for each record of a window with a function.
@@ -283,25 +284,33 @@ class InputClock:
             received: the number of records that have just been polled.
         """
         # If more records are undropped than are waiting, one has been processed and has ended the silence.
-        if self._silence is None or self._undropped > waiting:
-            self._silence = self.quiet_since_ms, self._idle_ms, self._idle_limit, self.checked_ms
-            self._undropped = waiting
-        self._undropped += received
+        if self._interrupted_silence is None or self._undropped_record_count > waiting:
+            self._interrupted_silence = (
+                self.quiet_since_ms,
+                self._advanced_while_idle_ms,
+                self._idle_limit,
+                self.checked_ms,
+            )
+            self._undropped_record_count = waiting
+        self._undropped_record_count += received
         self.quiet_since_ms = now_ms
-        self._idle_ms = 0
+        self._advanced_while_idle_ms = 0
         self._end_idleness()
 
     def note_dropped(self) -> bool:
         """Note that ``where`` has dropped a record without a time. If only such records have ended the
         input's silence, resume that silence and return True.
         """
-        self._undropped -= 1
-        if self._undropped or self._silence is None:
+        self._undropped_record_count -= 1
+        if self._undropped_record_count or self._interrupted_silence is None:
             return False
-        self.quiet_since_ms, self._idle_ms, self._idle_limit, self.checked_ms = self._silence
-        self._silence = None
-        if self.unapplied is not None:  # if such records arrive steadily, some are waiting at every lookup
-            self.note_quiet(self.unapplied)
+        self.quiet_since_ms, self._advanced_while_idle_ms, self._idle_limit, self.checked_ms = (
+            self._interrupted_silence
+        )
+        self._interrupted_silence = None
+        # If such records arrive steadily, some are waiting at every lookup.
+        if self.unapplied_lookup is not None:
+            self.note_quiet(self.unapplied_lookup)
         return True
 
     def _end_idleness(self) -> None:
@@ -318,7 +327,7 @@ class InputClock:
         """
         # This check of the end offset replaces what was kept to resume an earlier silence. See
         # :meth:`note_dropped`.
-        self._silence = self.unapplied = None
+        self._interrupted_silence = self.unapplied_lookup = None
         # Without an ``idle`` timeout, silence never advances this input's watermark.
         if self._idle_after_ms is None:
             if self.checked_ms < FOREVER and self.has_upstream_ended:
@@ -349,15 +358,15 @@ class InputClock:
         That period includes time in which no worker checked the input, because producers have since had the
         whole ``idle`` timeout to send any buffered records.
         """
-        remaining_ms = quiet_ms - self._idle_ms
+        remaining_ms = quiet_ms - self._advanced_while_idle_ms
         limit = lookup.wall_ms - (self.lateness_ms or 0)
         # Before a tumbling window, silence may close the window of the newest record, but no later one.
-        if self._bound is not None:
-            limit = min(limit, self._bound(self.newest))
+        if self._silence_bound is not None:
+            limit = min(limit, self._silence_bound(self.newest))
 
         step_ms = max(0, min(remaining_ms, limit - self.watermark))
         self.watermark += step_ms
-        self._idle_ms += step_ms
+        self._advanced_while_idle_ms += step_ms
 
     # -- breaks ----------------------------------------------------------------------------------------------
 
@@ -375,12 +384,12 @@ class InputClock:
             grace_ms = min(break_ms, self._idle_after_ms or 0)
             self.note_break(now.steady_ms, now.steady_ms + grace_ms, now)
 
-        if (self.quiet_since_ms or 0) + self._idle_ms > now.steady_ms:
+        if (self.quiet_since_ms or 0) + self._advanced_while_idle_ms > now.steady_ms:
             # According to the stored state, the partition has been quiet until a time that is still in the
             # future. The previous worker's clock must have been ahead, so start measuring the quiet time
             # again.
             self.quiet_since_ms = None
-            self._idle_ms = 0
+            self._advanced_while_idle_ms = 0
 
     def note_break(self, ended_ms: int, grace_until_ms: int, now: Lookup) -> None:
         """Restart the idle time at ``ended_ms``, and keep the watermark where it is until all records that
@@ -393,7 +402,7 @@ class InputClock:
         self._watched_since_ms = max(self._watched_since_ms, ended_ms)
         if self.lateness_ms is not None and grace_until_ms > max(now.steady_ms, self._grace_until_ms):
             self._grace_until_ms = grace_until_ms
-            self._grace_end = None
+            self._grace_end_offset = None
             self.ceiling_ms = max(self.watermark + self.lateness_ms, now.wall_ms - BUFFERED_MS_MAX)
 
     def end_grace_if_due(self, lookup: Lookup | None, end: int, processed: int) -> bool:
@@ -407,12 +416,12 @@ class InputClock:
         """
         if self.ceiling_ms == FOREVER:
             return False
-        if self._grace_end is None and lookup is not None and lookup.steady_ms >= self._grace_until_ms:
-            self._grace_end = end
-        if self._grace_end is None or processed < self._grace_end:
+        if self._grace_end_offset is None and lookup is not None and lookup.steady_ms >= self._grace_until_ms:
+            self._grace_end_offset = end
+        if self._grace_end_offset is None or processed < self._grace_end_offset:
             return False
         self.ceiling_ms = FOREVER
-        return self.advance_to(self._deferred_ms - (self.lateness_ms or 0))
+        return self.advance_to(self._highest_capped_time_ms - (self.lateness_ms or 0))
 
     # -- watermarks from upstream ----------------------------------------------------------------------------
 

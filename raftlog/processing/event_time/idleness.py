@@ -134,17 +134,19 @@ class Observation:
 
     def __init__(self, work: Work, cluster: str) -> None:
         self._cluster = cluster
-        self.since_ms = NEVER
+        self.outage_ended_ms = NEVER
         """When the latest outage ended, by the monotonic clock."""
         time = work.config.event_time
         self._group = work.group
-        self._idle_ms = (time and time.idle_ms) or 0
+        self._idle_timeout_ms = (time and time.idle_ms) or 0
 
-        # A response that is delayed by more than ``patience_ms`` counts as an outage, because the client
-        # hides short outages by retrying. Tolerate longer delays if the user's ``lateness`` and ``idle``
-        # settings are long. Otherwise, a busy machine would seem to have constant outages, and no partition
-        # would ever become idle.
-        self.patience_ms = max(OVERDUE_MS_MIN, min((time and time.lateness_ms) or 0, self._idle_ms) // 5)
+        # A response that is delayed by more than ``tolerated_delay_ms`` counts as an outage, because the
+        # client hides short outages by retrying. Tolerate longer delays if the user's ``lateness`` and
+        # ``idle`` settings are long. Otherwise, a busy machine would seem to have constant outages, and no
+        # partition would ever become idle.
+        self.tolerated_delay_ms = max(
+            OVERDUE_MS_MIN, min((time and time.lateness_ms) or 0, self._idle_timeout_ms) // 5
+        )
 
         self._due_ms = FOREVER
         """When the pending request for end offsets was scheduled to start. Failed attempts do not move this
@@ -152,7 +154,7 @@ class Observation:
         """
         self._grace_until_ms = NEVER
         self._has_failed = False
-        self._breaks = 0
+        self._recent_outage_count = 0
         """The number of recent outages. It is reset once the ``idle`` timeout has passed without an outage.
         """
 
@@ -160,8 +162,8 @@ class Observation:
         """Record when the next request for end offsets is due."""
         self._due_ms = min(self._due_ms, due_ms)
 
-    def _is_broken(self, now_ms: int) -> bool:
-        return self._has_failed or now_ms - self._due_ms > self.patience_ms
+    def _has_failed_or_is_overdue(self, now_ms: int) -> bool:
+        return self._has_failed or now_ms - self._due_ms > self.tolerated_delay_ms
 
     def grace_ms(self, break_ms: int) -> int:
         """Return how long to wait for the records that producers have buffered during an outage of
@@ -170,13 +172,13 @@ class Observation:
         # Wait as long as the outage lasted, but at most for the ``idle`` timeout. A producer's reconnect
         # backoff grows during an outage, so the producer returns quickly after a short outage and slowly
         # after a long one.
-        return min(break_ms, self._idle_ms)
+        return min(break_ms, self._idle_timeout_ms)
 
     def grace_until_ms(self, now_ms: int) -> int:
         """Return until when to wait for records that producers have buffered during the latest outage."""
         # This worker has not yet seen the outage end, but producers may already have reconnected and be
         # sending their buffered records. Compute the waiting time as if the outage had ended just now.
-        if self._is_broken(now_ms):
+        if self._has_failed_or_is_overdue(now_ms):
             return max(self._grace_until_ms, now_ms + self.grace_ms(now_ms - self._due_ms))
         return self._grace_until_ms
 
@@ -187,24 +189,24 @@ class Observation:
     def note_response(self, now_ms: int) -> None:
         """Record that the scheduled request for the inputs' end offsets has succeeded."""
         # The request has failed before or was overdue, so this response ends an outage.
-        if self._is_broken(now_ms):
+        if self._has_failed_or_is_overdue(now_ms):
             self._grace_until_ms = self.grace_until_ms(now_ms)
-            self.since_ms = now_ms
+            self.outage_ended_ms = now_ms
             self._has_failed = False
-            self._breaks += 1
-            if self._breaks == _OVERDUE_LOOKUPS_MAX and self._idle_ms:
+            self._recent_outage_count += 1
+            if self._recent_outage_count == _OVERDUE_LOOKUPS_MAX and self._idle_timeout_ms:
                 log.warning(
                     "group %s: quiet partitions cannot become idle, so their windows stay open, because the "
                     "worker's checks for new records keep failing or taking more than %g s: run %s, "
                     "and check whether the worker is overloaded",
                     self._group,
-                    self.patience_ms / 1000,
+                    self.tolerated_delay_ms / 1000,
                     shell_command("raftlog health", cluster=self._cluster),
                 )
-        elif now_ms - self.since_ms >= self._idle_ms:
+        elif now_ms - self.outage_ended_ms >= self._idle_timeout_ms:
             # A whole ``idle`` timeout has passed without an outage, so the count for the warning starts
             # again.
-            self._breaks = 0
+            self._recent_outage_count = 0
         # No request is pending until the next one is scheduled.
         self._due_ms = FOREVER
 

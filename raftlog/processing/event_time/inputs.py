@@ -34,7 +34,7 @@ class Input:
         """Whether a lookup of the end has been applied since the partition was loaded."""
         self.stop: int | None = None
         """The offset at which a run with ``until`` stops reading."""
-        self.seen: tuple[int, float] | None = None
+        self.last_advance: tuple[int, float] | None = None
         """For a regrouped input, its clock's limit, and when that was last seen to advance."""
         self.restore(saved)
 
@@ -45,17 +45,17 @@ class Input:
         self.clock.restore(saved)
         self.waiting.clear()
 
-        self.retried = 0
+        self.retried_count = 0
         """How many of the first waiting records are retried dead letters, which do not move the offset."""
-        self.first_time: int | Raised | None = None
+        self.next_record_time: int | Raised | None = None
         """The time of the first waiting record, or why it has none. The value is None until it is needed."""
         self.later_times: dict[int, int | Raised | None] = {}
         """The event times of waiting records, by offset, that were extracted early to check for an outlier.
         """
 
-        self.has_lag = False
+        self.expects_more_records = False
         """Whether more records are about to arrive, so that a join must wait for them if none is waiting."""
-        self.level_offset = saved.offset
+        self.last_aligned_offset = saved.offset
         """The offset at which this input was last found not to be far ahead of a regrouped one."""
         self.has_unread = False
         """Whether the partition has more records to poll, beyond those in ``waiting``."""
@@ -67,7 +67,7 @@ class Input:
     @property
     def has_caught_up(self) -> bool:
         """Whether all records up to the latest known end have been processed."""
-        return not (self.has_lag or self.waiting)
+        return not (self.expects_more_records or self.waiting)
 
     def receive(self, records: Iterable[Record], now_ms: int) -> None:
         """Append records that have been polled."""
@@ -82,7 +82,7 @@ class Input:
         """
         waiting = self.waiting
         self.offset = waiting[count - 1].offset + 1
-        self.first_time = None
+        self.next_record_time = None
         if count == len(waiting):
             waiting.clear()
         else:
@@ -92,5 +92,5 @@ class Input:
     def add_retried(self, records: list[Record]) -> None:
         """Put retried dead letters ahead of the waiting records."""
         self.waiting.extendleft(reversed(records))
-        self.retried = self.retried + len(records)
-        self.first_time = None
+        self.retried_count = self.retried_count + len(records)
+        self.next_record_time = None

@@ -44,22 +44,22 @@ class Mirrors:
     def __init__(
         self, cluster: ClusterClient, group: str, observation: Observation, *, has_grace: bool
     ) -> None:
-        self._watches: dict[TopicPartition, _Watch] = defaultdict(
-            lambda: _Watch(observation, has_grace=has_grace)
+        self._watches: dict[TopicPartition, _MirrorWatch] = defaultdict(
+            lambda: _MirrorWatch(observation, has_grace=has_grace)
         )
         self._cluster = cluster
         self._group = group
-        self._ordinary: set[str] = set()
-        self._with_copies: set[str] = set()
+        self._unmirrored_topics: set[str] = set()
+        self._topics_with_mirrored_records: set[str] = set()
         self._denied_until: dict[str, float] = {}
         self._awaited: set[str] = set()
         """The topics for which the worker has already logged that it is waiting for their mirror."""
 
     def note_record(self, record: Record) -> None:
         """Treat the record's topic as mirrored from now on if the record has a mirror's header."""
-        if record.topic in self._ordinary and position_after(record.headers):
-            self._ordinary.remove(record.topic)
-            self._with_copies.add(record.topic)
+        if record.topic in self._unmirrored_topics and position_after(record.headers):
+            self._unmirrored_topics.remove(record.topic)
+            self._topics_with_mirrored_records.add(record.topic)
 
     async def notes(self, topics: Iterable[TopicView]) -> Notes:
         """Return the mirror's progress note for each mirrored partition of these topics. The value is None
@@ -80,7 +80,7 @@ class Mirrors:
         """
         name = topic.name
         now = asyncio.get_running_loop().time()
-        if name in self._ordinary or now < self._denied_until.get(name, 0.0):
+        if name in self._unmirrored_topics or now < self._denied_until.get(name, 0.0):
             return None
 
         try:
@@ -89,7 +89,7 @@ class Mirrors:
             # Brokers of release 1.3 deny this request even if the topic has no mirror. Therefore, warn only
             # if a mirrored record has actually been seen in the topic.
             notes = None
-            if name in self._with_copies:
+            if name in self._topics_with_mirrored_records:
                 self._denied_until[name] = now + _DENIED_PAUSE_S
                 log.warning(
                     "group %s: records of %r may be late whenever its mirror is behind, because this user "
@@ -100,7 +100,7 @@ class Mirrors:
                 )
 
         if notes is None:
-            self._ordinary.add(name)
+            self._unmirrored_topics.add(name)
         return notes
 
     def apply(self, source: Input, notes: Notes, lookup: Lookup) -> Lookup | None:
@@ -131,7 +131,7 @@ class Mirrors:
             await asyncio.sleep(_TABLE_POLL_S)
 
 
-class _Watch:
+class _MirrorWatch:
     """Watches the progress of one mirrored partition. A period in which the mirror did not reach Kafka counts
     as an outage.
     """
@@ -140,7 +140,7 @@ class _Watch:
         self._observation = observation
         self._has_grace = has_grace
         self._note: Note | None = None
-        self._due_ms = 0
+        self._next_note_due_ms = 0
         """When the mirror's next progress note is expected, by the monotonic clock."""
         self._overdue_ms = 0
 
@@ -157,19 +157,19 @@ class _Watch:
         self._note = note
         # Each note promises the next one within ``interval_ms``.
         if previous is None:
-            self._due_ms = _dated_back(lookup, note.checked_ms).steady_ms + note.interval_ms
+            self._next_note_due_ms = _dated_back(lookup, note.checked_ms).steady_ms + note.interval_ms
 
         # Measure the mirror's outage: how long its note was overdue or, if a new note says that it has not
         # reached Kafka for longer, that time.
         has_new_note = previous is not None and note.checked_ms != previous.checked_ms
         if previous is not None and has_new_note:
             break_ms = max(self._overdue_ms, note.unobserved_ms - previous.unobserved_ms)
-            self._due_ms = lookup.steady_ms + note.interval_ms
+            self._next_note_due_ms = lookup.steady_ms + note.interval_ms
             self._overdue_ms = 0
         else:
-            break_ms = self._overdue_ms = lookup.steady_ms - self._due_ms
+            break_ms = self._overdue_ms = lookup.steady_ms - self._next_note_due_ms
 
-        if break_ms > self._observation.patience_ms:
+        if break_ms > self._observation.tolerated_delay_ms:
             self._note_outage(source, lookup, break_ms, is_mirror_back=has_new_note)
 
         # ``complete_ms`` is when the mirror last had all of Kafka's records, or 0 if it never has.

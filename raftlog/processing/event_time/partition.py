@@ -111,22 +111,22 @@ class PartitionState:
         """Whether the current version of the user's function has succeeded in this partition. This is tracked
         only after the program has changed.
         """
-        self.is_converted = False
+        self.is_converted_in_memory = False
         """Whether the state was converted to new aggregates in memory, but has not been written back yet. See
         ``aggregate_change``.
         """
 
-        self._expected = frozenset(operator.expectations)
-        self.unseen: Final = set(self._expected).difference(saved.seen)
+        self._expected_events = frozenset(operator.expectations)
+        self.unseen_events: Final = set(self._expected_events).difference(saved.seen)
         """The expected events, such as a join's first match, that have never happened in this partition."""
-        self.chances = 0
+        self.event_opportunities = 0
         """The number of records that could have caused an expected event, such as a join's match, since the
         partition was loaded. It is used to warn if that event never happens.
         """
 
         self.has_ended = False
         """Whether a run with ``until`` has read all of its records."""
-        self.overrun: Record | None = None
+        self.fatal_record: Record | None = None
         """A record at which the worker must stop with an error, or None.
 
         Either the record arrived after ``until="drain"`` had closed all windows, or it shows that a second
@@ -135,7 +135,7 @@ class PartitionState:
 
         self.has_backlog = False
         """In a stage that forwards watermarks, whether more than a batch of old records is unread."""
-        self.waits_for: int | None = None
+        self.waits_for_partition: int | None = None
         """The partition that has to catch up in event time before this one is polled again, if any."""
         self.waits_for_input = False
         """Whether an input that is far ahead waits for the stage that writes another input."""
@@ -148,7 +148,7 @@ class PartitionState:
 
         self._clock_ms = FOREVER
         self._sightings = Sightings()
-        self._confirmed = NEVER
+        self._confirmed_watermark = NEVER
         """The highest value to which the watermark may advance without waiting for the idle inputs.
 
         This is the highest watermark that had already been seen when those inputs were last found empty.
@@ -219,7 +219,7 @@ class PartitionState:
 
     def note_dropped(self, source: Input) -> None:
         """Keep a record that ``where`` has dropped, and that has no time, from counting as activity."""
-        if not source.retried and source.clock.note_dropped():
+        if not source.retried_count and source.clock.note_dropped():
             self.follow_clock(self._clock_ms, {})
 
     def note_late(self, by_ms: int, *, is_partly: bool) -> None:
@@ -239,7 +239,7 @@ class PartitionState:
         """Advance the watermark as far as the inputs allow."""
         marks = [source.clock.watermark for source in self.inputs]
         limits = [source.clock.limit for source in self.inputs]
-        self.watermark = max(self.watermark, combined(marks, limits, self._confirmed))
+        self.watermark = max(self.watermark, combined(marks, limits, self._confirmed_watermark))
 
     def follow_forwarded(self, source: Input, forwarded: Forwarded, written_ms: int) -> None:
         """Apply the watermarks that the previous stage has sent in a record with the timestamp
@@ -278,7 +278,7 @@ class PartitionState:
             quiet = dict.fromkeys(self.inputs, Lookup(now_ms, now_ms))
         for source, lookup in quiet.items():
             if source.waiting:
-                source.clock.unapplied = lookup
+                source.clock.unapplied_lookup = lookup
             else:
                 self.is_changed |= source.clock.note_quiet(lookup)
         highest_seen = max(source.clock.highest_watermark for source in self.inputs)
@@ -293,16 +293,16 @@ class PartitionState:
         """
         checked_ms = self._checked_ms
         if checked_ms == FOREVER or self.has_ended:
-            self._confirmed = FOREVER
+            self._confirmed_watermark = FOREVER
         else:
             self._sightings = self._sightings.plus(seen, seen_ms, checked_ms)
-            self._confirmed = self._sightings.confirmed(checked_ms)
+            self._confirmed_watermark = self._sightings.confirmed(checked_ms)
 
         for source in self.inputs:
-            source.clock.follow_upstream(self._confirmed)
+            source.clock.follow_upstream(self._confirmed_watermark)
         self.follow_inputs()
         if self.is_idle:
-            self.watermark = max(self.watermark, min(self._peers_watermark, self._confirmed))
+            self.watermark = max(self.watermark, min(self._peers_watermark, self._confirmed_watermark))
         else:
             self._peers_watermark = NEVER
 
@@ -375,15 +375,18 @@ class PartitionState:
         """Return whether a record is waiting, and no other input is about to deliver an older one."""
         inputs = self.inputs
         if len(inputs) == 1:  # a step asks before each record, so the usual case avoids the loops below
-            return self.overrun is None and bool(inputs[0].waiting) and not inputs[0].needs_successors
+            return self.fatal_record is None and bool(inputs[0].waiting) and not inputs[0].needs_successors
         if self.table is not None and self.table.clock.load_until:
             # While a join's table is being loaded, read only the table. The stream's records could not be
             # joined yet, and would pile up in the state.
             inputs = [self.table]
         return (
-            self.overrun is None
+            self.fatal_record is None
             and any(source.waiting for source in inputs)
-            and not any(source.needs_successors if source.waiting else source.has_lag for source in inputs)
+            and not any(
+                source.needs_successors if source.waiting else source.expects_more_records
+                for source in inputs
+            )
         )
 
     # -- transactions ----------------------------------------------------------------------------------------
@@ -394,7 +397,7 @@ class PartitionState:
         new aggregates and has now changed.
         """
         entries = self.store.entries
-        return self.is_converted and any(
+        return self.is_converted_in_memory and any(
             entries.get(address) != old for address, old in self.store.undo.items()
         )
 
@@ -411,7 +414,7 @@ class PartitionState:
         watermark = self.saved.watermark if event_time is None else self.watermark
         is_rewritten = self.needs_rewrite
         # State that was converted only in memory keeps its stored identity until it is rewritten.
-        identity = self.saved.identity if self.is_converted and not is_rewritten else self._identity
+        identity = self.saved.identity if self.is_converted_in_memory and not is_rewritten else self._identity
 
         return replace(
             self.saved,
@@ -419,7 +422,7 @@ class PartitionState:
             watermark=watermark,
             inputs=inputs,
             identity=identity,
-            seen=sorted(self._expected - self.unseen),
+            seen=sorted(self._expected_events - self.unseen_events),
             # ``former`` lets the program's previous version reuse the state after a failed deploy. It is
             # dropped once the new version has succeeded here, or has rewritten the state.
             former=UNSET if self.has_succeeded or is_rewritten else self.saved.former,
@@ -442,17 +445,17 @@ class PartitionState:
         self.is_changed = False
         self.late = None
         self.version = max(self.version, progress.version)
-        self.is_converted &= progress.identity != self._identity
+        self.is_converted_in_memory &= progress.identity != self._identity
         self.store.clear_undo()
 
     def roll_back(self) -> None:
         """Return to the last committed state, including its timers and watermarks."""
         self.store.roll_back()
         self.watermark = self.saved.watermark
-        self.overrun = None
+        self.fatal_record = None
         self.has_ended = False
         self.has_succeeded = False
-        self._confirmed = self._peers_watermark = NEVER
+        self._confirmed_watermark = self._peers_watermark = NEVER
         self.late = None
         for source in self.inputs:
             source.restore(self.saved.inputs[source.place.topic])

@@ -62,7 +62,7 @@ class Deadline:
         """Returns the number of running calls, including slow ones and one that is reporting its outcome."""
         self.peers = Findings()
         """What the other workers of the stage have found, according to their supervisor."""
-        self.most_failing = 0
+        self.peak_failing_count = 0
         """The largest number of records that were failing at once in all workers, in code that had never
         succeeded. A rebalance makes workers forget their suspects, which must not make the failures seem few.
         """
@@ -70,7 +70,7 @@ class Deadline:
         """The failure at which the worker has stopped waiting, or None. The value returns to None when the
         failing code succeeds again.
         """
-        self._since: float | None = None
+        self._failing_since: float | None = None
         """The time of the first failure since the last result that can be committed."""
         self.has_network_failed = False
         """Whether the network has caused any failure since then."""
@@ -85,11 +85,11 @@ class Deadline:
     @property
     def due_at(self) -> float:
         """The time at which the worker stops waiting."""
-        if self._since is None or not self._rules.has_end:
+        if self._failing_since is None or not self._rules.has_end:
             return math.inf
         if not self.has_network_failed:
-            return self._since + OUTAGE_AT_END_S
-        return max(self._since + NETWORK_WAIT_S, self._pacer.refusals.grace.suspended_at + _SEARCH_S)
+            return self._failing_since + OUTAGE_AT_END_S
+        return max(self._failing_since + NETWORK_WAIT_S, self._pacer.refusals.grace.suspended_at + _SEARCH_S)
 
     def waits_for_more_failures(self, now: float) -> bool:
         """Return whether the run only waits to see whether more records fail.
@@ -97,13 +97,13 @@ class Deadline:
         If calls take longer than the backoff, a retry is always due, and would keep those records from being
         tried.
         """
-        is_overdue = now >= self.due_at and not self._pacer.is_counting
-        return is_overdue and 0 < self.most_failing <= LONE_RECORDS_MAX
+        is_overdue = now >= self.due_at and not self._pacer.counts_retries
+        return is_overdue and 0 < self.peak_failing_count <= LONE_RECORDS_MAX
 
     def findings(self, now: float, *, is_idle: bool) -> Findings:
         """Return what the other workers of the stage need to know about this one."""
         is_searching = not (is_idle or self._has_searched(now, self.count_calls()))
-        return Findings(self._suspects.streak, self._history.working, is_searching)
+        return Findings(self._suspects.streak, self._history.working_code, is_searching)
 
     def _has_searched(self, now: float, running: int) -> bool:
         """Return whether a run with ``until`` has ended its search for a witness, given the number of calls
@@ -112,9 +112,9 @@ class Deadline:
         if now >= self.due_at:
             # A very slow function may have failed for only a few records so far. Counting would then make
             # dead letters of all the others.
-            return self.most_failing > LONE_RECORDS_MAX or not self._pacer.has_new
+            return self.peak_failing_count > LONE_RECORDS_MAX or not self._pacer.has_new_records
 
-        if self._pacer.has_new or not self._pacer.has_tried_all(now):
+        if self._pacer.has_new_records or not self._pacer.has_tried_all(now):
             return False
 
         # Bad records often fail at once, while the calls for good ones take long.
@@ -125,15 +125,15 @@ class Deadline:
         """Start the clock, unless it is running. ``is_new`` means that the record has not failed before."""
         if failure.is_network and is_new and self.given_up_on is not None:
             # An outage may have begun while the worker was counting, and would consume all further records.
-            self.given_up_on = self._since = None
-        if self._since is None:
-            self._since = now
+            self.given_up_on = self._failing_since = None
+        if self._failing_since is None:
+            self._failing_since = now
         self.has_network_failed |= failure.is_network
 
     def note_progress(self) -> None:
         """Reset the clock, except for the parts of the user's code that are still failing."""
-        self._since = self._suspects.failing_since
-        if self._since is None:
+        self._failing_since = self._suspects.failing_since
+        if self._failing_since is None:
             self.has_network_failed = False
 
     def note_success(self, success: Success) -> None:
@@ -141,16 +141,17 @@ class Deadline:
         if self.given_up_on is not None and success.is_witness_for(self.given_up_on):
             self.given_up_on = None
 
-    def check(self, failure: Failure, lone_at: float, now: float) -> Ending:
+    def check(self, failure: Failure, witness_deadline: float, now: float) -> Ending:
         """Return what the failure that has just happened means for the run.
 
         Args:
-            lone_at: when the worker stops waiting for the success of another record to rule out an outage.
+            witness_deadline: when the worker stops waiting for the success of another record to rule out an
+                outage.
         """
         # A run with ``until`` waits out an outage until ``due_at``. It then *gives up*, and counts retries
         # instead, so that a record is dead-lettered once it has used up its own. There is nothing to decide
         # if retries are already being counted, or if the run has no ``until``.
-        if self._pacer.is_counting or not self._rules.has_end:
+        if self._pacer.counts_retries or not self._rules.has_end:
             return Ending.NONE
 
         # A *suspect* is a record that has failed, and has neither succeeded nor been dead-lettered since.
@@ -162,13 +163,13 @@ class Deadline:
         # A field's name may be *misspelt* in the program if the field is invalid, and no record has had valid
         # fields yet.
         is_misspelt = self._history.may_be_misspelt(oldest.failure, oldest.item.record)
-        has_ever_worked = oldest.failure.code in self._history.working | self.peers.working
+        has_ever_worked = oldest.failure.code in self._history.working_code | self.peers.working
         if not (is_misspelt or has_ever_worked):
-            ending = self._check_unproven_code(lone_at, now)
+            ending = self._check_unproven_code(witness_deadline, now)
             if ending is not Ending.NONE:
                 return ending
 
-        if now < self.due_at and not self._gives_up_early(lone_at, now, is_misspelt=is_misspelt):
+        if now < self.due_at and not self._gives_up_early(witness_deadline, now, is_misspelt=is_misspelt):
             return Ending.NONE
 
         if is_misspelt:
@@ -192,22 +193,22 @@ class Deadline:
         has_many_invalid = suspects.oldest.failure.is_invalid_field and len(suspects) > LONE_RECORDS_MAX
         return (is_misspelt or has_many_invalid) and now >= witness_deadline
 
-    def _check_unproven_code(self, lone_at: float, now: float) -> Ending:
+    def _check_unproven_code(self, witness_deadline: float, now: float) -> Ending:
         """Return what it means for the run that the failing code has never succeeded in any worker.
 
         Such code is probably broken. Once all workers have looked in vain for a record that succeeds, the run
         stops if more than a few records have failed.
         """
-        self.most_failing = max(self.most_failing, self._suspects.streak + self.peers.failing)
-        if not self._have_all_workers_searched(lone_at, now):
+        self.peak_failing_count = max(self.peak_failing_count, self._suspects.streak + self.peers.failing)
+        if not self._have_all_workers_searched(witness_deadline, now):
             return Ending.UNDECIDED
-        if self.most_failing > LONE_RECORDS_MAX:
+        if self.peak_failing_count > LONE_RECORDS_MAX:
             return Ending.NEVER_WORKED
         return Ending.NONE
 
-    def _have_all_workers_searched(self, lone_at: float, now: float) -> bool:
+    def _have_all_workers_searched(self, witness_deadline: float, now: float) -> bool:
         """Return whether this worker and its peers have ended their search for a witness."""
-        if now < min(lone_at, self.due_at) or self.peers.is_searching:
+        if now < min(witness_deadline, self.due_at) or self.peers.is_searching:
             return False
         # The call that is reporting its failure still counts as running, but its outcome is known.
         other_calls = self.count_calls() - 1
@@ -222,5 +223,5 @@ class Deadline:
         if not failing or self._history.are_few(failing[0].failure.code, count):
             return False
 
-        self.most_failing = count
+        self.peak_failing_count = count
         return True

@@ -38,7 +38,7 @@ outputs.
 
 The external service that such code calls counts as up only while successes outnumber errors by this factor.
 """
-_SILENT_LEAD: Final = 10
+_SUCCESSES_WITHOUT_OUTPUT_MIN: Final = 10
 """How many successful calls without an output count as proof that an external service is up.
 
 Each network error first cancels ``SILENT_CALLS_PER_FAILURE`` of the successful calls.
@@ -163,25 +163,26 @@ class History:
     def __init__(self, *, has_sink: bool, has_windows: bool) -> None:
         self.with_outputs: Final[set[Code]] = set()
         """The parts of the user's code that have produced at least one output since the worker started."""
-        # ``_began_at`` is the time of the worker's first successful call, so by default any success counts.
-        self.has_had_valid_record: Callable[[str], bool] = lambda topic: self._began_at is not None
+        # ``_first_success_at`` is the time of the worker's first successful call, so by default any success
+        # counts.
+        self.has_had_valid_record: Callable[[str], bool] = lambda topic: self._first_success_at is not None
         """A function that takes a topic, and returns whether any of its records has had all the fields that
         the program reads.
 
         A worker with event time replaces this default, because its stored state has the answer for each
         topic.
         """
-        self._ran: set[Code] = set()
+        self._succeeded_code: set[Code] = set()
         self._has_sink = has_sink
-        self._began_at: float | None = None
-        self._silent_lead: Counter[Code] = Counter()
+        self._first_success_at: float | None = None
+        self._successes_without_output: Counter[Code] = Counter()
         """For each part of the user's code that produces no outputs, the number of recent successful calls,
         minus a penalty for each network error.
         """
         # Dead-lettering a window discards its state, so first rule out an outage by seeing another window
         # succeed. Up to LONE_RECORDS_MAX dead letters are normally allowed without such a success. For
         # windows, start the count at that limit, so that none are allowed.
-        self._unwitnessed: dict[Code, int] = dict.fromkeys(
+        self._unwitnessed_dead_letters: dict[Code, int] = dict.fromkeys(
             ("timer", "output") if has_windows else (), LONE_RECORDS_MAX
         )
         """For each part of the user's code, the number of records that were dead-lettered without ruling out
@@ -189,35 +190,35 @@ class History:
         """
 
     @property
-    def working(self) -> frozenset[Code]:
+    def working_code(self) -> frozenset[Code]:
         """The parts of the user's code that have succeeded at least once since the worker started."""
-        so_far = Success(ran=tuple(self._ran), with_outputs=tuple(self.with_outputs))
+        so_far = Success(ran=tuple(self._succeeded_code), with_outputs=tuple(self.with_outputs))
         return frozenset(code for code in get_args(Code) if so_far.is_witness_for(Failure(code)))
 
-    def weigh(self, success: Success, now: float, *, is_failing: bool) -> Success:
+    def record_success(self, success: Success, now: float, *, is_failing: bool) -> Success:
         """Record successful calls, and return the ``Success`` that the failure policy should use as evidence.
 
         Normally, only a call with an output shows that an external service is up. Some code never has
         outputs, such as a function that calls webhooks. After many successes of such code, the returned value
         claims an output, so that they together count as evidence.
         """
-        self._ran.update(success.ran)
+        self._succeeded_code.update(success.ran)
         self.with_outputs.update(success.with_outputs)
-        if self._began_at is None:
-            self._began_at = now
+        if self._first_success_at is None:
+            self._first_success_at = now
 
-        # ``_unwitnessed`` counts the records that were dead-lettered without ruling out an outage. Reset the
-        # count of each part of the user's code that has now succeeded.
-        if self._unwitnessed:
-            self._unwitnessed = {
+        # ``_unwitnessed_dead_letters`` counts the records that were dead-lettered without ruling out an
+        # outage. Reset the count of each part of the user's code that has now succeeded.
+        if self._unwitnessed_dead_letters:
+            self._unwitnessed_dead_letters = {
                 code: count
-                for code, count in self._unwitnessed.items()
+                for code, count in self._unwitnessed_dead_letters.items()
                 if not success.is_witness_for(Failure(code))
             }
 
         # A worker with a sink should have outputs, and may lack them only because it started during an
         # outage. Its calls without an output therefore prove nothing for the first NETWORK_WAIT_S.
-        expects_outputs = self._has_sink and now < self._began_at + NETWORK_WAIT_S
+        expects_outputs = self._has_sink and now < self._first_success_at + NETWORK_WAIT_S
         if not is_failing or expects_outputs:
             return success
         return self._credit_calls_without_output(success)
@@ -226,9 +227,9 @@ class History:
         """Count successes of code that has never had an output, and claim one once there are enough."""
         for code in success.ran:
             if code in ("function", "timer") and code not in self.with_outputs:
-                self._silent_lead[code] += success.size
-                if self._silent_lead[code] >= _SILENT_LEAD:
-                    self._silent_lead[code] = 0
+                self._successes_without_output[code] += success.size
+                if self._successes_without_output[code] >= _SUCCESSES_WITHOUT_OUTPUT_MIN:
+                    self._successes_without_output[code] = 0
                     success = success._replace(with_outputs=(*success.with_outputs, code))
         return success
 
@@ -237,10 +238,10 @@ class History:
         failing.
         """
         if is_first:
-            self._silent_lead.clear()
+            self._successes_without_output.clear()
         elif failure.is_network:
-            lead = self._silent_lead[failure.code]
-            self._silent_lead[failure.code] = max(lead - SILENT_CALLS_PER_FAILURE, 0)
+            lead = self._successes_without_output[failure.code]
+            self._successes_without_output[failure.code] = max(lead - SILENT_CALLS_PER_FAILURE, 0)
 
     def may_be_misspelt(self, failure: Failure, record: Record) -> bool:
         """Return whether a failure may be caused by a misspelt field name in the program.
@@ -258,8 +259,8 @@ class History:
         """Return whether dead-lettering ``count`` more records stays within ``LONE_RECORDS_MAX``, the limit
         for records that fail in ``code`` while no other record succeeds there.
         """
-        return self._unwitnessed.get(code, 0) + count <= LONE_RECORDS_MAX
+        return self._unwitnessed_dead_letters.get(code, 0) + count <= LONE_RECORDS_MAX
 
     def note_unwitnessed(self, code: Code) -> None:
         """Count a record that was dead-lettered although no other record had succeeded in ``code``."""
-        self._unwitnessed[code] = self._unwitnessed.get(code, 0) + 1
+        self._unwitnessed_dead_letters[code] = self._unwitnessed_dead_letters.get(code, 0) + 1

@@ -60,9 +60,9 @@ class FailurePolicy:
         self._counter = CountingJudge(rules)
 
     @property
-    def is_counting(self) -> bool:
+    def counts_retries(self) -> bool:
         """Whether a record is bad as soon as it has used up its retries."""
-        return self.pacer.is_counting
+        return self.pacer.counts_retries
 
     @property
     def is_failing(self) -> bool:
@@ -77,14 +77,14 @@ class FailurePolicy:
     @property
     def needs_witness(self) -> bool:
         """Whether only the call of another record can decide about the suspects."""
-        if self.is_counting or not self.failing:
+        if self.counts_retries or not self.failing:
             return False
         return self.pacer.is_probing or all(suspect.needs_witness for suspect in self._suspects)
 
     @property
     def lacks_witnesses(self) -> bool:
         """Whether the next step towards the verdict on any suspect is the success of another record."""
-        if self.is_counting:
+        if self.counts_retries:
             return False
         for suspect in self._suspects:
             lacks_first_witness = suspect.witnessed is None
@@ -99,7 +99,7 @@ class FailurePolicy:
         """Return since when failures have kept the worker from making progress, or None if they do not."""
         times = [self._suspects.failing_since, self.pacer.paused_since(now)]
         if self.rules.is_ordered and self.failing:
-            times.append(self._suspects.oldest.opened.time)
+            times.append(self._suspects.oldest.first_failure_ticket.time)
         return min((since for since in times if since is not None), default=None)
 
     def ticket(self, now: float) -> Ticket:
@@ -189,13 +189,15 @@ class FailurePolicy:
         it.
         """
         deadline = self.deadline
-        success = self.history.weigh(success, now, is_failing=bool(self.failing or deadline.given_up_on))
+        success = self.history.record_success(
+            success, now, is_failing=bool(self.failing or deadline.given_up_on)
+        )
         deadline.note_success(success)
         if deadline.given_up_on is None:
             self._counter.note_success()
             # The run is not past its deadline, so return from counting retries to waiting for witnesses, if
             # the settings allow that. A success can end the counting, but never begin it.
-            if self.pacer.is_counting:
+            if self.pacer.counts_retries:
                 self._choose_judge()
 
         self.pacer.note_success()
@@ -212,7 +214,7 @@ class FailurePolicy:
             if not self.rules.waits_out_outages or suspect.has_witness_in(items, success):
                 suspect.is_in_streak = False
                 suspect.failing_since = None
-                if not self.is_counting and self._note_witness(suspect, ticket, now):
+                if not self.counts_retries and self._note_witness(suspect, ticket, now):
                     bad.append(self._suspects.by_item.pop(suspect.item))
         return bad
 
@@ -241,7 +243,8 @@ class FailurePolicy:
         first = recovered[0]
         cleared = [suspect.item for suspect in self.pacer.note_recovery(first, now)]
         self.forget(cleared)
-        if first.tries:  # A record without tries was only refused, which casts no doubt on any verdict.
+        # A record without tries was only refused, which casts no doubt on any verdict.
+        if first.failed_tries:
             self._witnesses.note_recovery()
 
         grace = self.pacer.refusals.grace
@@ -255,7 +258,7 @@ class FailurePolicy:
             again.sort(key=lambda item: item.record.offset)
         return again
 
-    def excuses(self, item: Item[Any], error: BaseException, failure: Failure, now: float) -> bool:
+    def is_excused_refusal(self, item: Item[Any], error: BaseException, failure: Failure, now: float) -> bool:
         """Return whether a failure is a refusal that uses up no attempt. If so, call :meth:`refused`."""
         if not (self.rules.waits_out_outages and failure.is_network) or refusal_delay_s(error) is None:
             return False
@@ -321,7 +324,7 @@ class FailurePolicy:
             return self._end(ending, suspect, now)
 
         self.pacer.schedule_retry(suspect, ticket, now)
-        if self.is_counting:
+        if self.counts_retries:
             return self._judge_by_counting(suspect)
 
         # The record has failed again although another one has succeeded before this try, which counts against
@@ -330,9 +333,9 @@ class FailurePolicy:
             self._witnesses.confirm(suspect, now)
         # A verdict without a witness must wait while a new record, here or in another worker, may provide
         # one.
-        if ending is Ending.UNDECIDED or self.pacer.has_new:
+        if ending is Ending.UNDECIDED or self.pacer.has_new_records:
             return Ruling()
-        return self._condemn(self._witnesses.judge_lone(now))
+        return self._rule_as_bad(self._witnesses.judge_lone(now))
 
     def _count_failed_try(self, suspect: Suspect, ticket: Ticket, now: float) -> None:
         """Note that the suspect's running call, which began with ``ticket``, has failed."""
@@ -342,14 +345,14 @@ class FailurePolicy:
             suspect.refused_at = None
             self._suspects.newest_at = now
         suspect.is_running = False
-        suspect.tried = ticket.number
-        suspect.tries += 1
+        suspect.last_ticket_number = ticket.number
+        suspect.failed_tries += 1
 
     def _judge_without_witness(self, suspect: Suspect, failure: Failure, now: float) -> Ruling:
         """Dead-letter or retry a record for which no outage needs to be ruled out."""
         if failure.is_proven or suspect.item.attempts >= suspect.needed_tries:
-            return self._condemn([suspect])
-        suspect.due_at = now + self.pacer.backoff_s(suspect.tries)
+            return self._rule_as_bad([suspect])
+        suspect.due_at = now + self.pacer.backoff_s(suspect.failed_tries)
         return Ruling()
 
     def _judge_by_counting(self, suspect: Suspect) -> Ruling:
@@ -358,7 +361,7 @@ class FailurePolicy:
             return Ruling()
         if self._counter.is_function_broken:
             return Ruling(stops_at=suspect)
-        return self._condemn([suspect])
+        return self._rule_as_bad([suspect])
 
     def _note_failure(
         self, item: Item[Any], error: BaseException, failure: Failure, ticket: Ticket, now: float
@@ -370,15 +373,15 @@ class FailurePolicy:
             self._choose_judge()
 
         if suspect is None:
-            suspect = self._open(item, error, failure, ticket, now)
+            suspect = self._create_suspect(item, error, failure, ticket, now)
         suspect.error = error
         suspect.failure = failure
         return suspect
 
     def _choose_judge(self) -> None:
-        self.pacer.is_counting = self.deadline.given_up_on is not None or not self.rules.waits_out_outages
+        self.pacer.counts_retries = self.deadline.given_up_on is not None or not self.rules.waits_out_outages
 
-    def _open(
+    def _create_suspect(
         self, item: Item[Any], error: BaseException, failure: Failure, ticket: Ticket, now: float
     ) -> Suspect:
         """Create and register the suspect for a record that has failed for the first time.
@@ -399,7 +402,7 @@ class FailurePolicy:
             item,
             error,
             failure,
-            opened=self.ticket(now),
+            first_failure_ticket=self.ticket(now),
             successes=self._counter.successes,
             quick_tries=needed_tries,
             needed_tries=needed_tries,
@@ -410,7 +413,7 @@ class FailurePolicy:
         self._suspects.by_item[item] = suspect
         return suspect
 
-    def _condemn(self, bad: list[Suspect]) -> Ruling:
+    def _rule_as_bad(self, bad: list[Suspect]) -> Ruling:
         self.forget(suspect.item for suspect in bad)
         return Ruling(bad)
 

@@ -81,7 +81,7 @@ class FailureReport:
         self._config = work.config
         # A worker that does not wait out outages counts retries, and dead-letters a record that has used up
         # its own.
-        self._is_counting = not work.waits_out_outages
+        self._counts_retries = not work.waits_out_outages
         self._advice = OutageAdvice(f"group {work.group}")
         self._dead_letter_count = 0
         self._last_error: tuple[str, Frames] | None = None
@@ -92,7 +92,7 @@ class FailureReport:
         """Counts the skipped records that have also been reported to the cluster's metadata."""
         self.state_size: Callable[[], tuple[int, int]] = lambda: (0, 0)
         """Returns the number of entries in the worker's keyed state, and their size in bytes."""
-        self.doubt: Callable[[], str | None] = lambda: None
+        self.result_warning: Callable[[], str | None] = lambda: None
         """A function that returns a warning if the results look wrong although nothing has failed, such as
         for a join that never matches. It returns None if there is no warning.
         """
@@ -101,10 +101,10 @@ class FailureReport:
 
         self._has_scattered_keys = False
         self._last_error_at = 0.0
-        # ``_current`` has the worker's state, such as "waiting" or "stuck", and ``_since`` the time at which
-        # that began.
-        self._current = WorkerReport()
-        self._since: float | None = None
+        # ``_current_activity`` has the worker's state, such as "waiting" or "stuck", and
+        # ``_activity_began_at`` the time at which that began.
+        self._current_activity = WorkerReport()
+        self._activity_began_at: float | None = None
         self._warned_at = {"waiting": -math.inf, "stuck": -math.inf}
         self._has_warned = False
         """Whether the current state was logged, so that its end must be logged too."""
@@ -123,7 +123,7 @@ class FailureReport:
 
         if error.__traceback__ is not None or not item.reason[0]:
             item.reason = reason_of(error)
-        self._advice.note_dead_letter(error, is_counting=self._is_counting)
+        self._advice.note_dead_letter(error, is_counting=self._counts_retries)
 
         topic = self._config.dead_letters or dead_letter_topic_for(record.topic)
         item.value = None
@@ -224,14 +224,14 @@ class FailureReport:
 
     def note_working(self, now: float, *, is_stopping: bool) -> None:
         """Note that the worker is neither waiting nor stuck."""
-        if self._since is None or self._current.state != "working":
+        if self._activity_began_at is None or self._current_activity.state != "working":
             if self._has_warned:
                 self._has_warned = False
-                seconds = now - (self._since or 0.0)
+                seconds = now - (self._activity_began_at or 0.0)
                 verb = "stops" if is_stopping else "continues"
                 log.warning("group %s: the worker %s after %.0f s", self._group, verb, seconds)
-            self._current = WorkerReport()
-            self._since = now
+            self._current_activity = WorkerReport()
+            self._activity_began_at = now
 
     def note_waiting(
         self,
@@ -248,7 +248,9 @@ class FailureReport:
         that the worker has tried all available records without finding one that succeeds.
         """
         place = None if record is None else place_of(record)
-        if not self._enter(WorkerReport("waiting", record=place, has_tried_all=has_tried_all), since, now):
+        if not self._enter_state_and_should_warn(
+            WorkerReport("waiting", record=place, has_tried_all=has_tried_all), since, now
+        ):
             return
 
         if place is not None:
@@ -283,7 +285,7 @@ class FailureReport:
     def note_stuck(self, record: Record, count: int, since: float, now: float) -> None:
         """Note that the call for ``count`` records, of which this is the first, began long ago."""
         place = place_of(record) + (f" and {count - 1} more records" if count > 1 else "")
-        if self._enter(WorkerReport("stuck", record=place), since, now):
+        if self._enter_state_and_should_warn(WorkerReport("stuck", record=place), since, now):
             advice = ": set time_limit to give up on such calls" if self._config.time_limit is None else ""
             log.warning(
                 "group %s: the call for %s has been running for %.0f s%s",
@@ -293,10 +295,10 @@ class FailureReport:
                 advice,
             )
 
-    def _enter(self, activity: WorkerReport, since: float, now: float) -> bool:
+    def _enter_state_and_should_warn(self, activity: WorkerReport, since: float, now: float) -> bool:
         """Change the state, and return whether a warning is due."""
-        self._current = activity
-        self._since = since
+        self._current_activity = activity
+        self._activity_began_at = since
         if now < self._warned_at[activity.state] + REMINDER_S:
             return False
         self._warned_at[activity.state] = now
@@ -311,21 +313,21 @@ class FailureReport:
         """Return the worker's status report: what it is doing and since when, its counts, and its latest
         error.
         """
-        for_s = 0.0 if self._since is None else now - self._since
+        for_s = 0.0 if self._activity_began_at is None else now - self._activity_began_at
         skipped = self.skipped.at(now)
         skipped_stored = self.skipped_stored.at(now)
         state_entries, state_bytes = self.state_size()
         report = WorkerReport(
-            state=self._current.state,
+            state=self._current_activity.state,
             for_s=for_s,
-            record=self._current.record,
+            record=self._current_activity.record,
             skipped=skipped,
             skipped_stored=skipped_stored,
             state_entries=state_entries,
             state_bytes=state_bytes,
-            has_tried_all=self._current.has_tried_all,
+            has_tried_all=self._current_activity.has_tried_all,
             has_scattered_keys=self._has_scattered_keys,
-            doubt=self.doubt(),
+            doubt=self.result_warning(),
         )
         if self._last_error is None:
             return report

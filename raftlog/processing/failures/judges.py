@@ -83,14 +83,14 @@ class WitnessJudge:
         if suspect.witnessed is not None:
             is_second_witness = suspect.confirmed is not None and ticket.number > suspect.confirmed
             return is_second_witness and not suspect.is_running
-        if ticket.number > suspect.opened.number:
+        if ticket.number > suspect.first_failure_ticket.number:
             suspect.witnessed = self._suspects.ticket(now)
             suspect.had_witness = suspect.witnessed.number
         return False
 
     def confirm(self, suspect: Suspect, now: float) -> None:
         """Accept a failure that follows the first witness, if the suspect has had enough tries."""
-        if suspect.tries >= suspect.needed_tries:
+        if suspect.failed_tries >= suspect.needed_tries:
             suspect.confirmed = self._suspects.ticket(now).number
 
     def note_recovery(self) -> None:
@@ -136,11 +136,11 @@ class WitnessJudge:
         Args:
             unwitnessed: the number of suspects that have never had a witness.
         """
-        if suspect.tries < suspect.needed_tries or suspect.is_running:
+        if suspect.failed_tries < suspect.needed_tries or suspect.is_running:
             return False
         # Require a failure of this record after the last success of another record, if there was one.
         # Failures before that success may have been caused by an outage that is now over.
-        if suspect.tried <= suspect.had_witness:
+        if suspect.last_ticket_number <= suspect.had_witness:
             return False
         if suspect.had_witness:
             return True
@@ -172,7 +172,7 @@ class CountingJudge:
 
     def judge(self, suspect: Suspect) -> bool:
         """Return whether a record that has just failed is bad."""
-        if suspect.failure.is_retried and suspect.tries <= self._rules.retries:
+        if suspect.failure.is_retried and suspect.failed_tries <= self._rules.retries:
             return False
         # Retries make bad records finish last, and thus next to each other. A failure only counts against the
         # function if no other record has succeeded in the meantime.

@@ -12,14 +12,14 @@ class Overtakers:
     """The records that have succeeded ahead of a suspect, although calls should be in order."""
 
     def __init__(self) -> None:
-        self._items: list[Item[Any]] = []
+        self._succeeded_out_of_turn: list[Item[Any]] = []
 
     def note_success(self, items: Sequence[Item[Any]], *, has_overtaken: bool) -> None:
         """Remember these records if an earlier one is failing, and otherwise forget all records."""
         if has_overtaken:
-            self._items += items
-        elif self._items:
-            self._items = []
+            self._succeeded_out_of_turn += items
+        elif self._succeeded_out_of_turn:
+            self._succeeded_out_of_turn = []
 
     def take_back(self, overtaken: Sequence[Item[Any]]) -> list[Item[Any]]:
         """Undo and return the records that have succeeded before one of ``overtaken`` with the same key.
@@ -32,9 +32,9 @@ class Overtakers:
             key = record.topic, record.partition, record.key
             earliest_offsets[key] = min(record.offset, earliest_offsets.get(key, record.offset))
 
-        # ``_items`` holds the records that have succeeded while an earlier one was failing.
+        # ``_succeeded_out_of_turn`` holds the records that have succeeded while an earlier one was failing.
         again = []
-        for item in self._items:
+        for item in self._succeeded_out_of_turn:
             record = item.record
             key = record.topic, record.partition, record.key
             is_later = key in earliest_offsets and record.offset > earliest_offsets[key]
@@ -46,4 +46,4 @@ class Overtakers:
         return again
 
     def __bool__(self) -> bool:
-        return bool(self._items)
+        return bool(self._succeeded_out_of_turn)

@@ -57,7 +57,7 @@ _CHEAP_CALL_S: Final = 0.02
 """A record whose calls fail faster than this gets all its retries before a later record overtakes it. For
 slower calls, the last retry is saved for after the first witness, so that a bad record costs no extra call.
 """
-_SLOW_BACKOFF: Final = Backoff(first_s=0.1, factor=2.0, most_s=PAUSE_MAX_S / 1.25)
+_SLOW_BACKOFF: Final = Backoff(first_s=0.1, factor=2.0, max_s=PAUSE_MAX_S / 1.25)
 """The backoff after the quick retries. Jitter adds up to 25 %, and the result must stay within PAUSE_MAX_S.
 """
 _STREAK_MIN: Final = 3
@@ -117,11 +117,11 @@ class Pacer:
     def __init__(
         self, rules: Rules, suspects: Suspects, random: Random, next_deadline: Callable[[float], float]
     ) -> None:
-        self.is_counting = not rules.waits_out_outages
+        self.counts_retries = not rules.waits_out_outages
         """Whether retries are counted, so that no *witness* is needed, which is another record whose success
         rules out an outage.
         """
-        self.has_new = False
+        self.has_new_records = False
         """Whether new records were ready for a call when the pacer was last asked."""
         self.wake_at = math.inf
         """When to ask again, after :meth:`next_call` has named no call."""
@@ -133,8 +133,8 @@ class Pacer:
         self._random = random
         self._next_deadline = next_deadline
 
-        self._paused = _Pause(since=0.0, until=-math.inf)
-        self._limit = rules.threads
+        self._retry_later_pause = _Pause(since=0.0, until=-math.inf)
+        self._concurrency_limit = rules.threads
         """The number of calls that may overlap at present."""
         # The worker *probes*, with one call at a time, while many failures in a row suggest an outage. This
         # flag says whether it has done so since a failed record last recovered.
@@ -144,8 +144,8 @@ class Pacer:
         # After a failed record has recovered, others must keep failing for this long before they are judged
         # bad.
         self._patience = _Patience(duration_s=0.0, until=0.0)
-        self._round = _Round()
-        self._due: deque[Suspect] = deque()
+        self._probe_round = _Round()
+        self._due_for_confirmation: deque[Suspect] = deque()
         """The failed records that are due for the retry which decides whether they are bad. This cache avoids
         scanning all failed records before every retry.
         """
@@ -153,16 +153,16 @@ class Pacer:
     @property
     def is_probing(self) -> bool:
         """Whether the worker makes one call at a time, which it does after many consecutive failures."""
-        streak_min = max(_STREAK_MIN, min(self._limit, _STREAK_MAX))
-        return not self.is_counting and self._suspects.streak >= streak_min
+        streak_min = max(_STREAK_MIN, min(self._concurrency_limit, _STREAK_MAX))
+        return not self.counts_retries and self._suspects.streak >= streak_min
 
     def has_tried_all(self, now: float) -> bool:
         """Return whether the worker has tried all available records without finding one that succeeds."""
-        return now >= self._out_of_records_at + _LINGER_S and not self.is_counting
+        return now >= self._out_of_records_at + _LINGER_S and not self.counts_retries
 
     def paused_since(self, now: float) -> float | None:
         """Return since when the function has asked not to be called, or None if it may be called."""
-        since, until = self._paused
+        since, until = self._retry_later_pause
         return since if now < until else None
 
     # -- choosing calls --------------------------------------------------------------------------------------
@@ -179,12 +179,12 @@ class Pacer:
             prefers_new: whether those go before all retries.
         """
         self.wake_at = math.inf
-        self.has_new = has_new
+        self.has_new_records = has_new
         # The function has raised RetryLater, which pauses all calls.
-        if now < self._paused.until:
-            self.wake_at = self._paused.until
+        if now < self._retry_later_pause.until:
+            self.wake_at = self._retry_later_pause.until
             return Next.NOTHING
-        if running >= self._limit:
+        if running >= self._concurrency_limit:
             return Next.NOTHING
 
         # A call is *refused* if a service has rejected it without doing anything, as with HTTP 429.
@@ -194,7 +194,7 @@ class Pacer:
             self.wake_at = self.refusals.wake_at
             # A refused call keeps its thread while it waits.
             busy_threads = running + len(self.refusals.waiting)
-            if busy_threads >= self._limit:
+            if busy_threads >= self._concurrency_limit:
                 return Next.NOTHING
 
         # A *suspect* is a record that has failed, and is not judged yet.
@@ -231,29 +231,31 @@ class Pacer:
         for suspect in self._suspects:
             if suspect.is_running:
                 continue
-            waits_for_witness = suspect.needs_witness and not self.is_counting
+            waits_for_witness = suspect.needs_witness and not self.counts_retries
 
             if suspect.due_at <= now:
-                if waits_for_witness and self.has_new:
+                if waits_for_witness and self.has_new_records:
                     # Only a new record can be the witness. If calls take longer than the backoff, some retry
                     # is always due, and would keep new records from ever being tried.
                     continue
                 if suspect.is_ready_to_confirm(now):
-                    self._due.extend(other for other in self._suspects if other.is_ready_to_confirm(now))
+                    self._due_for_confirmation.extend(
+                        other for other in self._suspects if other.is_ready_to_confirm(now)
+                    )
                 return suspect
 
             self.wake_at = min(self.wake_at, suspect.due_at)
             if not waits_for_witness:
                 backing_off += 1
-                if self._rules.is_ordered and (self.is_counting or suspect.witnessed is None):
+                if self._rules.is_ordered and (self.counts_retries or suspect.witnessed is None):
                     break  # no later record may overtake this one
 
         return self._new_if_thread_is_free(running, backing_off)
 
     def _pop_due_for_confirmation(self, now: float) -> Suspect | None:
         """Return a cached suspect that has a witness, and is due for the retry that decides about it."""
-        while self._due:
-            suspect = self._due.popleft()
+        while self._due_for_confirmation:
+            suspect = self._due_for_confirmation.popleft()
             # The record may have succeeded, been judged or lost its witness since it entered the cache.
             is_still_suspect = self._suspects.by_item.get(suspect.item) is suspect
             if is_still_suspect and suspect.is_ready_to_confirm(now):
@@ -267,7 +269,7 @@ class Pacer:
         # backoff from ``retry_delay`` may be long, so it keeps the thread only if calls must be in order.
         if self._rules.retry_delay is None or self._rules.is_ordered:
             busy += backing_off
-        return Next.NEW if self.has_new and busy < self._limit else Next.NOTHING
+        return Next.NEW if self.has_new_records and busy < self._concurrency_limit else Next.NOTHING
 
     def _next_probe(self, now: float, running: int) -> Suspect | Next:
         """Choose the next call while the worker is *probing*, because many failures in a row suggest an
@@ -281,17 +283,17 @@ class Pacer:
             return Next.NOTHING
         self._has_probed = True
 
-        current = self._round
+        current = self._probe_round
         backoff_s, idle_since = self._start_backoff(current, now)
 
         # During a suspected outage, failed records are retried in rounds. The next round begins one backoff
         # after the last call that put load on the failing service. Other calls do not restart the backoff, or
         # a steady flow of new records could postpone the retries for ever.
-        backoff_ends_at = current.backs_off_since + backoff_s
-        next_round_at = min(backoff_ends_at, self._next_deadline(current.backs_off_since))
+        backoff_ends_at = current.backoff_began_at + backoff_s
+        next_round_at = min(backoff_ends_at, self._next_deadline(current.backoff_began_at))
 
         may_probe = current.probes_left > 0 and now < min(idle_since + _LINGER_S, next_round_at)
-        if may_probe and self.has_new:
+        if may_probe and self.has_new_records:
             return current.spend(Next.NEW)
 
         idle = [suspect for suspect in self._suspects if not suspect.is_running]
@@ -319,31 +321,31 @@ class Pacer:
             current.backoff_s = self.backoff_s(_QUICK_RETRIES + 1 + current.number)
         if current.idle_since is None:
             current.idle_since = now
-            if current.is_charged:
-                current.backs_off_since = now
+            if current.was_last_call_counted:
+                current.backoff_began_at = now
         return current.backoff_s, current.idle_since
 
     def _begin_next_round(self, idle: list[Suspect]) -> Suspect | Next:
         """Begin a round of probing, and return its first call, which is for the oldest idle suspect."""
-        number = self._round.number + 1
+        number = self._probe_round.number + 1
         # The budget doubles in each round. The exponent is capped because a long outage has very many rounds.
         probes = min(2 ** min(number, 16), PROBES_MAX)
-        self._round = _Round(number, began=self._suspects.tickets + 1, probes_left=probes)
+        self._probe_round = _Round(number, first_ticket_number=self._suspects.tickets + 1, probes_left=probes)
 
         if idle:
             return idle[0]
-        return Next.NEW if self.has_new else Next.NOTHING
+        return Next.NEW if self.has_new_records else Next.NOTHING
 
     def backoff_s(self, failures: int) -> float:
         """Return the backoff after this many failures of a record."""
         if (first_s := self._rules.retry_delay) is not None:
             doubled = retry_delay_s(first_s, failures)
-            if self.is_counting or failures <= _QUICK_RETRIES:
+            if self.counts_retries or failures <= _QUICK_RETRIES:
                 return doubled
             # The retries are over, and the worker only needs to notice the end of an outage.
             return max(first_s, _SLOW_BACKOFF.delay(failures - _QUICK_RETRIES, self._random))
 
-        if self.is_counting:
+        if self.counts_retries:
             return BACKOFF.delay(failures, self._random)
         if failures <= _QUICK_RETRIES:
             return _QUICK_BACKOFF_S[failures - 1]
@@ -372,14 +374,14 @@ class Pacer:
         is_cheap = now - ticket.time < _CHEAP_CALL_S
         has_recent_recovery = now < self._patience.until
         if is_cheap and not failure.is_network and not has_recent_recovery:
-            self._round.refund()
+            self._probe_round.refund()
 
     def skip_first_backoff(self) -> None:
         """Try the next records without a backoff, because the failure does not indicate an overloaded
         service.
         """
-        if not self._round.number:
-            self._round.backoff_s = 0.0
+        if not self._probe_round.number:
+            self._probe_round.backoff_s = 0.0
 
     def is_decisive(self, suspect: Suspect, ticket: Ticket, now: float) -> bool:
         """Return whether a failed retry began long enough after the first witness to count against its
@@ -392,8 +394,8 @@ class Pacer:
 
     def schedule_retry(self, suspect: Suspect, ticket: Ticket, now: float) -> None:
         """Set the time of the next try, for a record that has just failed."""
-        suspect.due_at = now + self.backoff_s(suspect.tries)
-        if self.is_counting or self._rules.retry_delay is not None:
+        suspect.due_at = now + self.backoff_s(suspect.failed_tries)
+        if self.counts_retries or self._rules.retry_delay is not None:
             return
 
         awaits_decision = suspect.witnessed is not None and suspect.confirmed is None
@@ -404,27 +406,27 @@ class Pacer:
 
     def pause(self, delay_s: float, now: float) -> None:
         """Make no call for this long, because the function has raised RetryLater."""
-        since, until = self._paused
+        since, until = self._retry_later_pause
         if now >= until:  # The previous pause has ended, so this one does not extend it.
             since = now
         until = max(until, now + max(delay_s, BACKOFF.first_s))
-        self._paused = _Pause(since, until)
+        self._retry_later_pause = _Pause(since, until)
         self._reduce_concurrency()
 
     def _reduce_concurrency(self) -> None:
-        self._limit = max(self._limit - _CALLS_LOST_PER_RECOVERY, 1)
+        self._concurrency_limit = max(self._concurrency_limit - _CALLS_LOST_PER_RECOVERY, 1)
 
     # -- successes -------------------------------------------------------------------------------------------
 
     def note_success(self) -> None:
         """Allow one more simultaneous call."""
-        self._limit = min(self._limit + 1, self._rules.threads)
+        self._concurrency_limit = min(self._concurrency_limit + 1, self._rules.threads)
         if not self._suspects.by_item:
             self._has_probed = False
 
     def note_first_witness(self, suspect: Suspect, now: float) -> None:
         """Schedule the retry that decides about a suspect, now that another record has succeeded."""
-        if suspect.tries >= suspect.quick_tries and self._rules.retry_delay is None:
+        if suspect.failed_tries >= suspect.quick_tries and self._rules.retry_delay is None:
             suspect.due_at = now + self._refill_s(now)
 
     def _refill_s(self, now: float) -> float:
@@ -442,7 +444,7 @@ class Pacer:
 
         Return the suspects that start afresh, and are called again as if they were new.
         """
-        if not recovered.tries:
+        if not recovered.failed_tries:
             # The record has never really failed. A service has only *refused* it, as with HTTP 429, which
             # does not count as a try. A single refusal may be random, whereas a second one suggests that the
             # service is overloaded.
@@ -450,17 +452,17 @@ class Pacer:
                 self._reduce_concurrency()
             return []
 
-        self._extend_patience(recovery_s=now - recovered.opened.time, now=now)
+        self._extend_patience(recovery_s=now - recovered.first_failure_ticket.time, now=now)
 
         # The worker has *probed* if so many calls have failed in a row that it has suspected an outage.
         has_probed = self._has_probed
         self._has_probed = False
         if has_probed:  # An outage has just ended, and the service must not be flooded.
-            self._limit = 1
+            self._concurrency_limit = 1
         else:
             self._reduce_concurrency()
 
-        if self.is_counting or not (has_probed or self._rules.is_ordered):
+        if self.counts_retries or not (has_probed or self._rules.is_ordered):
             return []
         return self._suspects_to_start_afresh(recovered)
 
@@ -468,11 +470,11 @@ class Pacer:
         # If calls are in order, an earlier suspect keeps its backoff. If it started afresh, this success
         # would be taken back to keep the order of its key, and the same two records could take turns for
         # ever.
-        opened_after = recovered.opened.number if self._rules.is_ordered else 0
+        opened_after = recovered.first_failure_ticket.number if self._rules.is_ordered else 0
         return [
             suspect
             for suspect in self._suspects
-            if suspect.opened.number > opened_after and not suspect.is_running
+            if suspect.first_failure_ticket.number > opened_after and not suspect.is_running
         ]
 
     def _extend_patience(self, *, recovery_s: float, now: float) -> None:
@@ -490,20 +492,23 @@ class Pacer:
 
     def refund_probe(self) -> None:
         """Do not count the latest call against this round of probing, because it has succeeded."""
-        self._round.refund()
+        self._probe_round.refund()
 
     def end_streak(self, *, has_progressed: bool) -> None:
         """End the probing. After progress, the next series of failures starts with the shortest backoff."""
         self._out_of_records_at = math.inf
         if not self._suspects.by_item:
-            self._due.clear()
-        self._round = _Round(0 if has_progressed else self._round.number)
+            self._due_for_confirmation.clear()
+        self._probe_round = _Round(0 if has_progressed else self._probe_round.number)
 
 
 def _untried_in_round(idle: list[Suspect], current: _Round) -> Suspect | None:
     """Return the suspect that was tried least recently, or None if this round has tried them all."""
-    least_recently_tried = min(idle, key=lambda suspect: suspect.tried, default=None)
-    if least_recently_tried is not None and least_recently_tried.tried < current.began:
+    least_recently_tried = min(idle, key=lambda suspect: suspect.last_ticket_number, default=None)
+    if (
+        least_recently_tried is not None
+        and least_recently_tried.last_ticket_number < current.first_ticket_number
+    ):
         return least_recently_tried
     return None
 
@@ -513,7 +518,7 @@ class _Round:
     """One round of probing."""
 
     number: int = 0
-    began: int = 0
+    first_ticket_number: int = 0
     """The ticket number of the round's first call."""
     probes_left: int = 0
     has_tried_new: bool = False
@@ -521,9 +526,9 @@ class _Round:
     """Since when the worker could have made another call."""
     backoff_s: float | None = None
     """The backoff between this round's last counted call and the next round of retries."""
-    backs_off_since: float = 0.0
+    backoff_began_at: float = 0.0
     """When the backoff began. This is the end of the last call that was deducted from ``probes_left``."""
-    is_charged: bool = True
+    was_last_call_counted: bool = True
     """Whether the latest call was deducted from ``probes_left``, this round's budget of calls."""
     is_refundable: bool = False
 
@@ -531,7 +536,7 @@ class _Round:
         """Count a call, and return it."""
         self.probes_left -= 1
         self.has_tried_new |= choice is Next.NEW
-        self.idle_since, self.is_charged, self.is_refundable = None, True, choice is Next.NEW
+        self.idle_since, self.was_last_call_counted, self.is_refundable = None, True, choice is Next.NEW
         return choice
 
     def refund(self) -> None:
@@ -541,4 +546,4 @@ class _Round:
         """
         if self.is_refundable:
             self.probes_left += 1
-            self.is_charged = self.is_refundable = False
+            self.was_last_call_counted = self.is_refundable = False

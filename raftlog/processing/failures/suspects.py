@@ -25,7 +25,7 @@ class Suspect:
     item: Item[Any]
     error: BaseException
     failure: Failure
-    opened: Ticket
+    first_failure_ticket: Ticket
     """The moment of the first failure."""
     successes: int
     """The number of successful calls that the worker had made by then."""
@@ -33,8 +33,8 @@ class Suspect:
     """The number of failures before the worker looks for a witness."""
     needed_tries: int
     """The number of failures without which the record is not judged."""
-    tries: int = 0
-    tried: int = 0
+    failed_tries: int = 0
+    last_ticket_number: int = 0
     """The ticket number of the latest try."""
     due_at: float = 0.0
     is_running: bool = False
@@ -65,7 +65,9 @@ class Suspect:
     @property
     def needs_witness(self) -> bool:
         """Whether further tries of this record alone cannot lead to a verdict."""
-        return self.confirmed is not None or (self.witnessed is None and self.tries >= self.quick_tries)
+        return self.confirmed is not None or (
+            self.witnessed is None and self.failed_tries >= self.quick_tries
+        )
 
     def has_witness_in(self, items: Sequence[Item[Any]], success: Success) -> bool:
         """Return whether the success of ``items`` shows that the code in which this record failed works."""

@@ -151,12 +151,12 @@ class Grower:
                     return await asyncio.sleep(CHECK_S)  # a worker that is stopping must not rejoin at once
         return None
 
-    async def finish(self, group: str, wanted: Stage | None = None) -> None:
+    async def finish(self, group: str, stage_in_program: Stage | None = None) -> None:
         """Return once a stage has no unfinished move and needs none, or the worker is stopped.
 
         A *move* transfers the state of the stage ``group`` to more partitions. One worker, the *mover*,
-        carries it out. The others wait, and take over if it shows no progress. ``wanted`` is the stage as the
-        program defines it, or None to finish only a move that has already begun.
+        carries it out. The others wait, and take over if it shows no progress. ``stage_in_program`` is the
+        stage as the program defines it, or None to finish only a move that has already begun.
         """
         clock = asyncio.get_running_loop().time
         last_seen = None
@@ -165,7 +165,10 @@ class Grower:
         warn_at = clock() + _WARNING_S
 
         try:
-            while not self._is_stopped() and (move := await self._find_move(group, wanted)) is not None:
+            while (
+                not self._is_stopped()
+                and (move := await self._find_move(group, stage_in_program)) is not None
+            ):
                 if move != last_seen:
                     self._stats.moving = str(move)
                     last_seen = move
@@ -175,7 +178,7 @@ class Grower:
 
                 try:
                     if clock() - other_mover_progressed_at >= PATIENCE_S:
-                        await self._take_over(move, wanted)
+                        await self._take_over(move, stage_in_program)
                         continue
                 except ProducerFenced:  # Another worker has taken the move over.
                     other_mover_progressed_at = clock()
@@ -200,27 +203,31 @@ class Grower:
         log.warning("group %s: waiting to add partitions: %s", group, cause)
         return inf
 
-    async def _find_move(self, group: str, wanted: Stage | None = None) -> Move | None:
+    async def _find_move(self, group: str, stage_in_program: Stage | None = None) -> Move | None:
         """Return a stage's unfinished move, or else the move that it needs, or else None.
 
         A *move* transfers a stage's state to more partitions. An unfinished one is recorded in the metadata
-        of the group's offsets. ``wanted`` is the stage as the program defines it, or None to look only for an
-        unfinished move.
+        of the group's offsets. ``stage_in_program`` is the stage as the program defines it, or None to look
+        only for an unfinished move.
         """
         cluster = self._cluster
         state = state_topic_of(group)
         row = await describe(cluster, group)
         while (move := move_in(row)) is None:
             await self._wait_for_new_partitions(row)
-            if wanted is None:
+            if stage_in_program is None:
                 return None
 
-            topics = await cluster.list_topics([*wanted.source, state], timeout=CALL_TIMEOUT_S)
+            topics = await cluster.list_topics([*stage_in_program.source, state], timeout=CALL_TIMEOUT_S)
             # If a move has begun meanwhile, only some of these topics may have grown.
             row = await describe(cluster, group)
-            is_outdated = any(_partitions_read(row, listed) > len(listed.partitions) for listed in topics)
+            is_outdated = any(
+                _partition_count_by_offsets(row, listed) > len(listed.partitions) for listed in topics
+            )
             if move_in(row) is None and not is_outdated:
-                return await needed_move(cluster, wanted, {listed.name: listed for listed in topics})
+                return await needed_move(
+                    cluster, stage_in_program, {listed.name: listed for listed in topics}
+                )
         return move
 
     async def _wait_for_new_partitions(self, row: GroupRow | None) -> None:
@@ -234,29 +241,29 @@ class Grower:
             topic = cluster.cache.topics.get(name)
             if topic is None:
                 continue
-            count = _partitions_read(row, topic)
+            count = _partition_count_by_offsets(row, topic)
             if count > len(topic.partitions):
                 await Admin(cluster)._wait_for_partitions(name, count, CALL_TIMEOUT_S)
 
-    async def _take_over(self, move: Move, wanted: Stage | None) -> None:
+    async def _take_over(self, move: Move, stage_in_program: Stage | None) -> None:
         """Carry out the rest of a move, which transfers a stage's state to more partitions.
 
         All workers use the same transactional id for moves, so this fences the worker that was moving before.
-        ``wanted`` is the stage as this program defines it, if that is known.
+        ``stage_in_program`` is the stage as this program defines it, if that is known.
         """
         cluster = self._cluster
         state_topic = state_topic_of(move.group)
 
         has_begun = move.records is not None
-        if wanted is not None and not has_begun:
-            sources = list(wanted.source)
+        if stage_in_program is not None and not has_begun:
+            sources = list(stage_in_program.source)
         else:
             # The program that began the move may have had other stages than this one.
             sources = await self._marked_sources(move.group)
         await Mover.check_stopped(cluster, [move.group, *map(stage_of, sources)])
 
         has_state = await is_listed(cluster, state_topic)
-        if wanted is not None and wanted.is_stateful and not has_state:
+        if stage_in_program is not None and stage_in_program.is_stateful and not has_state:
             # The stage has never run, but needs a place for its positions behind the moved records.
             replicas = await replication_factor_like(cluster, sources)
             has_state = True
@@ -303,7 +310,7 @@ class Grower:
             raise Stopped
 
 
-def _partitions_read(row: GroupRow | None, topic: TopicView | TopicRow) -> int:
+def _partition_count_by_offsets(row: GroupRow | None, topic: TopicView | TopicRow) -> int:
     """Return how many partitions a topic must have, according to a group's offsets in it."""
     offsets = () if row is None else row.offsets
     return max((offset.partition + 1 for offset in offsets if offset.topic_id == topic.topic_id), default=0)

@@ -68,7 +68,9 @@ async def describe(cluster: ClusterClient, group: str) -> GroupRow | None:
 
     A marker is left out if a rewind has deleted its topic, because that move must not be continued.
     """
-    response = await GroupAdmin(cluster)._call(group, partial(DescribeGroupsRequest, groups=[group]))
+    response = await GroupAdmin(cluster)._call_coordinator(
+        group, partial(DescribeGroupsRequest, groups=[group])
+    )
     if (row := next(iter(response.groups), None)) is None:
         return None
 

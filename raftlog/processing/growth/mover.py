@@ -98,12 +98,13 @@ class Mover:
         # has reached.
         self._offsets: Offsets = {}
         self._phases: dict[TopicPartition, str] = {}
-        self._progress: dict[int, Progress] = {}
+        self._parent_progress: dict[int, Progress] = {}
         """The progress record of each parent, which its children share."""
-        # ``_records`` counts the records that the move has gone through. The count is committed at intervals,
-        # to show that the mover is alive, and ``_stored_at`` is the time of the latest commit.
-        self._records = move.records or 0
-        self._stored_at = 0.0
+        # ``_records_handled`` counts the records that the move has gone through. The count is committed at
+        # intervals, to show that the mover is alive, and ``_marker_stored_at`` is the time of the latest
+        # commit.
+        self._records_handled = move.records or 0
+        self._marker_stored_at = 0.0
 
     async def run(self) -> None:
         """Carry out the remaining steps.
@@ -125,13 +126,13 @@ class Mover:
 
         for place in self._parents:
             await self._move_waiting_records(place)
-        for parent in self._progress:
+        for parent in self._parent_progress:
             await self._move_entries(parent)
 
         # The last transaction gives the children their offsets, and removes the marker.
         self._offsets |= {
             TopicPartition(name, child): 0
-            for name in self._names
+            for name in self._source_names
             for child in range(self._move.former, self._move.target)
         }
         self._phases = {}
@@ -147,11 +148,11 @@ class Mover:
             # then move them back.
             now = await describe(self._cluster, self._move.group)
             if before is None or now is None or (now.epoch, now.offsets) != (before.epoch, before.offsets):
-                raise self._outdated()
+                raise self._outdated_plan_error()
 
             # This check must follow the marker. A worker that joins later finds the marker, or waits for
             # this transaction.
-            await self.check_stopped(self._cluster, map(stage_of, self._names))
+            await self.check_stopped(self._cluster, map(stage_of, self._source_names))
 
     @staticmethod
     async def check_stopped(cluster: ClusterClient, groups: Iterable[str]) -> None:
@@ -160,15 +161,15 @@ class Mover:
             await GroupAdmin(cluster).commit_rows(group, [])  # only a member may commit while there are any
 
     @property
-    def _names(self) -> list[str]:
+    def _source_names(self) -> list[str]:
         return [topic.name for topic in self._sources]
 
     async def _final_offsets(self, group: str) -> dict[tuple[bytes, int], GroupOffset]:
         """Return a stopped group's offsets, once the transactions of its former members have ended."""
-        response = await self._groups._call(group, partial(OffsetFetchRequest, group_id=group))
+        response = await self._groups._call_coordinator(group, partial(OffsetFetchRequest, group_id=group))
         return {_key_of(offset): offset for offset in response.offsets}
 
-    def _outdated(self) -> TransactionAborted:
+    def _outdated_plan_error(self) -> TransactionAborted:
         return TransactionAborted(f"group {self._move.group!r} has changed since its move was planned")
 
     async def _load(self, group: GroupRow | None) -> None:
@@ -203,7 +204,7 @@ class Mover:
                 inputs=inputs,
                 identity=NO_STATE,
             )
-            self._progress = {index: stored.get(index, never_run) for index in range(move.former)}
+            self._parent_progress = {index: stored.get(index, never_run) for index in range(move.former)}
 
     def _check_current(self, group: GroupRow | None, rows: dict[tuple[bytes, int], GroupOffset]) -> None:
         """Raise TransactionAborted if the planned move does not fit the group's final offsets, ``rows``."""
@@ -219,7 +220,7 @@ class Mover:
 
         expected_move = None if is_new else move
         if is_done or not source_ids or not is_stable or move_in(group) != expected_move:
-            raise self._outdated()
+            raise self._outdated_plan_error()
 
     # -- transactions ----------------------------------------------------------------------------------------
 
@@ -235,11 +236,11 @@ class Mover:
             await self._cluster.metadata([topic.name for topic in self._topics], timeout=CALL_TIMEOUT_S)
             if deleted := [topic.name for topic in self._topics if topic.partitions[0].deleted]:
                 raise TransactionAborted(f"topic {deleted[0]!r} was deleted during a move")
-        self._stored_at = asyncio.get_running_loop().time()
-        self._on_progress(self._move._replace(records=self._records))
+        self._marker_stored_at = asyncio.get_running_loop().time()
+        self._on_progress(self._move._replace(records=self._records_handled))
 
     async def _store_marker(self) -> None:
-        move = self._move._replace(records=self._records)
+        move = self._move._replace(records=self._records_handled)
         manager = self._producer._manager
         positions = {place: (offset, UNKNOWN_TERM) for place, offset in self._offsets.items()}
         markers = {place: move.marker(phase) for place, phase in self._phases.items()}
@@ -261,9 +262,9 @@ class Mover:
         former = self._move.former
         target = self._move.target
         for index in indexes:
-            parent = self._progress[index % former]
+            parent = self._parent_progress[index % former]
             inputs = dict(parent.inputs)
-            for name in inputs.keys() & self._names:
+            for name in inputs.keys() & self._source_names:
                 inputs[name] = replace(inputs[name], offset=self._offsets.get(TopicPartition(name, index), 0))
 
             # The phases are cleared just before the move's last transaction.
@@ -276,7 +277,7 @@ class Mover:
                 self._state.name, msgspec.json.encode(progress), key=PROGRESS_KEY, partition=index
             )
 
-    def _family(self, parent: int) -> range:
+    def _parent_and_children(self, parent: int) -> range:
         """Return a parent partition and its children."""
         return range(parent, self._move.target, self._move.former)
 
@@ -320,7 +321,7 @@ class Mover:
 
     async def _write_boundaries(self) -> None:
         ends: Offsets = {}
-        for name in self._names:
+        for name in self._source_names:
             # The last transaction of a worker that has left its group may still be adding records.
             await self._final_offsets(stage_of(name))
             ends |= await offsets_at(self._cluster, name, OFFSET_LATEST)
@@ -336,9 +337,9 @@ class Mover:
         end = (await offsets_at(self._cluster, place.topic, OFFSET_LATEST))[place]
         async with aclosing(read_batches(self._cluster, place, start, end, needs_tombstones=True)) as batches:
             async for records in batches:
-                self._records += len(records)
+                self._records_handled += len(records)
                 yield records
-                if asyncio.get_running_loop().time() - self._stored_at >= _REPORT_S:
+                if asyncio.get_running_loop().time() - self._marker_stored_at >= _REPORT_S:
                     async with self._transaction():
                         pass
 
@@ -372,7 +373,7 @@ class Mover:
             if is_watermark(record):
                 # A watermark applies to all keys. One with a value is a start record (``stage_start``),
                 # which is valid only at the beginning of its topic, and so is not copied.
-                copy_to = range(0) if record.value else self._family(place.partition)
+                copy_to = range(0) if record.value else self._parent_and_children(place.partition)
             for index in copy_to:
                 copies[index].append((record.value, record.key, record.timestamp_ms, record.headers))
 
@@ -404,7 +405,7 @@ class Mover:
         entries = await self._read_entries(TopicPartition(name, parent))
         addresses = list(entries)
         # A function's state has no slots, even if one of its keys happens to begin like a slot's address.
-        has_slots = self._progress[parent].identity != FUNCTION
+        has_slots = self._parent_progress[parent].identity != FUNCTION
 
         for chunk in _in_chunks([len(address) + len(entry) for address, entry in entries.items()]):
             moved = defaultdict[int, list[bytes]](list)
@@ -416,7 +417,7 @@ class Mover:
                 moved[destination].append(address)
             # The entries whose keys stay in the parent need no write.
             moved.pop(parent, None)
-            self._records += len(destinations)
+            self._records_handled += len(destinations)
 
             async with self._transaction():
                 for child, child_addresses in moved.items():

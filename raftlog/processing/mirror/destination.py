@@ -73,7 +73,7 @@ async def prepare_destination(cluster: ClusterClient, mirror: Mirror) -> None:
     # Calling the mirror's settings creates a client for Kafka.
     with closing(mirror()) as kafka:
         if not await exists(cluster, mirror.topic):
-            shape = await _shape_of_source(kafka, mirror, cluster.name)
+            shape = await _partitions_and_config_of_source(kafka, mirror, cluster.name)
     if shape is None and mirror.start == "latest":
         await _check_positions_are_known(cluster, mirror.topic)
 
@@ -117,7 +117,9 @@ async def _check_positions_are_known(cluster: ClusterClient, name: str) -> None:
         )
 
 
-async def _shape_of_source(kafka: KafkaClient, mirror: Mirror, cluster: str) -> tuple[int, dict[str, str]]:
+async def _partitions_and_config_of_source(
+    kafka: KafkaClient, mirror: Mirror, cluster: str
+) -> tuple[int, dict[str, str]]:
     """Return the number of partitions of Kafka's topic, and its settings for cleanup and retention."""
     partitions = (await kafka.describe()).partitions
     try:
@@ -143,7 +145,7 @@ async def _shape_of_source(kafka: KafkaClient, mirror: Mirror, cluster: str) -> 
 # -- what has been copied ------------------------------------------------------------------------------------
 
 
-class Stored(NamedTuple):
+class StoredProgress(NamedTuple):
     """The progress of one mirrored partition, as stored in the destination topic and the mirror's group."""
 
     end: int
@@ -160,7 +162,7 @@ class Stored(NamedTuple):
     """The number of partitions that Kafka's topic had when copying began, or None if that is not recorded."""
 
 
-async def load_stored(cluster: ClusterClient, member: Membership, view: PartitionView) -> Stored:
+async def load_stored(cluster: ClusterClient, member: Membership, view: PartitionView) -> StoredProgress:
     """Find out how far a partition that the group has just assigned to this member has been copied."""
     # Fetch the committed offset first, because this request waits until the partition's previous owner has
     # finished its transaction. The end offset, which is fetched below, then includes that transaction's
@@ -183,13 +185,13 @@ async def load_stored(cluster: ClusterClient, member: Membership, view: Partitio
 
     # Without a topic id, this also accepts a note that a restored topic has inherited from the original one.
     if row is not None and (note := decode_note(row.metadata)):
-        return Stored(end, note, last_copy, note.start_partitions)
+        return StoredProgress(end, note, last_copy, note.start_partitions)
     # The partition has no note. Take from the notes of the others how many partitions Kafka's topic had when
     # copying began.
     topic = await cluster.topic(view.topic, timeout=LOOKUP_TIMEOUT_S)
     others = await fetch_notes(cluster, topic, includes_inherited=True) or {}
     start_partitions = min((other.start_partitions for other in others.values()), default=None)
-    return Stored(end, note=None, last_copy=last_copy, start_partitions=start_partitions)
+    return StoredProgress(end, note=None, last_copy=last_copy, start_partitions=start_partitions)
 
 
 async def _find_last_copy(
@@ -252,7 +254,7 @@ def encode_copies(
     for offset, _, timestamp_ms, key, value, headers in records:
         size = overhead + len(key or b"") + len(value or b"") + (size_of(headers) if headers else 0)
         if size > route.record_bytes_max or (key is None and route.needs_keys):
-            rejection = _rejection(
+            rejection = _rejection_error(
                 route, f"Kafka's record at offset {offset} of partition {index}", size, cluster
             )
             break
@@ -265,7 +267,7 @@ def encode_copies(
     return batches, rejection
 
 
-def _rejection(route: Route, record: str, size: int, cluster: str) -> RaftlogError:
+def _rejection_error(route: Route, record: str, size: int, cluster: str) -> RaftlogError:
     topic = route.topic.name
 
     def alter(config: str) -> str:

@@ -60,44 +60,46 @@ class Feed:
         # Calling the mirror's settings creates a client for Kafka.
         self._kafka = mirror()
 
-        self._checking: dict[bool, asyncio.Task[_Checks]] = {}
+        self._checks_in_flight: dict[bool, asyncio.Task[_Checks]] = {}
         """The *checks* in flight, which are lookups of Kafka's offsets. The key is True for the check of the
         partitions whose leaders did not respond in time before.
         """
         self._assigned: set[Cursor] = set()
-        self._reading: asyncio.Task[tuple[str | None, dict[Cursor, Fetched]]] | None = None
+        self._read_in_flight: asyncio.Task[tuple[str | None, dict[Cursor, Fetched]]] | None = None
 
-        self._check_at = 0.0
-        self._read_at = 0.0
+        self._next_check_at = 0.0
+        self._next_read_at = 0.0
         self._backoff_s = 0.0
 
     def close(self) -> None:
         """Cancel the requests, and close the client."""
-        for task in filter(None, (*self._checking.values(), self._reading)):
+        for task in filter(None, (*self._checks_in_flight.values(), self._read_in_flight)):
             task.cancel()
-        self._checking = {}
-        self._reading = None
+        self._checks_in_flight = {}
+        self._read_in_flight = None
         self._kafka.close()
 
     def check_soon(self) -> None:
         """Look up Kafka's offsets without the usual pause, because a newly assigned partition needs them."""
         if self.failure is None:
-            self._check_at = 0.0
+            self._next_check_at = 0.0
 
     def start_requests(self) -> None:
         """Start the next offset lookup if it is due, and the next fetch if none is in flight."""
         # A round of checks starts when the ordinary check has ended, even if that of the slow partitions has
         # not.
-        if False not in self._checking and self._clock() >= self._check_at:
-            self._check_at = self._clock() + CHECK_MS / 1000
-            for is_slow in sorted({False, *(part.is_slow for part in self._parts)} - self._checking.keys()):
+        if False not in self._checks_in_flight and self._clock() >= self._next_check_at:
+            self._next_check_at = self._clock() + CHECK_MS / 1000
+            for is_slow in sorted(
+                {False, *(part.is_slow for part in self._parts)} - self._checks_in_flight.keys()
+            ):
                 parts = [part for part in self._parts if part.is_slow == is_slow]
-                self._checking[is_slow] = asyncio.create_task(self._check(parts, is_slow))
-                self._checking[is_slow].add_done_callback(self._on_done)
+                self._checks_in_flight[is_slow] = asyncio.create_task(self._check(parts, is_slow))
+                self._checks_in_flight[is_slow].add_done_callback(self._on_done)
 
-        if self._reading is None and any(part.cursor for part in self._parts):
-            self._reading = asyncio.create_task(self._read())
-            self._reading.add_done_callback(self._on_done)
+        if self._read_in_flight is None and any(part.cursor for part in self._parts):
+            self._read_in_flight = asyncio.create_task(self._read())
+            self._read_in_flight.add_done_callback(self._on_done)
 
     def _on_done(self, task: asyncio.Task[Any]) -> None:
         ignore_exception(task)
@@ -114,7 +116,7 @@ class Feed:
 
         self.close()
         self._kafka = self._mirror()
-        self._check_at = self._clock() + self._backoff_s
+        self._next_check_at = self._clock() + self._backoff_s
         self._backoff_s = min(self._backoff_s + 1, _BACKOFF_S_MAX)
         for part in self._parts:
             part.stop_reading(self.failure)
@@ -160,7 +162,7 @@ class Feed:
                     began_ms=began_ms,
                     ended_ms=self._wall_ms(),
                     end=ends[index],
-                    first=firsts.get(index),
+                    log_start=firsts.get(index),
                     start=starts.get(index),
                 )
         return checks
@@ -180,8 +182,8 @@ class Feed:
     def take_checks(self) -> dict[MirroredPartition, Check]:
         """Return the results of finished offset lookups, for the partitions that the worker still owns."""
         checks: _Checks = {}
-        for is_slow in [key for key, task in self._checking.items() if task.done()]:
-            if (finished := self._result(self._checking.pop(is_slow))) is None:
+        for is_slow in [key for key, task in self._checks_in_flight.items() if task.done()]:
+            if (finished := self._result(self._checks_in_flight.pop(is_slow))) is None:
                 return {}
             checks |= finished
             self.failure = None
@@ -197,8 +199,8 @@ class Feed:
 
     async def _read(self) -> tuple[str | None, dict[Cursor, Fetched]]:
         if not any(part.cursor and part.note and part.note.lag for part in self._parts):
-            await asyncio.sleep(self._read_at - self._clock())
-        self._read_at = self._clock() + _PACE_S
+            await asyncio.sleep(self._next_read_at - self._clock())
+        self._next_read_at = self._clock() + _PACE_S
 
         await self._assign_cursors()
 
@@ -227,9 +229,9 @@ class Feed:
         Partitions that were revoked, or that have stopped or restarted reading since the fetch began, are
         left out.
         """
-        if (task := self._reading) is None or not task.done():
+        if (task := self._read_in_flight) is None or not task.done():
             return {}
-        self._reading = None
+        self._read_in_flight = None
         topic_id, fetched = self._result(task) or (None, {})
 
         taken = {}

@@ -76,8 +76,8 @@ class _Handle:
     """One of confluent-kafka's clients, which is created at its first use and runs one job at a time."""
 
     def __init__(self, kind: Callable[..., Any], given: KafkaSettings, topic: str, group: str) -> None:
-        self._kind = kind
-        self._given = given
+        self._client_factory = kind
+        self._user_settings = given
         self._topic = topic
         self._group = group
         self._threads = ThreadPool(group)
@@ -107,7 +107,7 @@ class _Handle:
             except KafkaException as error:
                 failure = self.translate(error.args[0])
             except Exception as error:  # noqa: BLE001  a poll runs the user's callbacks, such as oauth_cb
-                failure = ConnectionLost(f"the client for Kafka raised {self._shown(format_error(error))}")
+                failure = ConnectionLost(f"the client for Kafka raised {self._redacted(format_error(error))}")
             # Raise outside the ``except`` blocks, so that Python does not chain the original exception, whose
             # message may contain a secret.
             raise failure
@@ -115,7 +115,7 @@ class _Handle:
     def _create(self) -> Any:
         """Create the confluent-kafka client from the user's settings, which may be given as a function."""
         try:
-            given = self._given() if callable(self._given) else self._given
+            given = self._user_settings() if callable(self._user_settings) else self._user_settings
         except Exception as error:  # the user's function may depend on a service that is down
             raise ConnectionLost(
                 f"the function that returns the settings for Kafka raised {format_error(error)}"
@@ -127,7 +127,7 @@ class _Handle:
             callbacks["oauth_cb"] = self._fetch_token
 
         try:
-            return self._kind(self._settings | callbacks)
+            return self._client_factory(self._settings | callbacks)
         except Exception as error:  # noqa: BLE001  the constructor runs the user's oauth_cb
             cause = error.args[0] if isinstance(error, KafkaException) else None
             text = cause.str() if isinstance(cause, KafkaError) else format_error(error)
@@ -135,7 +135,7 @@ class _Handle:
         # Raise outside the ``except`` block, so that the original message, which may have a secret, is not
         # chained.
         error_class = ConfigError if is_invalid else ConnectionLost
-        raise error_class(f"cannot create a client with these settings for Kafka: {self._shown(text)}")
+        raise error_class(f"cannot create a client with these settings for Kafka: {self._redacted(text)}")
 
     def _fetch_token(self, config: str) -> Any:
         """Call the user's ``oauth_cb``, and keep its error, which confluent-kafka would discard."""
@@ -147,17 +147,17 @@ class _Handle:
             raise
 
     def _note_error(self, error: Any) -> None:
-        if error.code() != KafkaError._ALL_BROKERS_DOWN and not self._is_rejected:
+        if error.code() != KafkaError._ALL_BROKERS_DOWN and not self._is_login_rejected:
             self._connection_error = error
 
     @property
-    def _is_rejected(self) -> bool:
+    def _is_login_rejected(self) -> bool:
         error = self._connection_error
         return error is not None and (error.fatal() or error.code() == KafkaError._AUTHENTICATION)
 
     def raise_if_rejected(self) -> None:
         """Raise if a login has failed, because librdkafka would keep trying the same password."""
-        if self._is_rejected:
+        if self._is_login_rejected:
             raise KafkaException(self._connection_error)
 
     def wait(self, futures: Collection[Any], seconds: float, deadline: float) -> set[Any]:
@@ -172,7 +172,7 @@ class _Handle:
                 raise KafkaException(KafkaError(KafkaError._TIMED_OUT))
         return done
 
-    def _shown(self, text: str) -> str:
+    def _redacted(self, text: str) -> str:
         return without_secrets(text + self._token_error, self._settings)
 
     def translate(self, error: Any) -> RaftlogError:
@@ -195,16 +195,16 @@ class _Handle:
             )
         if code == KafkaError._AUTHENTICATION:
             return AuthenticationFailed(
-                f"{kafka} rejected the login: {self._shown(error.str())}",
+                f"{kafka} rejected the login: {self._redacted(error.str())}",
                 hint="check sasl.mechanism, sasl.username and sasl.password",
             )
         if code in _UNREACHABLE:
             return ConnectionLost(
-                f"cannot reach {kafka}: {self._shown((self._connection_error or error).str())}",
+                f"cannot reach {kafka}: {self._redacted((self._connection_error or error).str())}",
                 hint="check that Kafka is running, and check bootstrap.servers, security.protocol, the "
                 "brokers' advertised.listeners and, with TLS, ssl.ca.location",
             )
-        return ConnectionLost(f"cannot read topic {self._topic!r} of {kafka}: {self._shown(error.str())}")
+        return ConnectionLost(f"cannot read topic {self._topic!r} of {kafka}: {self._redacted(error.str())}")
 
     def close(self) -> None:
         """Destroy the client in the background, after its current job."""

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from raftlog.client.cluster.metadata_cache import PartitionView
 from raftlog.errors import ConnectionLost, RaftlogError, StateMismatch
 from raftlog.processing.mirror.arguments import Mirror
-from raftlog.processing.mirror.destination import Stored
+from raftlog.processing.mirror.destination import StoredProgress
 from raftlog.processing.mirror.kafka_client import Cursor, Fetched, InvalidOffset, KafkaTopic
 from raftlog.record.gap import offsets_between
 from raftlog.record.mirror_notes import MIRROR_HEADER, KafkaPosition, Note, mirror_group
@@ -38,7 +38,7 @@ class Check(NamedTuple):
     ended_ms: int
     end: int
     """The high watermark."""
-    first: int | None
+    log_start: int | None
     """The partition's earliest offset in Kafka, or None. It is looked up only when reading has to start or
     resume.
     """
@@ -77,7 +77,7 @@ class MirroredPartition:
     The state includes uncommitted progress, so the worker discards it if a commit fails.
     """
 
-    def __init__(self, mirror: Mirror, view: PartitionView, stored: Stored) -> None:
+    def __init__(self, mirror: Mirror, view: PartitionView, stored: StoredProgress) -> None:
         self.view: Final = view
         self.destination_end = stored.end
         # A *note* is the mirror's progress, as stored with its committed offset. It may belong to an earlier
@@ -98,23 +98,23 @@ class MirroredPartition:
         """Whether this worker has reached the end of Kafka's partition at least once."""
         self._mirror = mirror
         # This is kept only until reading first starts, which builds the initial note from it.
-        self._stored: Stored | None = stored
-        self._is_confirmed = False
+        self._stored_until_first_read: StoredProgress | None = stored
+        self._is_position_confirmed = False
         """Whether a fetch has succeeded since reading last started or resumed.
 
         Until then, the partition must not count as caught up, because Kafka may have truncated its log below
         the mirror's position.
         """
-        self._invalid: InvalidOffset | None = None
+        self._invalid_offset_error: InvalidOffset | None = None
         self._checks_until_retry = 0
-        self._end = 0
-        self._unreached: deque[tuple[int, int]] = deque()
+        self._kafka_end_offset = 0
+        self._unreached_end_offsets: deque[tuple[int, int]] = deque()
         """Kafka's end offsets that the mirror has not reached yet, each with the time of its lookup."""
 
     def stop_reading(self, failure: RaftlogError | None = None) -> None:
         """Stop reading from Kafka, and discard any records that were fetched but not yet copied."""
         self.cursor = None
-        self._is_confirmed = False
+        self._is_position_confirmed = False
         self.failure = failure or self.failure
 
     def apply_check(self, check: Check) -> int:
@@ -125,11 +125,11 @@ class MirroredPartition:
             StateMismatch: Kafka's topic was recreated or truncated, and the user has not accepted that.
         """
         skipped = 0
-        # ``check.first`` is looked up only while the partition is not being read. After a failure, reading
-        # resumes only once a few checks have passed.
+        # ``check.log_start`` is looked up only while the partition is not being read. After a failure,
+        # reading resumes only once a few checks have passed.
         self._checks_until_retry -= 1
-        if check.first is not None and self._checks_until_retry <= 0:
-            skipped = self._resume(check, check.first)
+        if check.log_start is not None and self._checks_until_retry <= 0:
+            skipped = self._resume(check, check.log_start)
 
         note = self.note
         assert note is not None, "the first check of a partition looks up its first offset"
@@ -141,10 +141,10 @@ class MirroredPartition:
         self.note = self._with_check_time(note, check.ended_ms)
 
         # Thin out the stored end offsets, so that they do not pile up during a long backlog.
-        if len(self._unreached) >= _ENDS_MAX:
-            self._unreached = deque(list(self._unreached)[::2])
-        self._end = check.end
-        self._unreached.append((check.end, check.began_ms))
+        if len(self._unreached_end_offsets) >= _ENDS_MAX:
+            self._unreached_end_offsets = deque(list(self._unreached_end_offsets)[::2])
+        self._kafka_end_offset = check.end
+        self._unreached_end_offsets.append((check.end, check.began_ms))
         # The position stays, but the note's lag and its time of completeness follow from the new end offset.
         self._move_to(note.position)
         return skipped
@@ -154,7 +154,7 @@ class MirroredPartition:
         elapsed_ms = max(checked_ms - note.checked_ms, 0)
         # Checks are CHECK_MS apart, so a much longer gap is time without contact with Kafka.
         without_contact_ms = elapsed_ms - CHECK_MS if elapsed_ms > 2 * CHECK_MS else 0
-        is_behind = bool(self._unreached)
+        is_behind = bool(self._unreached_end_offsets)
         return replace(
             note,
             checked_ms=checked_ms,
@@ -175,11 +175,11 @@ class MirroredPartition:
             position = KafkaPosition(position.topic_id, offset + 1, offset + 1, epoch)
         if fetched.failure is None:
             # A successful fetch confirms that Kafka has not truncated its log below the mirror's position.
-            self._is_confirmed = True
+            self._is_position_confirmed = True
             self.failure = None
         elif isinstance(fetched.failure, InvalidOffset):
             # Kafka has rejected the fetch offset. :meth:`_resume` finds out why at the next check.
-            self._invalid = fetched.failure
+            self._invalid_offset_error = fetched.failure
             self.stop_reading()
         else:
             self._checks_until_retry = _RETRY_CHECKS
@@ -191,53 +191,57 @@ class MirroredPartition:
         note = self.note
         assert note is not None, "only a partition with a note has a position"
         complete_ms = note.complete_ms
-        while self._is_confirmed and self._unreached and self._unreached[0][0] <= position.offset:
-            _, complete_ms = self._unreached.popleft()
+        while (
+            self._is_position_confirmed
+            and self._unreached_end_offsets
+            and self._unreached_end_offsets[0][0] <= position.offset
+        ):
+            _, complete_ms = self._unreached_end_offsets.popleft()
             self.has_caught_up = True
         self.note = replace(
             note,
             position=position,
             complete_ms=complete_ms,
-            lag=offsets_between(position.offset, self._end),
-            stalled_ms=note.stalled_ms if position == note.position and self._unreached else 0,
+            lag=offsets_between(position.offset, self._kafka_end_offset),
+            stalled_ms=note.stalled_ms if position == note.position and self._unreached_end_offsets else 0,
         )
 
     # -- where reading continues -----------------------------------------------------------------------------
 
-    def _resume(self, check: Check, first: int) -> int:
+    def _resume(self, check: Check, log_start: int) -> int:
         """Choose where reading from Kafka continues, and return how many offsets are skipped because Kafka
         has deleted them.
 
-        ``first`` is the partition's earliest offset in Kafka. A position has two offsets: ``offset`` is the
-        next one to copy, and ``record_end`` follows the last copied record. Only transaction markers and
+        ``log_start`` is the partition's earliest offset in Kafka. A position has two offsets: ``offset`` is
+        the next one to copy, and ``record_end`` follows the last copied record. Only transaction markers and
         aborted records lie between them.
         """
         # This is the first start since the partition was assigned, so build its progress note from what is
         # stored.
-        if self._stored is not None:
-            self.note = self._first_note(self._stored, check, first)
-            self._stored = None
+        if self._stored_until_first_read is not None:
+            self.note = self._first_note(self._stored_until_first_read, check, log_start)
+            self._stored_until_first_read = None
         note = self.note
         topic_id = check.topic.topic_id
         assert note is not None, "the first note has just been built"
         position = note.position
-        invalid = self._invalid
-        self._invalid = None
+        invalid = self._invalid_offset_error
+        self._invalid_offset_error = None
 
         if position.topic_id != topic_id:
             # Kafka's topic was recreated.
-            at = self._start_in_recreated_topic(position.topic_id, check, first)
+            at = self._start_in_recreated_topic(position.topic_id, check, log_start)
             position = KafkaPosition(topic_id, at, at)
             note = replace(note, start_offset=at)
-        elif invalid is not None and position.record_end >= first:
+        elif invalid is not None and position.record_end >= log_start:
             # Kafka has rejected the fetch offset, although retention has not passed it.
-            position = self._after_invalid_offset(note, invalid, check, first)
+            position = self._after_invalid_offset(note, invalid, check, log_start)
 
-        skipped = offsets_between(position.offset, first)
+        skipped = offsets_between(position.offset, log_start)
         # Kafka's retention has deleted the offsets at which reading would resume, so continue at its earliest
         # one.
-        if position.record_end < first:
-            position = KafkaPosition(topic_id, max(position.offset, first), first)
+        if position.record_end < log_start:
+            position = KafkaPosition(topic_id, max(position.offset, log_start), log_start)
         self.note = replace(note, position=position)
 
         if self.view.index < check.topic.partitions:
@@ -246,7 +250,7 @@ class MirroredPartition:
             self.failure = None
         # A fetch must confirm that Kafka has not truncated its log, unless there is nothing to fetch or to
         # lose.
-        self._is_confirmed = self.cursor is None and not position.offset
+        self._is_position_confirmed = self.cursor is None and not position.offset
         return skipped
 
     def _start_in_recreated_topic(self, former_id: str, check: Check, log_start: int) -> int:
@@ -258,7 +262,7 @@ class MirroredPartition:
         self._note_accepted(problem, at)
         return at
 
-    def _first_note(self, stored: Stored, check: Check, first: int) -> Note:
+    def _first_note(self, stored: StoredProgress, check: Check, log_start: int) -> Note:
         """Return the initial progress of a partition that has just been assigned to this worker.
 
         If the group was rewound, the destination has records beyond the committed position. Copying then
@@ -269,7 +273,7 @@ class MirroredPartition:
         # otherwise None.
         topic_id = check.topic.topic_id
         partitions = stored.start_partitions or check.topic.partitions
-        start_id, offset = self._where_copying_began(stored, check, first, partitions)
+        start_id, offset = self._where_copying_began(stored, check, log_start, partitions)
 
         # Continue at the furthest known position, preferring positions in Kafka's current topic.
         known = [candidate for candidate in (self.note and self.note.position, stored.last_copy) if candidate]
@@ -294,7 +298,7 @@ class MirroredPartition:
         return Note(self.view.topic_id.hex(), position, offset, partitions, checked_ms=check.ended_ms)
 
     def _where_copying_began(
-        self, stored: Stored, check: Check, first: int, partitions: int
+        self, stored: StoredProgress, check: Check, log_start: int, partitions: int
     ) -> tuple[str, int]:
         """Return the id of the Kafka topic, and the offset, at which copying began or begins now.
 
@@ -304,10 +308,10 @@ class MirroredPartition:
             return stored.note.position.topic_id, stored.note.start_offset
         if self.view.index >= partitions:  # Kafka has added this partition since copying began.
             return check.topic.topic_id, 0
-        return check.topic.topic_id, first if check.start is None else check.start
+        return check.topic.topic_id, log_start if check.start is None else check.start
 
     def _after_invalid_offset(
-        self, note: Note, invalid: InvalidOffset, check: Check, first: int
+        self, note: Note, invalid: InvalidOffset, check: Check, log_start: int
     ) -> KafkaPosition:
         """Return where to continue after Kafka has rejected the fetch offset for a reason other than
         retention.
@@ -316,7 +320,7 @@ class MirroredPartition:
         place = f"{self._mirror.source}[{self.view.index}]"
         # Find the offset to which Kafka has truncated the partition. If Kafka has not named it, use the
         # current end.
-        offset = check.end if invalid.diverges_at is None else max(invalid.diverges_at, first)
+        offset = check.end if invalid.diverges_at is None else max(invalid.diverges_at, log_start)
         if offset >= position.record_end:
             # Kafka has rejected the fetch offset, but none of the records that we have copied are gone from
             # its log, so it is safe to retry. This happens if a truncation removed only transaction markers,
@@ -345,7 +349,7 @@ class MirroredPartition:
         return KafkaPosition(position.topic_id, offset, offset)
 
     def _note_accepted(self, problem: str, offset: int) -> None:
-        self._unreached.clear()
+        self._unreached_end_offsets.clear()
         log.warning(
             "group %s: continuing at Kafka's offset %d of partition %d, as accept= permits: %s",
             mirror_group(self.view.topic),

@@ -38,7 +38,7 @@ from raftlog.processing.calling.calls import Calls
 from raftlog.processing.event_time.idleness import quiet_interval_ms
 from raftlog.processing.item import Item
 from raftlog.processing.mirror.arguments import Mirror
-from raftlog.processing.mirror.destination import Stored, encode_copies, load_stored
+from raftlog.processing.mirror.destination import StoredProgress, encode_copies, load_stored
 from raftlog.processing.mirror.feed import Feed
 from raftlog.processing.mirror.kafka_client import Fetched
 from raftlog.processing.mirror.partition import CHECK_MS, MirroredPartition, require_accepted_topic
@@ -87,20 +87,20 @@ class MirrorSource:
         self._mirror = mirror
 
         self._assigned: frozenset[PartitionView] = frozenset()
-        self._loading: dict[PartitionView, asyncio.Task[Stored]] = {}
+        self._loading: dict[PartitionView, asyncio.Task[StoredProgress]] = {}
         self._parts: dict[PartitionView, MirroredPartition] = {}
         self._identity: MemberIdentity
         self._fetched: dict[MirroredPartition, Fetched] = {}
         """The records for the next transaction."""
         # These are the partitions' progress notes that the open transaction commits.
-        self._staged: dict[MirroredPartition, Note] = {}
-        self._copied = 0
+        self._notes_in_transaction: dict[MirroredPartition, Note] = {}
+        self._records_in_transaction = 0
         """The number of records in the open transaction."""
 
         # The destination is *enlarged* when Kafka's topic has more partitions. These are the latest failure
         # to do that, and the time of the next attempt.
-        self._enlarge_failure: RaftlogError | None = None
-        self._enlarge_at = 0.0
+        self._add_partitions_failure: RaftlogError | None = None
+        self._add_partitions_at = 0.0
         self._has_compared_source = False
 
     async def open(self, stack: AsyncExitStack) -> None:
@@ -137,7 +137,7 @@ class MirrorSource:
         """
         with _retrying_after_deletion():
             await self._follow_group()
-            await self._compare_source()
+            await self._check_group_has_same_source()
 
         for part, check in self._feed.take_checks().items():
             if skipped := part.apply_check(check):
@@ -168,7 +168,7 @@ class MirrorSource:
 
     async def _follow_group(self) -> None:
         """Apply the changes of the assignment, and load the stored progress of each new partition."""
-        while (change := await self._member.change(self._assigned)) is not None:
+        while (change := await self._member.next_change(self._assigned)) is not None:
             if change.kind == "assigned":
                 self._assigned |= change.views
             else:
@@ -194,7 +194,7 @@ class MirrorSource:
                 self._parts[view] = MirroredPartition(self._mirror, view, self._loading.pop(view).result())
                 self._feed.check_soon()
 
-    async def _compare_source(self) -> None:
+    async def _check_group_has_same_source(self) -> None:
         """If this worker owns no partitions, check once that the group's other workers copy the same Kafka
         topic.
 
@@ -232,9 +232,9 @@ class MirrorSource:
         # Kafka topic, so a mirror that points at the wrong topic cannot enlarge the destination.
         reads_partition_zero = any(view.index == 0 and part.cursor for view, part in self._parts.items())
         if not (reads_partition_zero and self._missing_partitions()):
-            self._enlarge_failure = None
-        elif self._clock() >= self._enlarge_at:
-            self._enlarge_at = self._clock() + _ENLARGE_RETRY_S
+            self._add_partitions_failure = None
+        elif self._clock() >= self._add_partitions_at:
+            self._add_partitions_at = self._clock() + _ENLARGE_RETRY_S
             topic = self._mirror.topic
             try:
                 # Another worker may have added the partitions already, so check again with fresh metadata.
@@ -245,7 +245,7 @@ class MirrorSource:
                     )
                     log.warning("group %s: added %d partitions to match Kafka", self._work.group, count)
             except RaftlogError as error:
-                self._enlarge_failure = RaftlogError(
+                self._add_partitions_failure = RaftlogError(
                     f"topic {topic!r} has fewer partitions than Kafka's, and adding them failed: {error}"
                 )
 
@@ -269,7 +269,7 @@ class MirrorSource:
             report.skipped_stored = report.skipped_stored.plus(count, self._clock())
 
     def _failure_of(self, part: MirroredPartition) -> RaftlogError | None:
-        return self._feed.failure or part.failure or self._enlarge_failure
+        return self._feed.failure or part.failure or self._add_partitions_failure
 
     def _report_failure(self) -> None:
         """Report the current failure, if any. A run with ``until`` ends once it has been failing for too
@@ -347,7 +347,7 @@ class MirrorSource:
         """
         topic = self._mirror.topic
         deliveries = {}
-        self._copied = 0
+        self._records_in_transaction = 0
         with _retrying_after_deletion():
             await producer._core.load_topic(topic, LOOKUP_TIMEOUT_S)
             route = producer._core._loaded_route(topic)
@@ -372,7 +372,7 @@ class MirrorSource:
                     # so that the next attempt succeeds if the user has changed them.
                     await self._cluster.metadata([topic], timeout=LOOKUP_TIMEOUT_S)
                 part.apply_read(fetched)
-                self._copied += count
+                self._records_in_transaction += count
 
             await producer.flush()
             for part, delivery in deliveries.items():
@@ -394,22 +394,24 @@ class MirrorSource:
         """Add the mirror's progress to the transaction as an offset commit. The coordinator rejects that
         commit if a partition has a new owner.
         """
-        self._staged = self._due_notes()
-        places = {part: TopicPartition(part.view.topic, part.view.index) for part in self._staged}
+        self._notes_in_transaction = self._due_notes()
+        places = {
+            part: TopicPartition(part.view.topic, part.view.index) for part in self._notes_in_transaction
+        }
         if places:
             producer._manager.stage(
                 self._identity,
                 {place: (part.destination_end, UNKNOWN_TERM) for part, place in places.items()},
-                {place: self._staged[part].encode() for part, place in places.items()},
+                {place: self._notes_in_transaction[part].encode() for part, place in places.items()},
             )
 
     async def finish(self, done: Sequence[Item[Record]]) -> None:
         """Note that the transaction has committed."""
-        for part, note in self._staged.items():
+        for part, note in self._notes_in_transaction.items():
             part.committed = note
         self._fetched = {}
-        self._staged = {}
-        self._calls.note_copied(self._copied)
+        self._notes_in_transaction = {}
+        self._calls.note_copied(self._records_in_transaction)
 
     async def give_back(self, left: Sequence[Item[Record]], pause_s: float) -> None:
         """Discard the in-memory state of all partitions, and sleep for ``pause_s``.
@@ -417,7 +419,7 @@ class MirrorSource:
         The partitions' progress is then loaded again from the cluster, as if they had just been assigned.
         """
         self._fetched = {}
-        self._staged = {}
+        self._notes_in_transaction = {}
         self._drop(self._assigned)
         await asyncio.sleep(pause_s)
 

@@ -30,7 +30,7 @@ from raftlog.client.admin.dead_letter_counts import count_dead_letters
 from raftlog.client.admin.groups import GroupAdmin
 from raftlog.client.admin.methods import CALL_TIMEOUT_S
 from raftlog.client.admin.queues import QueueAdmin
-from raftlog.client.admin.stages import describe_kept
+from raftlog.client.admin.stages import describe_leftover_records
 from raftlog.client.admin.topic_changes import remove_topic
 from raftlog.client.admin.topics import Admin
 from raftlog.client.cluster.cluster_client import ClusterClient
@@ -100,13 +100,13 @@ class _Survey:
     """
 
     topics: dict[str, TopicRow] = field(compare=False)
-    removed: list[str]
+    removed_stages: list[str]
     """The stages that have an internal topic, but are not in the program."""
     read: dict[str, set[str]] = field(default_factory=dict)
     """For each current or removed stage, the topics in which its group has committed offsets."""
-    running: set[str] = field(default_factory=set, compare=False)
+    running_stages: set[str] = field(default_factory=set, compare=False)
     """The stages whose consumer groups have running workers."""
-    moving: set[str] = field(default_factory=set)
+    growing_stages: set[str] = field(default_factory=set)
     """The stages that have begun to grow, and have not finished."""
     sizes: list[int] = field(default_factory=list)
     """The number of partitions of each internal topic and state topic."""
@@ -116,20 +116,20 @@ class _Survey:
 class _Plan:
     """The changes that adapt the pipeline's stored offsets and topics to the program's current stages."""
 
-    moved: list[tuple[str, str]]
+    moved_topics: list[tuple[str, str]]
     """The topics that have moved from one remaining stage to another, as (former reader's group, topic)
     pairs.
     """
     positions: dict[str, Offsets] = field(default_factory=dict)
     """The offsets at which to continue in each topic that is now read by a different stage, or by no stage.
     """
-    obsolete: list[str] = field(default_factory=list)
+    obsolete_dead_letter_topics: list[str] = field(default_factory=list)
     """The dead-letter topics to delete, because their records are all resolved or will be read again from
     their source.
     """
     warnings: list[str] = field(default_factory=list)
-    kept: set[str] = field(default_factory=set)
-    removed: list[str] = field(default_factory=list)
+    stages_with_kept_topic: set[str] = field(default_factory=set)
+    removed_stages: list[str] = field(default_factory=list)
     """The stages to remove, ordered from the end of the pipeline towards its sources."""
 
     def hand_over(self, topic: str, offsets: Offsets) -> None:
@@ -164,10 +164,10 @@ async def prepare_pipeline(
         survey = await reshaper.survey()
         try:
             await reshaper.check_partitioner()
-            if survey.moving:
+            if survey.growing_stages:
                 # A stage's state is being moved to more partitions. Finish that first, even if this program
                 # lacks the stage, because half-moved state is of no use.
-                await grower.finish(min(survey.moving))
+                await grower.finish(min(survey.growing_stages))
                 continue
 
             if await reshaper.reshape_unless_changed(survey):
@@ -207,12 +207,14 @@ async def preview_pipeline(cluster: ClusterClient, stages: Sequence[PlannedStage
             if survey is not None:
                 # This is only a preview, so ignore the old version's workers. They will have stopped before
                 # the plan is applied.
-                survey.running.clear()
+                survey.running_stages.clear()
                 await reshaper.check_partitioner()
                 await reshaper.plan(survey)
                 warnings = await reshaper.preview_growth(survey)
 
-            warnings += await _preview_state(cluster, stages, moving=() if survey is None else survey.moving)
+            warnings += await _preview_state(
+                cluster, stages, moving=() if survey is None else survey.growing_stages
+            )
         except (ConfigError, StateMismatch, UnknownGroup, UnknownPartition, UnknownTopic):
             # Other workers of the new version may already be adding or removing stages, which can cause this
             # error. Raise it only if the pipeline is unchanged, and otherwise check again.
@@ -240,8 +242,8 @@ class _Reshaper:
         self._work = work
         self._groups = GroupAdmin(cluster)
         self._stages = work.stages or (Stage(work.group, work.source, work.sink),)
-        self._sources = {stage.group: stage.source for stage in self._stages}
-        self._wanted = {name for stage in self._stages for name in stage.source}
+        self._sources_by_group = {stage.group: stage.source for stage in self._stages}
+        self._topics_read_by_program = {name for stage in self._stages for name in stage.source}
 
     def _is_internal(self, topic: str) -> bool:
         return pipeline_of(topic) == self._work.pipeline
@@ -268,22 +270,22 @@ class _Reshaper:
     async def survey(self) -> _Survey:
         """Look up the pipeline's stages in the cluster, and the topics in which each stage has offsets."""
         # Looking up the user's own sources raises UnknownTopic if one is missing.
-        for name in sorted(self._wanted - {*self._work.internal_topics}):
+        for name in sorted(self._topics_read_by_program - {*self._work.internal_topics}):
             await self._cluster.topic(name, timeout=CALL_TIMEOUT_S)
 
         rows = await self._cluster.list_topics(timeout=CALL_TIMEOUT_S)
         names = {row.topic_id: row.name for row in rows}
         stored = PipelineLayout.find(self._work.pipeline, set(names.values())).stages
-        # ``_wanted`` holds the topics that the program reads. A stored stage whose output is not among them
-        # was removed.
-        removed = [stage for stage in stored if internal_topic_of(stage) not in self._wanted]
+        # ``_topics_read_by_program`` holds the topics that the program reads. A stored stage whose output is
+        # not among them was removed.
+        removed = [stage for stage in stored if internal_topic_of(stage) not in self._topics_read_by_program]
         survey = _Survey({row.name: row for row in rows}, removed)
 
-        for group in (*self._sources, *removed):
+        for group in (*self._sources_by_group, *removed):
             await self._survey_group(survey, group, names)
 
         # The sizes are recorded so that comparing two surveys also reveals added partitions.
-        own_topics = (*map(internal_topic_of, stored), *map(state_topic_of, self._sources))
+        own_topics = (*map(internal_topic_of, stored), *map(state_topic_of, self._sources_by_group))
         survey.sizes = [len(survey.topics[name].partitions) for name in own_topics if name in survey.topics]
         return survey
 
@@ -296,9 +298,9 @@ class _Reshaper:
             topic_names[offset.topic_id] for offset in offsets if offset.topic_id in topic_names
         }
         if row is not None and row.members:
-            survey.running.add(group)
+            survey.running_stages.add(group)
         if move_in(row) is not None:
-            survey.moving.add(group)
+            survey.growing_stages.add(group)
 
     # -- the plan --------------------------------------------------------------------------------------------
 
@@ -310,8 +312,9 @@ class _Reshaper:
             ConfigError, StateMismatch: the change is rejected.
         """
         dropped = self._dropped_topics(survey)
-        # A dropped topic that the program still reads (``_wanted``) has moved to another stage.
-        plan = _Plan([(group, topic) for group, topic in dropped if topic in self._wanted])
+        # A dropped topic that the program still reads (``_topics_read_by_program``) has moved to another
+        # stage.
+        plan = _Plan([(group, topic) for group, topic in dropped if topic in self._topics_read_by_program])
 
         self._check_former_workers_stopped(survey, dropped)
         await self._check_order(survey)
@@ -320,7 +323,7 @@ class _Reshaper:
         # from it.
         for group, topic in dropped:
             if topic in await sources_of_state(self._cluster, group):
-                raise self._lost_state(group, topic)
+                raise self._lost_state_error(group, topic)
             plan.hand_over(topic, await committed_in(self._cluster, group, topic))
 
         await self._plan_removals(survey, plan)
@@ -341,9 +344,9 @@ class _Reshaper:
         """
         return [
             (group, topic)
-            for group, sources in self._sources.items()
+            for group, sources in self._sources_by_group.items()
             for topic in sorted(survey.read[group].difference(sources))
-            if topic in self._wanted or self._is_internal(topic)
+            if topic in self._topics_read_by_program or self._is_internal(topic)
         ]
 
     async def reshape_unless_changed(self, survey: _Survey) -> bool:
@@ -351,7 +354,7 @@ class _Reshaper:
         plan = await self.plan(survey)
         # Another worker may have deleted offsets or topics while the plan was being made. Apply changes
         # only if a second look at the cluster shows the same pipeline.
-        changes_stages = plan.positions or plan.removed
+        changes_stages = plan.positions or plan.removed_stages
         if changes_stages and await self.survey() != survey:
             return False
 
@@ -362,14 +365,18 @@ class _Reshaper:
         """Raise GroupNotEmpty if a stage that is removed, or that loses a source, still has workers."""
         # Ignore a source that is only left over from a stage that an earlier deploy removed. The stage that
         # wrote such a topic has no committed offsets any more, so ``survey.read`` is empty for it.
-        changed = {group for group, topic in dropped if topic in self._wanted or survey.read[stage_of(topic)]}
-        busy = sorted({*changed, *survey.removed} & survey.running)
+        changed = {
+            group
+            for group, topic in dropped
+            if topic in self._topics_read_by_program or survey.read[stage_of(topic)]
+        }
+        busy = sorted({*changed, *survey.removed_stages} & survey.running_stages)
         if busy:
             raise GroupNotEmpty(f"group {busy[0]!r} still has workers of the former program", members=[])
 
     async def preview_growth(self, survey: _Survey) -> list[str]:
         """Return a notice for each stage that will grow. Raise ConfigError or NeedsUpgrade if one cannot."""
-        stages = [stage for stage in self._stages if stage.group not in survey.moving]
+        stages = [stage for stage in self._stages if stage.group not in survey.growing_stages]
         moves = [await needed_move(self._cluster, stage, survey.topics) for stage in stages]
         return [
             f"group {move.group} grows from {move.former} to {move.target} partitions, and keeps them after "
@@ -382,11 +389,11 @@ class _Reshaper:
         """Raise StateMismatch if a ``regroup`` would send keys to other partitions than hold their state."""
         configured = self._work.producer_config().partitioner
         for group in self._work.groups_with_state:
-            if not any(map(self._is_internal, self._sources[group])):
+            if not any(map(self._is_internal, self._sources_by_group[group])):
                 continue
             stored = await stored_partitioner(self._cluster, group)
             if stored not in (None, configured):
-                raise self._mismatch(
+                raise self._mismatch_error(
                     f"the keys in the state of group {group} were placed by the partitioner {stored!r}, but "
                     f"this pipeline has {configured!r}, which would send them to other partitions",
                     f"to keep the state, pass producer={{'partitioner': {stored!r}}}, and let a second "
@@ -400,7 +407,9 @@ class _Reshaper:
         pipeline = self._work.pipeline
         problem = f"group {pipeline} cannot change its order and its stages in one step"
         advice = "first run it once with order='partition' and without regroup"
-        if self._work.config.order != "partition" and any(survey.read[stage] for stage in survey.removed):
+        if self._work.config.order != "partition" and any(
+            survey.read[stage] for stage in survey.removed_stages
+        ):
             raise ConfigError(problem, hint=advice)
 
         added = [stage for stage in self._stages[:-1] if stage.sink not in survey.topics]
@@ -416,7 +425,7 @@ class _Reshaper:
 
     async def _plan_removals(self, survey: _Survey, plan: _Plan) -> None:
         """Plan the removal of each stage that the program no longer has, beginning downstream."""
-        waiting = list(survey.removed)
+        waiting = list(survey.removed_stages)
         while waiting:
             # Choose a stage whose output no other waiting stage reads. False sorts before True.
             still_read = {topic for other in waiting for topic in survey.read[other]}
@@ -438,7 +447,7 @@ class _Reshaper:
         state_sources = await sources_of_state(cluster, stage)
         is_unfinished = await has_records(cluster, topic, position)
 
-        plan.removed.append(stage)
+        plan.removed_stages.append(stage)
         has_dead_letters = await self._has_dead_letters(survey, topic)
         # If anything of the stage would be lost, try to read its input again from where it began.
         has_work = bool(state_sources) or is_unfinished or has_dead_letters
@@ -446,7 +455,7 @@ class _Reshaper:
         # The dead letters of the output topic are obsolete if there are none, or if reading the input again
         # will process their records.
         if not has_work or (start is not None and not start.has_older_dead_letters):
-            plan.obsolete.append(dead_letter_topic_for(topic))
+            plan.obsolete_dead_letter_topics.append(dead_letter_topic_for(topic))
 
         if start is not None:
             self._plan_rereading(survey, plan, stage, start)
@@ -454,7 +463,7 @@ class _Reshaper:
 
         # The input cannot be read again. Keep the topic if it still has records or dead letters.
         if state_sources:
-            raise self._lost_state(stage, min(state_sources))
+            raise self._lost_state_error(stage, min(state_sources))
         if is_unfinished:
             await self._plan_keeping_unfinished(plan, stage, position)
         elif has_dead_letters:
@@ -467,7 +476,7 @@ class _Reshaper:
     async def _plan_keeping_dead_letters(self, plan: _Plan, stage: str) -> None:
         """Keep the output topic of a removed stage, whose records are all processed, for its dead letters."""
         topic = internal_topic_of(stage)
-        plan.kept.add(stage)
+        plan.stages_with_kept_topic.add(stage)
         plan.positions[topic] = await offsets_at(self._cluster, topic, OFFSET_LATEST)
         plan.warnings.append(
             f"group {self._work.pipeline}: {topic} has dead letters, whose retries are processed only by "
@@ -482,7 +491,9 @@ class _Reshaper:
         )
         # Reading starts again in the sources that the program still reads, or that the pipeline read
         # before the stage was added.
-        reread_sources = start.offsets.keys() & survey.topics.keys() & {*self._wanted, *start.inherited}
+        reread_sources = (
+            start.offsets.keys() & survey.topics.keys() & {*self._topics_read_by_program, *start.inherited}
+        )
         for name in reread_sources:
             plan.hand_over(name, start.offsets_in(name))
 
@@ -494,9 +505,9 @@ class _Reshaper:
             # the position past the note, so that it is deleted. The input must not be read again, and a
             # later attempt to remove the stage might do that if it found the note.
             position[TopicPartition(topic, 0)] = 1
-        plan.kept.add(stage)
+        plan.stages_with_kept_topic.add(stage)
         plan.positions[topic] = position
-        plan.warnings.append(": ".join(describe_kept(topic, self._cluster.name)))
+        plan.warnings.append(": ".join(describe_leftover_records(topic, self._cluster.name)))
 
     async def _has_dead_letters(self, survey: _Survey, topic: str) -> bool:
         """Return whether an internal topic may have dead letters, including any that are being retried."""
@@ -559,7 +570,7 @@ class _Reshaper:
         offsets.
         """
         for topic in [name for name in stage.source if name not in plan.positions]:
-            for group in [reader for reader in self._sources if topic in survey.read[reader]]:
+            for group in [reader for reader in self._sources_by_group if topic in survey.read[reader]]:
                 plan.hand_over(topic, await committed_in(self._cluster, group, topic))
 
     async def _check_origins(self, survey: _Survey, stage: Stage) -> None:
@@ -571,7 +582,7 @@ class _Reshaper:
         cluster = self._cluster
         # A stage's *origins* are the user's topics whose records reach it. All is well if the stored offsets
         # show that it has read from one of them.
-        origins = self._origins(stage.group, self._sources)
+        origins = self._origins(stage.group, self._sources_by_group)
         if origins & self._origins(stage.group, survey.read):
             return
         origins_in_state = {
@@ -588,7 +599,7 @@ class _Reshaper:
             if topic in later.source:
                 has_state = topic in await sources_of_state(cluster, later.group)
                 if has_state and not await is_untouched(cluster, str(stage.sink)):
-                    raise self._mismatch(
+                    raise self._mismatch_error(
                         f"the state of {later.group} was not built from {sorted(origins)}, which "
                         f"{stage.group} has never read: the pipeline's source has changed, or that topic "
                         "was recreated"
@@ -610,8 +621,8 @@ class _Reshaper:
                 origins.add(name)
         return origins
 
-    def _lost_state(self, group: str, topic: str) -> StateMismatch:
-        return self._mismatch(
+    def _lost_state_error(self, group: str, topic: str) -> StateMismatch:
+        return self._mismatch_error(
             f"the stages of group {self._work.pipeline} have changed, so the state that {group} has built "
             f"from {topic!r} cannot carry over",
             "to keep the state, undo the change; if a function has only got another stage name, pass its "
@@ -620,7 +631,7 @@ class _Reshaper:
             "unprocessed; to give up the state, ",
         )
 
-    def _mismatch(self, problem: str, first_advice: str = "") -> StateMismatch:
+    def _mismatch_error(self, problem: str, first_advice: str = "") -> StateMismatch:
         current, earliest = (
             shell_command("raftlog groups rewind", self._work.pipeline, to=to, cluster=self._cluster.name)
             for to in ("current", "earliest")
@@ -644,7 +655,7 @@ class _Reshaper:
         # as its topic exists.
         await self._create_topics(survey)
 
-        kept = sorted(internal_topic_of(stage) for stage in plan.kept)
+        kept = sorted(internal_topic_of(stage) for stage in plan.stages_with_kept_topic)
         await self._delete_former_offsets(survey, plan, kept)
         for topic in kept:
             await Admin(self._cluster).delete_records(topic, dict(plan.positions[topic].items()))
@@ -652,9 +663,11 @@ class _Reshaper:
         # Delete upstream stages first, so that the change can be resumed after a crash. For stages A -> B,
         # the group of B records how much of A's output has been read. If B were deleted first, the next
         # attempt could not tell whether A's output has been fully processed.
-        for stage in reversed(plan.removed):
-            await self._groups._delete_stage(stage, CALL_TIMEOUT_S, keeps_records=stage in plan.kept)
-        for topic in filter(survey.topics.__contains__, plan.obsolete):
+        for stage in reversed(plan.removed_stages):
+            await self._groups._delete_stage(
+                stage, CALL_TIMEOUT_S, keeps_records=stage in plan.stages_with_kept_topic
+            )
+        for topic in filter(survey.topics.__contains__, plan.obsolete_dead_letter_topics):
             await self._delete_surveyed(survey.topics[topic])
 
         for warning in plan.warnings:
@@ -663,12 +676,12 @@ class _Reshaper:
     async def _commit_positions(self, survey: _Survey, plan: _Plan) -> None:
         """Commit the plan's positions for the groups that take their topics over."""
         new_stages = {stage.group for stage in self._stages[:-1] if stage.sink not in survey.topics}
-        newly_kept = {internal_topic_of(stage) for stage in plan.kept if survey.read[stage]}
+        newly_kept = {internal_topic_of(stage) for stage in plan.stages_with_kept_topic if survey.read[stage]}
 
         for topic, offsets in sorted(plan.positions.items()):
             # If no stage reads the topic any more, store its position in the pipeline's main group, so that a
             # later version of the program can continue there.
-            readers = [group for group, sources in self._sources.items() if topic in sources]
+            readers = [group for group, sources in self._sources_by_group.items() if topic in sources]
             for group in readers or [self._work.pipeline]:
                 takes_over = topic not in survey.read[group] or group in new_stages or topic in newly_kept
                 if offsets and takes_over:
@@ -677,11 +690,11 @@ class _Reshaper:
     async def _delete_former_offsets(self, survey: _Survey, plan: _Plan, kept: list[str]) -> None:
         """Delete the stages' offsets in the topics that have moved to another stage, or are only kept."""
         former = [(stage.group, topic) for stage in self._stages[:-1] for topic in kept]
-        for group, topic in (*plan.moved, *former):
+        for group, topic in (*plan.moved_topics, *former):
             if topic in survey.read[group]:
                 row = survey.topics[topic]
                 places = [(row.topic_id, index) for index in range(len(row.partitions))]
-                await self._groups._call(
+                await self._groups._call_coordinator(
                     group, partial(DeleteOffsetsRequest, group_id=group, partitions=places)
                 )
 
@@ -705,7 +718,7 @@ class _Reshaper:
         """Delete a stage's state topic if it holds no state, and its partition count differs from that of the
         stage's new sources.
         """
-        if not (plan.moved or plan.removed):
+        if not (plan.moved_topics or plan.removed_stages):
             return
 
         for stage in self._stages:

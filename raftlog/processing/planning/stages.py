@@ -42,7 +42,7 @@ from raftlog.util.names import validate_topic_name
 
 log = logging.getLogger("raftlog.client")
 
-_SHARED: Final = frozenset(
+_SHARED_SETTINGS: Final = frozenset(
     {"semantics", "retries", "retry_delay", "time_limit", "on_error", "dead_letters", "failures_max"}
     | {"batch_records", "batch_bytes", "batch_ms", "transaction_timeout_ms", "consumer", "producer"}
     | {"value_deserializer", "inherit_metadata", "on_step"}
@@ -87,12 +87,12 @@ def plan_stages(
     sources = sources_of(source)
     plain = [source for source in sources if isinstance(source, str)]
     if len(plain) == len(sources):  # There is no regroup, so the pipeline has a single stage.
-        return _paced([PlannedStage(describe(plain, sink, group, fn, settings=settings), fn)])
+        return _with_commit_intervals([PlannedStage(describe(plain, sink, group, fn, settings=settings), fn)])
 
     # Plan one stage for each ``regroup``. The last stage reads their internal topics in place of the
     # regrouped sources.
     given = ProcessConfig._by_field_name(dict(settings))
-    planner = _Planner(group, given, describe, taken=set())
+    planner = _Planner(group, given, describe, taken_names=set())
     planner.check(sources)
     topics = planner.add_sources(sources, fn, feeds_table=False)
     # ``time`` is the user's ``event_time`` setting, or None. Adapt it for the last stage: if that stage reads
@@ -111,9 +111,11 @@ def plan_stages(
     planner.warn_of_second_decoding(sources, given.get("value_deserializer"))
 
     shared = _facts_of_pipeline(planned, stage_summaries, planner.key_functions, time)
-    # ``_bounded`` limits how far silence advances the watermarks before a tumbling window, and ``_paced``
-    # chooses each stage's commit interval.
-    return _paced([PlannedStage(replace(work, **shared), function) for work, function in _bounded(planned)])
+    # ``_with_silence_bounds`` limits how far silence advances the watermarks before a tumbling window, and
+    # ``_with_commit_intervals`` chooses each stage's commit interval.
+    return _with_commit_intervals(
+        [PlannedStage(replace(work, **shared), function) for work, function in _with_silence_bounds(planned)]
+    )
 
 
 def _facts_of_pipeline(
@@ -166,7 +168,7 @@ def with_batch_format(
     return [*earlier, PlannedStage(replace(work, columns=columns), function)]
 
 
-def _bounded(planned: Sequence[PlannedStage]) -> list[PlannedStage]:
+def _with_silence_bounds(planned: Sequence[PlannedStage]) -> list[PlannedStage]:
     """Return the stages, with a tumbling window's bound on silence in the stateless stages that feed it."""
     stages = [planned[-1]]
     for work, function in reversed(planned[:-1]):
@@ -195,7 +197,7 @@ def _stage_of(work: Work, sources: Sequence[str | Regrouped], *, feeds_table: bo
     )
 
 
-def _paced(planned: Sequence[PlannedStage]) -> list[PlannedStage]:
+def _with_commit_intervals(planned: Sequence[PlannedStage]) -> list[PlannedStage]:
     """Return the stages, with a longer commit interval wherever the delay does not matter.
 
     A transaction costs as much as thousands of records, and a worker that has caught up would otherwise begin
@@ -237,9 +239,9 @@ class _Planner:
 
     group: str
     settings: Mapping[str, Any]
-    describe: Callable[..., Work]
-    taken: set[str]
-    unnamed: Counter[str] = field(default_factory=Counter)
+    describe_work: Callable[..., Work]
+    taken_names: set[str]
+    default_name_counts: Counter[str] = field(default_factory=Counter)
     """For each default stage name, the number of unnamed stages that would get that name."""
     planned: tuple[PlannedStage, ...] = ()
     stages: tuple[Stage, ...] = ()
@@ -267,11 +269,11 @@ class _Planner:
                         f"{source!r} is an internal topic of this pipeline, and not a valid source"
                     )
             elif source.name is None:
-                self.unnamed.update({_base_name(source), _name_with_function(source)})
-            elif (name := _with_field(source.name, source)) in self.taken:
+                self.default_name_counts.update({_base_name(source), _name_with_function(source)})
+            elif (name := _with_field(source.name, source)) in self.taken_names:
                 raise ConfigError(f"each regroup of a pipeline needs its own name, got {name!r} twice")
             else:
-                self.taken.add(name)
+                self.taken_names.add(name)
 
     def add_sources(
         self, sources: Sequence[str | Regrouped], reader: object, *, feeds_table: bool
@@ -309,9 +311,9 @@ class _Planner:
 
         _check_functions(node)
         function = CopyRecord(node.key, node.where) if node.fn is None else node.fn
-        # ``describe`` validates the stage's arguments like those of ``log.process``, and returns them as a
-        # Work.
-        work = self.describe(topics, sink, group, function, settings=self._settings_of(node, name))
+        # ``describe_work`` validates the stage's arguments like those of ``log.process``, and returns them as
+        # a Work.
+        work = self.describe_work(topics, sink, group, function, settings=self._settings_of(node, name))
         if node.fn is not None and node.where is not None:
             function = Filtered(function, node.where)
 
@@ -330,11 +332,12 @@ class _Planner:
         if any(names):
             self.key_functions[sink] = " and ".join(sorted(filter(None, names)))
 
-    def warn_of_second_decoding(self, sources: Sequence[str | Regrouped], reader: Any) -> None:
+    def warn_of_second_decoding(self, sources: Sequence[str | Regrouped], deserializer: Any) -> None:
         """Warn if a stage writes its outputs with its own serializer, but they are read by an unrelated
         deserializer.
 
-        That deserializer, ``reader``, may apply a conversion to values that have already been converted.
+        That deserializer, ``deserializer``, may apply a conversion to values that have already been
+        converted.
         """
         for node in (source for source in sources if isinstance(source, Regrouped)):
             own_deserializer = node.settings.get(
@@ -342,10 +345,14 @@ class _Planner:
             )
             # Check the stages that feed this one too. Their outputs are normally read by this stage's
             # own deserializer. A stage without a function passes them on as raw bytes, so they
-            # are read by ``reader`` instead.
-            self.warn_of_second_decoding(node.source, reader if node.fn is None else own_deserializer)
+            # are read by ``deserializer`` instead.
+            self.warn_of_second_decoding(node.source, deserializer if node.fn is None else own_deserializer)
             serializer = node.settings.get("value_serializer")
-            if serializer is not None and reader is not None and not _are_one_serde(serializer, reader):
+            if (
+                serializer is not None
+                and deserializer is not None
+                and not _are_one_serde(serializer, deserializer)
+            ):
                 log.warning(
                     "group %s: the outputs of the regroup of %s are written by its own value_serializer, but "
                     "read by the value_deserializer %s, so any conversion in that deserializer is applied to "
@@ -354,25 +361,25 @@ class _Planner:
                     "value_serializer and as the value_deserializer of log.process",
                     self.group,
                     _base_name(node),
-                    getattr(reader, "__name__", type(reader).__name__),
+                    getattr(deserializer, "__name__", type(deserializer).__name__),
                 )
 
     def _default_name(self, node: Regrouped) -> str:
         """Choose and reserve the name of a stage that the user has not named."""
         base = _base_name(node)
-        # ``unnamed`` counts the stages that would get each name. If several share this one, add the
-        # function's name to tell them apart.
-        if self.unnamed[base] > 1:
+        # ``default_name_counts`` counts the stages that would get each name. If several share this one, add
+        # the function's name to tell them apart.
+        if self.default_name_counts[base] > 1:
             base = _name_with_function(node)
-        total = self.unnamed[base]
+        total = self.default_name_counts[base]
 
         # Stages with the same base name are numbered "-1of2", "-2of2" and so on. With plain "-1" and "-2",
         # inserting a stage would shift the numbers, and a stage could inherit the state and topic of another.
         # With the total in the name, all of them get new names instead.
         suffix = "" if total == 1 else f"of{total}"
         names = (base if number == total == 1 else f"{base}-{number}{suffix}" for number in count(1))
-        name = next(candidate for candidate in names if candidate not in self.taken)
-        self.taken.add(name)
+        name = next(candidate for candidate in names if candidate not in self.taken_names)
+        self.taken_names.add(name)
 
         # Warn only once for each set of numbered stages, at the first of them.
         if name.startswith(f"{base}-1of"):
@@ -405,7 +412,7 @@ class _Planner:
     def _inherited_settings(self, node: Regrouped, stage_name: str) -> dict[str, Any]:
         """Return the settings that a ``regroup`` stage derives from those of ``log.process``."""
         given = self.settings
-        settings = {name: value for name, value in given.items() if name in _SHARED}
+        settings = {name: value for name, value in given.items() if name in _SHARED_SETTINGS}
         # The next stage reads this stage's outputs with the shared deserializer. If that is a serde, write
         # them with it too.
         serialize = getattr(given.get("value_deserializer"), "serialize", None)

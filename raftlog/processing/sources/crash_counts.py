@@ -42,16 +42,16 @@ class CrashCounts:
     def __init__(self, consumer: Consumer, work: Work) -> None:
         self._consumer = consumer
         self._work = work
-        self._alone: dict[TopicPartition, int] = {}
+        self._records_left_alone: dict[TopicPartition, int] = {}
         """For each partition that has been looked up, the number of records to process alone."""
-        self._in_groups: set[TopicPartition] = set()
+        self._processed_in_groups: set[TopicPartition] = set()
         """The suspects whose records are still processed in groups, because no group has crashed yet."""
         self._group_size = (work.config.batch_size or 1) * work.config.threads
         self._crashes: dict[TopicPartition, tuple[int, int]] = {}
         """For each suspect, the offset of its first record and the number of workers that died at it."""
-        self._before: dict[TopicPartition, tuple[int, str]] = {}
+        self._commits_to_restore: dict[TopicPartition, tuple[int, str]] = {}
         """The offset and metadata to restore if the worker gives a partition up without having crashed."""
-        self._inherited: dict[tuple[str, int], int] = {}
+        self._records_at_risk: dict[tuple[str, int], int] = {}
         """For each partition, how many of its next records a previous owner may have left uncommitted."""
 
     def may_have_crashed(self, place: tuple[str, int]) -> bool:
@@ -60,29 +60,33 @@ class CrashCounts:
         That owner may have lost a transaction of many batches. If this worker commits each batch before it
         starts the next, a single further crash brings the group to the batch that has to be searched.
         """
-        return self._inherited.get(place, 0) > 0
+        return self._records_at_risk.get(place, 0) > 0
 
     def note_finished(self, place: tuple[str, int], count: int) -> None:
         """Note that the worker has survived this many further records of a partition."""
-        if place in self._inherited:
-            self._inherited[place] -= count
+        if place in self._records_at_risk:
+            self._records_at_risk[place] -= count
 
     def is_cleared(self, place: TopicPartition) -> bool:
         """Return whether the attempt at this partition is counted, and the partition is not a suspect."""
-        return self._alone.get(place) == 0
+        return self._records_left_alone.get(place) == 0
 
     def group_size(self, place: TopicPartition) -> int:
         """Return how many records of a suspect may be processed together."""
-        return min(self._group_size, self._alone[place]) if place in self._in_groups else 1
+        return (
+            min(self._group_size, self._records_left_alone[place])
+            if place in self._processed_in_groups
+            else 1
+        )
 
     async def is_suspect(self, place: TopicPartition, offset: int) -> bool:
         """Return whether the records from this offset on must have the worker to themselves.
 
         The first call for a partition counts the attempt, so it must be made for the first record.
         """
-        if place not in self._alone:
+        if place not in self._records_left_alone:
             await self._count_attempt(place, offset)
-        return self._alone[place] > 0
+        return self._records_left_alone[place] > 0
 
     async def _count_attempt(self, place: TopicPartition, offset: int) -> None:
         """Read what earlier owners have counted for a partition, and decide whether it is a *suspect*.
@@ -98,7 +102,7 @@ class CrashCounts:
             attempts, records_alone = map(int, counts.groups())
         if offset > 0 or counts is not None:  # the partition may have had an owner before
             # This is the most records that such an owner can have left uncommitted.
-            self._inherited[place] = DEFERRED_RECORDS_MAX + 2 * self._work.config.batch_records
+            self._records_at_risk[place] = DEFERRED_RECORDS_MAX + 2 * self._work.config.batch_records
 
         if records_alone:
             self._crashes[place] = offset, attempts
@@ -106,7 +110,7 @@ class CrashCounts:
             # The partition becomes a suspect now. Its next batch runs by itself, first in small groups, and
             # record by record once a group has crashed.
             records_alone = self._work.config.batch_records
-            self._in_groups.add(place)
+            self._processed_in_groups.add(place)
             log.warning(
                 "group %s: %d workers died without progress in %s[%d], so its next %d records are "
                 "processed %d at a time",
@@ -118,8 +122,8 @@ class CrashCounts:
                 min(self._group_size, records_alone),
             )
         else:
-            await self._increase(place, offset, attempts, records_alone)
-        self._alone[place] = records_alone
+            await self._commit_increased_count(place, offset, attempts, records_alone)
+        self._records_left_alone[place] = records_alone
 
     async def count_group(self, place: TopicPartition, offset: int, size: int) -> None:
         """Note that these records of a suspect must be processed alone if the worker dies now.
@@ -127,8 +131,8 @@ class CrashCounts:
         All earlier records of the partition must be committed, because this commits the offset.
         """
         await self._consumer.commit({place: (offset, f"raftlog.attempts=0 alone={size}")})
-        self._before[place] = offset, f"raftlog.attempts={FRUITLESS_ATTEMPTS_MAX} alone=0"
-        self._alone[place] -= size
+        self._commits_to_restore[place] = offset, f"raftlog.attempts={FRUITLESS_ATTEMPTS_MAX} alone=0"
+        self._records_left_alone[place] -= size
 
     async def count_record(self, place: TopicPartition, offset: int) -> int:
         """Count the attempt at a suspect's record, and return how many workers have died at that record.
@@ -138,39 +142,41 @@ class CrashCounts:
         crashed_offset, crashes = self._crashes.get(place, (offset, 0))
         if crashed_offset != offset:  # the stored count belongs to another record
             crashes = 0
-        await self._increase(place, offset, crashes, self._alone[place])
-        self._alone[place] -= 1
+        await self._commit_increased_count(place, offset, crashes, self._records_left_alone[place])
+        self._records_left_alone[place] -= 1
         return crashes
 
-    async def _increase(self, place: TopicPartition, offset: int, attempts: int, alone: int) -> None:
+    async def _commit_increased_count(
+        self, place: TopicPartition, offset: int, attempts: int, alone: int
+    ) -> None:
         await self._consumer.commit({place: (offset, f"raftlog.attempts={attempts + 1} alone={alone}")})
         former_metadata = f"raftlog.attempts={attempts} alone={alone}" if attempts or alone else ""
-        self._before[place] = offset, former_metadata
+        self._commits_to_restore[place] = offset, former_metadata
 
     def note_commit(self, places: Iterable[TopicPartition]) -> None:
         """Note that newer offsets may be committed from now on, so the older ones must never be restored."""
         for place in places:
-            self._before.pop(place, None)
+            self._commits_to_restore.pop(place, None)
 
     async def release(self, places: Iterable[TopicPartition], *, is_lost: bool) -> None:
         """Forget these partitions, and take back their attempts, because the worker has not crashed."""
         restored = {}
         for place in places:
-            self._alone.pop(place, None)
+            self._records_left_alone.pop(place, None)
             self._crashes.pop(place, None)
-            self._inherited.pop(place, None)
-            self._in_groups.discard(place)
-            if place in self._before:
-                restored[place] = self._before.pop(place)
+            self._records_at_risk.pop(place, None)
+            self._processed_in_groups.discard(place)
+            if place in self._commits_to_restore:
+                restored[place] = self._commits_to_restore.pop(place)
         if not is_lost:
             await self._restore(restored)
 
-    async def take_back(self) -> None:
+    async def undo_attempts(self) -> None:
         """Take back all attempts, because the worker is waiting out an outage. It can make no progress then,
         and its records must not be blamed if it is killed.
         """
-        restored = self._before
-        self._before = {}
+        restored = self._commits_to_restore
+        self._commits_to_restore = {}
         await self._restore(restored)
 
     async def _restore(self, restored: dict[TopicPartition, tuple[int, str]]) -> None:

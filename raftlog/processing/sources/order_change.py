@@ -67,7 +67,7 @@ class OrderGuard:
         self._group = work.group
         self._is_queue = work.config.order != "partition"
         self._check_at = 0.0
-        self._dead: dict[str, set[tuple[int, int]]] = {}
+        self._dead_lettered_by_topic: dict[str, set[tuple[int, int]]] = {}
         """For each source, the partitions and offsets of the group's recent dead letters."""
 
     async def take_over(self) -> None:
@@ -78,7 +78,7 @@ class OrderGuard:
         """
         clock = asyncio.get_running_loop().time
         deadline = clock() + LEAVING_S
-        self._dead.clear()
+        self._dead_lettered_by_topic.clear()
         for source in self._work.source:
             views = list((await self._cluster.topic(source, timeout=LOOKUP_TIMEOUT_S)).partitions)
             while await self._has_other_workers(views[0]):
@@ -87,9 +87,9 @@ class OrderGuard:
                 await asyncio.sleep(_LEAVING_POLL_S)
 
             if self._is_queue:
-                await self._from_offsets(source, views)
+                await self._start_queue_at_offsets(source, views)
             else:
-                await self._from_queue(source, views)
+                await self._commit_queue_positions(source, views)
 
     async def check(self) -> None:
         """Raise ConfigError if workers of the other kind are running. Call this before each commit.
@@ -136,18 +136,22 @@ class OrderGuard:
         committed = await GroupAdmin(self._cluster).committed(self._group, places, LOOKUP_TIMEOUT_S)
         return {index: offset for (_, index), offset in committed.items()}
 
-    async def _not_dead(self, view: PartitionView, offsets: list[int]) -> list[int]:
+    async def _without_dead_lettered(self, view: PartitionView, offsets: list[int]) -> list[int]:
         """Return ``offsets`` without the offsets of records that the group has dead-lettered."""
         # Read the dead letters once for each topic, and cache the (partition, offset) pairs of their
         # originals.
-        if offsets and view.topic not in self._dead:
-            self._dead[view.topic] = {
+        if offsets and view.topic not in self._dead_lettered_by_topic:
+            self._dead_lettered_by_topic[view.topic] = {
                 place
                 for name in await self._dead_letter_topics(view.topic)
                 for place in await self._read_dead_letters(view.topic, name)
             }
 
-        not_dead = [offset for offset in offsets if (view.index, offset) not in self._dead[view.topic]]
+        not_dead = [
+            offset
+            for offset in offsets
+            if (view.index, offset) not in self._dead_lettered_by_topic[view.topic]
+        ]
         if offsets and not not_dead:
             log.warning(
                 "group %s: offsets %d to %d of %s became dead letters under another order, and are processed "
@@ -213,7 +217,7 @@ class OrderGuard:
 
     # -- from offsets to a queue -----------------------------------------------------------------------------
 
-    async def _from_offsets(self, source: str, views: Sequence[PartitionView]) -> None:
+    async def _start_queue_at_offsets(self, source: str, views: Sequence[PartitionView]) -> None:
         """Start the queue at the group's committed offsets, in partitions where it has no position yet."""
         if not await is_listed(self._cluster, GROUPS_TOPIC):
             return
@@ -240,14 +244,14 @@ class OrderGuard:
                 self._group,
                 self._work.config.order,
                 source,
-                self._delete_group,
+                self._delete_group_command,
             )
 
     async def _has_task_below(self, partition: QueuePartition, view: PartitionView, offset: int) -> bool:
         async with aclosing(partition.pages()) as pages:
             async for page in pages:
                 below = [record.offset for record, _ in page.unfinished if record.offset < offset]
-                if await self._not_dead(view, below):
+                if await self._without_dead_lettered(view, below):
                     return True
                 if len(below) < len(page.unfinished):  # the page reaches the offset
                     break
@@ -255,7 +259,7 @@ class OrderGuard:
 
     # -- from a queue to offsets -----------------------------------------------------------------------------
 
-    async def _from_queue(self, source: str, views: Sequence[PartitionView]) -> None:
+    async def _commit_queue_positions(self, source: str, views: Sequence[PartitionView]) -> None:
         """Commit the queue's positions as offsets, in the partitions where the group has none yet."""
         # The first partition is taken to show whether the group has a queue in this topic at all.
         if await self._queue_row(views[0]) is None:
@@ -286,7 +290,7 @@ class OrderGuard:
         self, source: str, view: PartitionView, offset: int, row: QueueRow, log_start: int
     ) -> None:
         """Raise ConfigError if the queue is ahead of the committed ``offset`` by more than dead letters."""
-        not_dead = partial(self._not_dead, view)
+        not_dead = partial(self._without_dead_lettered, view)
         if await self._has_record(view, max(offset, log_start), row.start, not_dead):
             raise self._two_positions_error(source, view.index, offset, row.start)
 
@@ -300,7 +304,7 @@ class OrderGuard:
         async def finished(offsets: list[int]) -> list[int]:
             tasks = await partition.rows(offsets)
             finished_offsets = [offset for offset, task in tasks.items() if task.state == FINISHED]
-            return await self._not_dead(view, finished_offsets)
+            return await self._without_dead_lettered(view, finished_offsets)
 
         # The counts may also differ because of transaction markers, so the records have to be read.
         return await self._has_record(view, max(row.start, log_start), row.end, finished)
@@ -338,16 +342,16 @@ class OrderGuard:
             "longer advances, and keeps retention from deleting records: run %s",
             self._group,
             source,
-            self._delete_queue(source),
+            self._delete_queue_command(source),
         )
 
     # -- errors ----------------------------------------------------------------------------------------------
 
     @property
-    def _delete_group(self) -> str:
+    def _delete_group_command(self) -> str:
         return shell_command("raftlog groups delete", self._group, cluster=self._cluster.name)
 
-    def _delete_queue(self, source: str) -> str:
+    def _delete_queue_command(self, source: str) -> str:
         return shell_command("raftlog queues delete", source, group=self._group, cluster=self._cluster.name)
 
     def _mixed_workers_error(self, source: str) -> ConfigError:
@@ -372,6 +376,7 @@ class OrderGuard:
             f"group {self._group} has two positions in {source}[{index}]: offset {offset} for "
             f"order='partition', and offset {start} for order='none' or 'key'. With "
             f"order={self._work.config.order!r}, it would process the records in between again",
-            hint=f"to continue at offset {offset}, run {self._delete_queue(source)}; or, to continue at "
-            f"offset {start}, run {self._delete_group}, which also deletes its offsets in other topics",
+            hint=f"to continue at offset {offset}, run {self._delete_queue_command(source)}; or, to "
+            f"continue at offset {start}, run {self._delete_group_command}, which also deletes its offsets "
+            "in other topics",
         )

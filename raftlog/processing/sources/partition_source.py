@@ -55,7 +55,7 @@ class PartitionSource:
         self._work = work
         self._config = work.config
         self._calls = calls
-        self._regrouped = work.regrouped
+        self._regrouped_topics = work.regrouped
         self._consumer: Consumer
         self._reader: GroupReader
         self._crash_counts: CrashCounts | None = None
@@ -73,27 +73,27 @@ class PartitionSource:
         """
         self._deadline_timer: asyncio.TimerHandle | None = None
 
-        self._held: deque[Item[Record]] = deque()
+        self._awaiting_attempt_count: deque[Item[Record]] = deque()
         """The pending records that are not submitted yet, because their attempts must be counted first."""
-        self._alone: list[Item[Record]] = []
+        self._running_alone: list[Item[Record]] = []
         """The uncommitted records that have the worker to themselves, because one may kill the process."""
-        self._blocked: set[tuple[str, int]] = set()
+        self._paused_behind_slow_call: set[tuple[str, int]] = set()
         """The partitions that are paused and take no room, because they wait for one slow call."""
         self._had_room_at = 0.0
         """When the worker last made progress, had room for records, or had no use for more."""
-        self._advanced: set[tuple[str, int]] = set()
+        self._last_collected_partitions: set[tuple[str, int]] = set()
         """The partitions of the items that were collected last."""
 
         self._committed: dict[TopicPartition, tuple[int, int]] = {}
         """The offsets that this worker has committed, each with its term, for partitions that it has owned
         ever since. They need not be committed again.
         """
-        self._staged: dict[TopicPartition, tuple[int, int]] = {}
+        self._offsets_in_commit: dict[TopicPartition, tuple[int, int]] = {}
         """The offsets included in the latest commit."""
-        self._read_to: dict[TopicPartition, int] = {}
+        self._polled_up_to: dict[TopicPartition, int] = {}
         """The offset after the last record that was polled from each partition."""
         self._idle_commit_at = 0.0
-        self._has_taken_ahead = False
+        self._has_unreported_poll = False
         """Whether ``on_step`` has yet to be told of a batch that was polled during the last commit."""
         self._move_on_at = 0.0
         """The time after which the next poll no longer begins with the partition that was read last."""
@@ -120,7 +120,7 @@ class PartitionSource:
             # The previous stage has finished, but its last transaction may not be visible to consumers yet.
             # Read its output topic up to the high watermark instead of the last stable offset, so that the
             # records of that transaction are not missed.
-            core.assignment.internal_topics = self._regrouped
+            core.assignment.internal_topics = self._regrouped_topics
             core.poll_stop_offsets = await core.assignment.end_offsets()
 
     async def _close(self, _kind: object, error: BaseException | None, _trace: object) -> None:
@@ -142,7 +142,7 @@ class PartitionSource:
             if place in self._committed:
                 committed, _ = self._committed[place]
             position = partition.position or 0
-            last_record_end = self._read_to.get(place, 0)
+            last_record_end = self._polled_up_to.get(place, 0)
             # The position has moved on, although every record that was polled is committed.
             if committed is not None and last_record_end <= committed < position:
                 moved[place] = position
@@ -157,8 +157,8 @@ class PartitionSource:
     async def _give_up(self, partitions: Sequence[TopicPartition], *, is_lost: bool) -> None:
         for place in partitions:
             self._committed.pop(place, None)
-            self._read_to.pop(place, None)
-            self._blocked.discard(place)
+            self._polled_up_to.pop(place, None)
+            self._paused_behind_slow_call.discard(place)
         if self._config.semantics != "at-most-once":
             self._discard(partitions)  # the new owner reads these records again
         if self._crash_counts is not None:
@@ -168,8 +168,10 @@ class PartitionSource:
         for place in partitions:
             self._deferred.pop(place, None)
         self._calls.discard([item for place in partitions for item in self._pending.pop(place, ())])
-        self._held = deque(item for item in self._held if not item.is_discarded)
-        self._alone = [item for item in self._alone if not item.is_discarded]
+        self._awaiting_attempt_count = deque(
+            item for item in self._awaiting_attempt_count if not item.is_discarded
+        )
+        self._running_alone = [item for item in self._running_alone if not item.is_discarded]
 
     @property
     def _pending_count(self) -> int:
@@ -177,18 +179,21 @@ class PartitionSource:
 
     def _room(self) -> int:
         """Return how many more records ``batch_records`` leaves room for."""
-        blocked_count = sum(len(self._pending.get(place, ())) for place in self._blocked)
+        blocked_count = sum(len(self._pending.get(place, ())) for place in self._paused_behind_slow_call)
         return self._config.batch_records - self._pending_count + blocked_count
 
     def _room_for_witnesses(self) -> int:
         """Return how many records to poll beyond ``batch_records``, to find one that succeeds."""
-        if self._held or self._pending_count >= self._config.batch_records + WITNESS_RECORDS_MAX:
+        if (
+            self._awaiting_attempt_count
+            or self._pending_count >= self._config.batch_records + WITNESS_RECORDS_MAX
+        ):
             return 0
         size = sum(len(item.record.value or b"") for items in self._pending.values() for item in items)
         is_full = size >= WITNESS_BYTES_MAX and self._pending_count > self._config.batch_records + PROBES_MAX
         return 0 if is_full else max(PROBES_MAX, self._config.batch_size or 1)
 
-    def _follow_slow_calls(self) -> None:
+    def _pause_or_resume_slow_partitions(self) -> None:
         """Pause a partition whose finished records fill the room behind a slow call while threads are idle,
         and resume those whose slow calls have ended.
         """
@@ -196,7 +201,13 @@ class PartitionSource:
         wants_witnesses = self._calls.wants_witnesses
         self._resume_unblocked(wants_witnesses=wants_witnesses)
 
-        if self._advanced or self._room() > 0 or not self._calls.is_starved or wants_witnesses or self._held:
+        if (
+            self._last_collected_partitions
+            or self._room() > 0
+            or not self._calls.is_starved
+            or wants_witnesses
+            or self._awaiting_attempt_count
+        ):
             self._had_room_at = now
         elif now - self._had_room_at >= POLL_S:
             self._pause_most_blocked()
@@ -207,11 +218,11 @@ class PartitionSource:
         """
         resumed = [
             place
-            for place in self._blocked
-            if place in self._advanced or place not in self._pending or wants_witnesses
+            for place in self._paused_behind_slow_call
+            if place in self._last_collected_partitions or place not in self._pending or wants_witnesses
         ]
         if resumed:
-            self._blocked.difference_update(resumed)
+            self._paused_behind_slow_call.difference_update(resumed)
             self._consumer._core.resume([sorted(resumed)])
 
     def _pause_most_blocked(self) -> None:
@@ -220,12 +231,12 @@ class PartitionSource:
         finished_counts = {}
         for place, pending in self._pending.items():
             is_owned = place in core.assignment.partitions
-            if is_owned and not pending[0].is_done and place not in self._blocked:
+            if is_owned and not pending[0].is_done and place not in self._paused_behind_slow_call:
                 finished_counts[place] = sum(map(_IS_DONE, pending))
 
         if any(finished_counts.values()):
             place = max(finished_counts, key=finished_counts.__getitem__)
-            self._blocked.add(place)
+            self._paused_behind_slow_call.add(place)
             core.pause([[place]])
 
     async def take(self, *, is_stopping: bool) -> None:
@@ -241,7 +252,7 @@ class PartitionSource:
         if not self._pending:
             self._budget.begin()
         # Pause the partitions that are stuck behind a slow call, so that their records leave room for others.
-        self._follow_slow_calls()
+        self._pause_or_resume_slow_partitions()
         room = self._room()
         # Records are failing. Poll beyond the batch size to find a *witness*, a record whose success rules
         # out an outage.
@@ -251,7 +262,7 @@ class PartitionSource:
         items = self._add_pending(records)
         # Call the ``on_step`` hook, unless ``collect`` is going to, for a batch that was polled during the
         # last commit.
-        if items and not self._has_taken_ahead:
+        if items and not self._has_unreported_poll:
             self._work.note_step("polled")
 
         await self._commit_if_idle()
@@ -261,7 +272,7 @@ class PartitionSource:
         elif not is_stopping:
             # The worker looks for records that kill the process, so each attempt must be counted before its
             # call.
-            self._held.extend(items)
+            self._awaiting_attempt_count.extend(items)
             await self._submit_counted(self._crash_counts)
 
     async def _commit_if_idle(self) -> None:
@@ -276,10 +287,10 @@ class PartitionSource:
     def take_ahead(self) -> None:
         """Submit up to ``batch_records`` buffered records, while those before them are being committed."""
         # Polling in at-most-once mode takes a commit of its own, and so does counting an attempt.
-        if self._config.semantics == "at-most-once" or self._held or self._alone:
+        if self._config.semantics == "at-most-once" or self._awaiting_attempt_count or self._running_alone:
             return
-        if not self._may_repeat_crash(self._advanced) and self._take_buffered():
-            self._has_taken_ahead = True
+        if not self._may_repeat_crash(self._last_collected_partitions) and self._take_buffered():
+            self._has_unreported_poll = True
 
     def _take_buffered(self) -> int:
         """Fill the room with records that the consumer has already fetched, and return their number."""
@@ -290,7 +301,7 @@ class PartitionSource:
             if counts is None or all(counts.is_cleared(TopicPartition(*place)) for place in self._pending):
                 self._calls.submit(items)
             else:
-                self._held.extend(items)
+                self._awaiting_attempt_count.extend(items)
         return len(items)
 
     def _may_repeat_crash(self, places: Iterable[tuple[str, int]]) -> bool:
@@ -301,11 +312,13 @@ class PartitionSource:
     def _add_pending(self, records: list[Record]) -> list[Item[Record]]:
         """Append polled records to the pending ones of their partitions, and return them as items."""
         items: list[Item[Record]] = []
-        if self._regrouped and any(map(is_watermark, records)):
+        if self._regrouped_topics and any(map(is_watermark, records)):
             # Hide raftlog's own control records, such as watermarks, from the user's function. The internal
             # topic of a ``regroup`` contains control records even if the pipeline does not use event time.
             records = [
-                record for record in records if not (is_watermark(record) and record.topic in self._regrouped)
+                record
+                for record in records
+                if not (is_watermark(record) and record.topic in self._regrouped_topics)
             ]
             # Dropping the control records has left room in the batch, so wake the loop to poll again.
             self._calls.changed.set()
@@ -313,7 +326,7 @@ class PartitionSource:
         for place, run in groupby(records, _PLACE_OF):
             run_items = list(map(Item, run))
             self._pending.setdefault(place, deque()).extend(run_items)
-            self._read_to[TopicPartition(*place)] = run_items[-1].record.offset + 1
+            self._polled_up_to[TopicPartition(*place)] = run_items[-1].record.offset + 1
             items += run_items
 
         # Keep reading the same partition for a while, because a transaction is cheaper if it writes to the
@@ -336,14 +349,14 @@ class PartitionSource:
         """Submit the held records, after counting the attempt that would be blamed if the process died.
 
         A *suspect* is a partition in which several workers have died without progress. Its records run by
-        themselves, and are kept in ``_alone`` meanwhile.
+        themselves, and are kept in ``_running_alone`` meanwhile.
         """
         # ``held`` has the records that are polled but not submitted yet. They are part of ``_pending``, which
         # has all records that are not collected for a commit yet.
-        held = self._held
+        held = self._awaiting_attempt_count
         calls = self._calls
 
-        if held and not self._alone and self._has_no_suspects(counts):
+        if held and not self._running_alone and self._has_no_suspects(counts):
             # In this common case, everything can be submitted at once.
             calls.submit(list(held))
             held.clear()
@@ -356,17 +369,17 @@ class PartitionSource:
         # A worker that is waiting out an outage makes no progress. Undo its counts, so that its records are
         # not blamed if it is killed.
         if calls.is_waiting:
-            await counts.take_back()
+            await counts.undo_attempts()
 
     async def _take_held_up_to_suspect(self, counts: CrashCounts) -> list[Item[Record]]:
         """Remove and return the held records before the first one of a suspect partition.
 
         If the worker has nothing else to do, submit that suspect's records by themselves.
         """
-        held = self._held
+        held = self._awaiting_attempt_count
         calls = self._calls
         ready = []
-        while held and not self._alone:
+        while held and not self._running_alone:
             record = held[0].record
             place = TopicPartition(record.topic, record.partition)
             if not await counts.is_suspect(place, record.offset):
@@ -389,8 +402,8 @@ class PartitionSource:
         They run in small groups until one group crashes, and then one at a time. A record that has killed
         more than ``retries`` workers becomes a dead letter.
         """
-        held = self._held
-        offset = self._held[0].record.offset
+        held = self._awaiting_attempt_count
+        offset = self._awaiting_attempt_count[0].record.offset
         size = counts.group_size(place)
         if size > 1:
             group = takewhile(lambda item: _PLACE_OF(item.record) == place, islice(held, size))
@@ -399,13 +412,13 @@ class PartitionSource:
         else:
             crashes = await counts.count_record(place, offset)
             if crashes > self._config.retries:
-                self._alone = [held.popleft()]
+                self._running_alone = [held.popleft()]
                 died = WorkerDied(f"{crashes} workers died while they processed this record")
-                self._calls.report.make_dead_letter(self._alone[0], died, crashes)
+                self._calls.report.make_dead_letter(self._running_alone[0], died, crashes)
                 return
 
-        self._alone = [held.popleft() for _ in range(size)]
-        self._calls.submit(self._alone, may_wait=False)
+        self._running_alone = [held.popleft() for _ in range(size)]
+        self._calls.submit(self._running_alone, may_wait=False)
 
     def collect(self) -> list[Item[Record]] | None:
         """Remove and return the finished prefix of each partition, for the next commit.
@@ -414,11 +427,11 @@ class PartitionSource:
         its transaction.
         """
         # Tell the ``on_step`` hook of a batch that was polled during the last commit.
-        if self._has_taken_ahead:
-            self._has_taken_ahead = False
+        if self._has_unreported_poll:
+            self._has_unreported_poll = False
             self._work.note_step("polled")
         self._move_finished()
-        self._advanced = set(self._deferred)
+        self._last_collected_partitions = set(self._deferred)
         if not self._deferred:
             return None
 
@@ -447,13 +460,13 @@ class PartitionSource:
         calls = self._calls
         if not self._may_defer or calls.is_winding_down or calls.wants_witnesses:
             return False
-        looks_for_crash = bool(self._held or self._alone)
+        looks_for_crash = bool(self._awaiting_attempt_count or self._running_alone)
         if looks_for_crash or not self._budget.has_room() or self._may_repeat_crash(self._deferred):
             return False
         if self._has_backlog and self._take_buffered():
             # Records that do not fill the room end the backlog, and belong to the next transaction.
-            self._has_taken_ahead = not self._has_backlog
-        return self._has_backlog and not self._held
+            self._has_unreported_poll = not self._has_backlog
+        return self._has_backlog and not self._awaiting_attempt_count
 
     def _move_finished(self) -> None:
         """Move each partition's finished prefix to the deferred records, up to ``batch_records`` in all."""
@@ -476,22 +489,23 @@ class PartitionSource:
                 for _ in finished:
                     pending.popleft()
 
-        # ``_alone`` holds the records that run by themselves because they may kill the process. Once they are
-        # done, others may start again.
-        if all(map(_IS_DONE, self._alone)):
-            self._alone = []
+        # ``_running_alone`` holds the records that run by themselves because they may kill the process. Once
+        # they are done, others may start again.
+        if all(map(_IS_DONE, self._running_alone)):
+            self._running_alone = []
 
-    def _stage(self) -> None:
+    def _choose_offsets_to_commit(self) -> None:
         """Choose the offsets to commit: that of the first pending record, or else the consumer's position."""
-        self._staged = {}
+        self._offsets_in_commit = {}
         for place, position in self._consumer.positions_for_commit().items():
             if pending := self._pending.get(place):
-                if place in self._advanced:  # otherwise a commit would only clear the attempt count
-                    self._staged[place] = pending[0].record.offset, UNKNOWN_TERM
+                # Otherwise a commit would only clear the attempt count.
+                if place in self._last_collected_partitions:
+                    self._offsets_in_commit[place] = pending[0].record.offset, UNKNOWN_TERM
             elif self._committed.get(place) != position:
-                self._staged[place] = position
+                self._offsets_in_commit[place] = position
         if self._crash_counts is not None:
-            self._crash_counts.note_commit(self._staged)
+            self._crash_counts.note_commit(self._offsets_in_commit)
 
     async def send_results(self, producer: Producer, done: Sequence[Item[Record]]) -> RejectedOutput | None:
         """Do nothing, because only the tasks of a queue have results."""
@@ -504,15 +518,17 @@ class PartitionSource:
         """Add the offsets to the producer's open transaction. They are sent with the commit itself, and the
         consumer is not polled before then.
         """
-        self._stage()
-        producer._manager.stage(self._consumer.member, self._staged)
+        self._choose_offsets_to_commit()
+        producer._manager.stage(self._consumer.member, self._offsets_in_commit)
 
     async def finish(self, done: Sequence[Item[Record]]) -> None:
         """Commit the offsets in at-least-once mode, and note that they are committed."""
         if self._config.semantics == "at-least-once":
-            self._stage()
-            await self._consumer.commit({place: offset for place, (offset, _) in self._staged.items()})
-        self._committed |= self._staged
+            self._choose_offsets_to_commit()
+            await self._consumer.commit(
+                {place: offset for place, (offset, _) in self._offsets_in_commit.items()}
+            )
+        self._committed |= self._offsets_in_commit
         self._budget.note_committed()
 
     async def give_back(self, left: Sequence[Item[Record]], pause_s: float) -> None:
@@ -523,7 +539,7 @@ class PartitionSource:
         if rewinds:
             self._discard([*self._pending, *self._deferred])
             self._budget.note_failed()
-            self._has_taken_ahead = False
+            self._has_unreported_poll = False
         await asyncio.sleep(pause_s)
         if rewinds:
             await self._consumer.seek_to_committed()

@@ -38,7 +38,7 @@ class RetryTopics:
         self.by_source: Final[dict[str, RetryTopic]] = {}
         self._cluster = cluster
         self._work = work
-        self._denied_at: dict[str, int] = {}
+        self._denied_at_metadata_version: dict[str, int] = {}
         """The version of the metadata, which includes the ACLs, at which reading was last denied."""
 
     async def open(self, stack: AsyncExitStack) -> None:
@@ -65,7 +65,7 @@ class RetryTopics:
         for source in self._work.source:
             view = await find_retry_topic(cluster, group, source)
             # After a denial, try again only once the metadata, which includes the ACLs, has changed.
-            if view is None or self._denied_at.get(source) == cluster.cache.version:
+            if view is None or self._denied_at_metadata_version.get(source) == cluster.cache.version:
                 self.by_source.pop(source, None)
                 continue
 
@@ -81,7 +81,7 @@ class RetryTopics:
                 self.by_source.pop(source, None)
             except PermissionDenied as error:
                 log.warning("group %s: the worker cannot process retried dead letters: %s", group, error)
-                self._denied_at[source] = cluster.cache.version
+                self._denied_at_metadata_version[source] = cluster.cache.version
             else:
                 self.by_source[source] = RetryTopic(view, ends)
 

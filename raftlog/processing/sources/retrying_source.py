@@ -60,9 +60,11 @@ class _RetryQueue:
             cluster, topic.view.name, config, asyncio.get_running_loop().call_soon_threadsafe
         )
         # The queue writes a dead letter itself when a task has killed too many workers.
-        self.core.context.dead_letter = lambda record, *why: dead_letter(retried_record(record, source), *why)
+        self.core.context.build_dead_letter = lambda record, *why: dead_letter(
+            retried_record(record, source), *why
+        )
         self._receiver: TaskReceiver | None = None
-        self._is_asking = False
+        self._has_open_request = False
 
     async def receive(self, room: int, calls: Calls) -> list[Task]:
         """Return the tasks that have arrived. If there are none, ask for up to ``room``."""
@@ -74,15 +76,15 @@ class _RetryQueue:
         receiver = self._receiver
 
         # A request stays open across calls of this method. The arrival of tasks wakes the worker's loop.
-        if not self._is_asking:
-            self._is_asking = True
+        if not self._has_open_request:
+            self._has_open_request = True
             receiver.room = room
             self.core.settler.ask(receiver, calls.changed.set)
-        # ``arrived`` is the callback that announces the tasks, and is cleared when it is called.
-        if receiver.arrived is not None:  # the request is still waiting for tasks
+        # ``on_arrival`` is the callback that announces the tasks, and is cleared when it is called.
+        if receiver.on_arrival is not None:  # the request is still waiting for tasks
             return []
 
-        self._is_asking = False
+        self._has_open_request = False
         error = receiver.error
         receiver.error = None
         if error is not None:
@@ -101,13 +103,13 @@ class RetryingSource:
         self._config = work.config
         self._calls = calls
         self._source = source
-        self._order = OrderGuard(cluster, work)
+        self._order_guard = OrderGuard(cluster, work)
         self._topics = RetryTopics(cluster, work)
         self._queues: dict[str, _RetryQueue] = {}
         self._queue: _RetryQueue
         """The queue of the retries that the worker holds."""
 
-        self._held: dict[Item[Any], Task] = {}
+        self._unfinished_retries: dict[Item[Any], Task] = {}
         """The retries that are not finished yet, in order, each with its task in the retry topic."""
         self._submitted_at: float | None = None
         """When the held retries were submitted, or None while they wait for the source's records."""
@@ -119,12 +121,14 @@ class RetryingSource:
         """Whether the items that were collected last are retries."""
         self._sink_partitions = 0
         """The result of :meth:`_count_sink_partitions` before those retries' outputs were sent."""
-        # ``_room`` is the number of retries to take at once. It grows while they finish quickly.
-        self._room = self._room_min = min((work.config.batch_size or 1) * work.config.threads, CHUNK_MAX)
+        # ``_retries_per_turn`` is the number of retries to take at once. It grows while they finish quickly.
+        self._retries_per_turn = self._retries_per_turn_min = min(
+            (work.config.batch_size or 1) * work.config.threads, CHUNK_MAX
+        )
 
     async def open(self, stack: AsyncExitStack) -> None:
         """Open the source, and watch for retries."""
-        await self._order.take_over()
+        await self._order_guard.take_over()
         await self._topics.open(stack)
         for source, topic in list(self._topics.by_source.items()):
             await self._drop_rewound(source, topic)
@@ -144,10 +148,12 @@ class RetryingSource:
             async with aclosing(partition.pages()) as pages:
                 async for page in pages:
                     stored = [record for record, _ in page.unfinished]
-                    rewound = await self._rewound(source, view.index, stored)
+                    rewound = await self._offsets_of_rewound_retries(source, view.index, stored)
                     await partition.finish(Runs.of(sorted(rewound)))
 
-    async def _rewound(self, source: str, index: int, stored: Sequence[Record]) -> set[int]:
+    async def _offsets_of_rewound_retries(
+        self, source: str, index: int, stored: Sequence[Record]
+    ) -> set[int]:
         """Return the offsets of the retries in ``stored`` whose original records the group has yet to read.
 
         That happens after the group was rewound. Such retries must be dropped, or their records would be
@@ -189,13 +195,13 @@ class RetryingSource:
     async def take(self, *, is_stopping: bool) -> None:
         """Take the source's records, unless it is the turn of some retries."""
         is_paused = False
-        if self._held:
+        if self._unfinished_retries:
             if self._submitted_at is None and self._is_drained and not is_stopping:
                 await self._submit()
             is_paused = self._must_pause_source()
         self._is_paused = is_paused
         await self._source.take(is_stopping=is_stopping or is_paused)
-        if (self._topics.by_source or self._queues) and not (self._held or is_stopping):
+        if (self._topics.by_source or self._queues) and not (self._unfinished_retries or is_stopping):
             await self._receive()
 
     def _must_pause_source(self) -> bool:
@@ -203,7 +209,7 @@ class RetryingSource:
         calls = self._calls
         # The source's failing records need witnesses, and a hung call must not stop all partitions.
         needs_witnesses = self._submitted_at is None and bool(calls.policy.failing)
-        return not needs_witnesses and calls.running.stuck is None
+        return not needs_witnesses and calls.running.oldest_stuck_call is None
 
     def _hold(self, queue: _RetryQueue, tasks: list[Task]) -> None:
         """Keep retries until the records that the source has already submitted are finished."""
@@ -211,7 +217,7 @@ class RetryingSource:
         if self._config.order != "partition":
             records = list(map(detached_task, records))
         items = [Item(record, was_judged=True) for record in records]
-        self._held = dict(zip(items, tasks, strict=True))
+        self._unfinished_retries = dict(zip(items, tasks, strict=True))
         self._calls.changed.set()
         self._queue = queue
         self._submitted_at = None
@@ -227,7 +233,7 @@ class RetryingSource:
                 self._queues[source] = _RetryQueue(self._cluster, self._work, source, topic)
             queue = self._queues[source]
             try:
-                tasks = await queue.receive(self._room, self._calls)
+                tasks = await queue.receive(self._retries_per_turn, self._calls)
             except UnknownTopic:  # the retry topic was deleted
                 topics.pop(source, None)
                 continue
@@ -252,35 +258,39 @@ class RetryingSource:
         # In at-least-once mode, a dead letter is visible before its record counts as finished. The record
         # would then only seem to be unread, so skip the check.
         if self._config.semantics != "at-least-once":
-            await self._finish_rewound_tasks(queue.source, list(self._held.values()))
+            await self._finish_rewound_tasks(queue.source, list(self._unfinished_retries.values()))
 
-        self._held = {item: task for item, task in self._held.items() if not (task.is_over or task.is_lost)}
+        self._unfinished_retries = {
+            item: task
+            for item, task in self._unfinished_retries.items()
+            if not (task.is_over or task.is_lost)
+        }
         self._submitted_at = asyncio.get_running_loop().time()
         if self._config.semantics == "at-most-once":
             # In this mode, the tasks are finished before their calls. If the flush fails, they must not stay
             # held.
-            held = self._held
-            self._held = {}
+            held = self._unfinished_retries
+            self._unfinished_retries = {}
             for task in held.values():
                 task.done()
             await queue.core.flush()
-            self._held = held
+            self._unfinished_retries = held
 
         self._work.note_step("polled")
-        self._calls.submit(list(self._held), may_wait=False)
+        self._calls.submit(list(self._unfinished_retries), may_wait=False)
 
     async def _finish_rewound_tasks(self, source: str, tasks: list[Task]) -> None:
         """Finish, without a call, the retries of records that the group will read again anyway."""
         for index in sorted({task.partition for task in tasks}):
             partition_tasks = [task for task in tasks if task.partition == index]
-            rewound = await self._rewound(source, index, partition_tasks)
+            rewound = await self._offsets_of_rewound_retries(source, index, partition_tasks)
             for task in partition_tasks:
                 if task.offset in rewound and not task.is_lost:
                     task.done()
 
     def take_ahead(self) -> None:
         """Let the source take ahead, unless retries are waiting for it to finish."""
-        if not self._held:
+        if not self._unfinished_retries:
             self._source.take_ahead()
 
     # -- writing ---------------------------------------------------------------------------------------------
@@ -289,7 +299,7 @@ class RetryingSource:
         """Return finished records of the source or, if there are none, finished retries."""
         self._is_writing_retries = False
         done = self._source.collect()
-        if not self._held:
+        if not self._unfinished_retries:
             return done
 
         if self._submitted_at is None:
@@ -304,19 +314,21 @@ class RetryingSource:
 
     def _collect_retries(self) -> list[Item[Any]] | None:
         """Drop the retries whose tasks are lost, and return the finished prefix of the others, if any."""
-        lost = [item for item, task in self._held.items() if task.is_lost]
+        lost = [item for item, task in self._unfinished_retries.items() if task.is_lost]
         if lost:
             self._calls.discard(lost)
-            self._held = {item: task for item, task in self._held.items() if not item.is_discarded}
+            self._unfinished_retries = {
+                item: task for item, task in self._unfinished_retries.items() if not item.is_discarded
+            }
 
-        done = list(takewhile(lambda item: item.is_done, self._held)) or None
+        done = list(takewhile(lambda item: item.is_done, self._unfinished_retries)) or None
         self._is_writing_retries = done is not None
         self._sink_partitions = self._count_sink_partitions()
         return done
 
     async def send_results(self, producer: Producer, done: Sequence[Item[Any]]) -> RejectedOutput | None:
         """Send the results of tasks. A task has one outcome, so that of a retry goes to its own queue."""
-        await self._order.check()
+        await self._order_guard.check()
         if not self._is_writing_retries:
             return await self._source.send_results(producer, done)
 
@@ -331,7 +343,7 @@ class RetryingSource:
         if self._config.order == "partition":
             return None
         return await send_task_results(
-            self._queue.core, producer, [(item, self._held[item]) for item in done]
+            self._queue.core, producer, [(item, self._unfinished_retries[item]) for item in done]
         )
 
     def _count_sink_partitions(self) -> int:
@@ -349,7 +361,7 @@ class RetryingSource:
             self._source.finish_in_transaction(producer, done)
             return
         settler = self._queue.core.settler
-        tasks = [self._held[item] for item in done]
+        tasks = [self._unfinished_retries[item] for item in done]
         producer._manager.finish(
             settler.owner, settler.in_transaction(tasks), partial(settler.committed, tasks)
         )
@@ -360,9 +372,9 @@ class RetryingSource:
             await self._source.finish(done)
             return
 
-        tasks = [self._held.pop(item) for item in done]
-        if not self._held and self._submitted_at is not None:
-            self._adapt_room(took_s=asyncio.get_running_loop().time() - self._submitted_at)
+        tasks = [self._unfinished_retries.pop(item) for item in done]
+        if not self._unfinished_retries and self._submitted_at is not None:
+            self._adapt_retries_per_turn(took_s=asyncio.get_running_loop().time() - self._submitted_at)
 
         # In the other modes, the tasks were already finished in the transaction, or before their calls.
         if self._config.semantics == "at-least-once":
@@ -371,13 +383,13 @@ class RetryingSource:
             await self._queue.core.flush()
         self._is_writing_retries = False
 
-    def _adapt_room(self, *, took_s: float) -> None:
+    def _adapt_retries_per_turn(self, *, took_s: float) -> None:
         """Adapt how many retries are taken at once, so that a turn of retries takes about ``_TURN_S``."""
         if took_s < _TURN_S:
-            room = min(2 * self._room, self._config.batch_records, CHUNK_MAX)
+            room = min(2 * self._retries_per_turn, self._config.batch_records, CHUNK_MAX)
         else:
-            room = self._room // 2
-        self._room = max(room, self._room_min)
+            room = self._retries_per_turn // 2
+        self._retries_per_turn = max(room, self._retries_per_turn_min)
 
     async def give_back(self, left: Sequence[Item[Any]], pause_s: float) -> None:
         """Arrange for these records to be processed again. Return after ``pause_s`` seconds."""
@@ -386,13 +398,13 @@ class RetryingSource:
             return
         self._is_writing_retries = False
         for item in left:
-            if (task := self._held.pop(item, None)) is not None and not task.is_lost:
+            if (task := self._unfinished_retries.pop(item, None)) is not None and not task.is_lost:
                 task.release()
         await asyncio.sleep(pause_s)
 
     async def is_over(self) -> bool:
         """Return whether all records and all retries that existed at the start are processed."""
-        if self._held or not await self._source.is_over():
+        if self._unfinished_retries or not await self._source.is_over():
             return False
         for topic in self._topics.by_source.values():
             for view, end in zip(topic.view.partitions, topic.ends, strict=False):

@@ -82,9 +82,9 @@ class TaskSource:
 
         self._pending: list[Item[Task]] = []
         """The tasks that are submitted but not yet collected."""
-        self._held: deque[Item[Task]] = deque()
+        self._waiting_to_run_alone: deque[Item[Task]] = deque()
         """Tasks that may have killed a worker. Each waits until it can be processed alone."""
-        self._asked_at: float | None = None
+        self._requested_at: float | None = None
         """When the receiver asked for tasks, or None if it is not waiting for any."""
 
         self._queue: QueueCore
@@ -97,9 +97,9 @@ class TaskSource:
         # A *trial* calls the function for a record that the queue still withholds, only to rule out an
         # outage.
         self._trials = Trials(calls)
-        self._peeked: dict[int, int] = {}
+        self._read_for_trials_up_to: dict[int, int] = {}
         """How far each partition has been read for trials."""
-        self._peek_at = 0.0
+        self._next_trial_read_at = 0.0
 
     async def open(self, stack: AsyncExitStack) -> None:
         """Open the queue, and register its cleanup on ``stack``."""
@@ -107,7 +107,7 @@ class TaskSource:
         config = self._config
         call_soon = asyncio.get_running_loop().call_soon_threadsafe
         queue = self._queue = QueueCore(self._cluster, work.source[0], work.queue_config(), call_soon)
-        queue.context.dead_letter = dead_letter
+        queue.context.build_dead_letter = dead_letter
         stack.push_async_callback(queue.close)
 
         # Unlike queue.worker(), this call times out, so the caller can still stop the loop.
@@ -125,14 +125,14 @@ class TaskSource:
         queue = self._queue
         receiver = self._receiver
         clock = asyncio.get_running_loop().time
-        if self._asked_at is not None:
-            # An earlier call has requested tasks. The callback ``arrived`` stays set until the response
+        if self._requested_at is not None:
+            # An earlier call has requested tasks. The callback ``on_arrival`` stays set until the response
             # comes.
-            is_waiting = receiver.arrived is not None
-            if is_waiting and not is_stopping and clock() < self._asked_at + POLL_S:
+            is_waiting = receiver.on_arrival is not None
+            if is_waiting and not is_stopping and clock() < self._requested_at + POLL_S:
                 return
             # Ask again from time to time even without a response, in case the topic was recreated.
-            self._asked_at = receiver.arrived = None
+            self._requested_at = receiver.on_arrival = None
             receiver._worker.cancel_wait(receiver)
             await self._receive()
         if is_stopping:
@@ -150,8 +150,8 @@ class TaskSource:
         # A *witness* is a record whose success shows that other records' failures are not an outage. The held
         # tasks may have killed a worker, so each runs alone unless a witness is needed.
         needs_witness = calls.wants_witnesses and calls.policy.needs_witness
-        if self._held and (needs_witness or not self._pending):
-            self._submit([self._held.popleft()], may_wait=False)
+        if self._waiting_to_run_alone and (needs_witness or not self._pending):
+            self._submit([self._waiting_to_run_alone.popleft()], may_wait=False)
         elif needs_witness and self._config.order == "key":
             await self._try_withheld_records()
 
@@ -161,24 +161,28 @@ class TaskSource:
         clock = asyncio.get_running_loop().time
         # Update the estimate of the time per task, which sets ``receiver.room`` if the calls are made one
         # after another.
-        receiver.measure(clock())
+        receiver.measure_task_duration(clock())
         if not self._calls.is_sequential:
             receiver.room = min(room, CHUNK_MAX)
         # Skip the rest of the previous chunk, whose unsettled tasks were already released.
         receiver.chunk.at = len(receiver.chunk.tasks)
-        self._asked_at = clock()
+        self._requested_at = clock()
         self._queue.settler.ask(receiver, self._calls.changed.set)
 
     def _room(self) -> int:
         """Return the number of tasks to ask for. For sequential calls, the receiver chooses the number."""
         config = self._config
-        if self._calls.wants_witnesses and not self._held and len(self._pending) < self._failing_tasks_max:
+        if (
+            self._calls.wants_witnesses
+            and not self._waiting_to_run_alone
+            and len(self._pending) < self._failing_tasks_max
+        ):
             # Asking ends the previous chunk, whose last task may be just about to start.
             is_starting = any(item.needs_permit for item in self._pending)
             return 0 if is_starting else config.batch_size or config.threads
         if self._calls.is_sequential:
             return int(not self._pending)
-        if self._held or any(item.record.failed for item in self._pending):
+        if self._waiting_to_run_alone or any(item.record.failed for item in self._pending):
             return 0
         # Hold enough tasks for the running calls and for the next ones.
         tasks_per_round = (config.batch_size or 1) * config.threads
@@ -198,28 +202,32 @@ class TaskSource:
         them, and they will be delivered for real afterwards.
         """
         now = asyncio.get_running_loop().time()
-        if now < max(self._received_at + _PEEK_AFTER_S, self._peek_at) or not self._trials.are_wanted:
+        if (
+            now < max(self._received_at + _PEEK_AFTER_S, self._next_trial_read_at)
+            or not self._trials.are_wanted
+        ):
             return
-        # ``_peeked`` has how far each partition has been read for trials. A new series of trials starts over.
+        # ``_read_for_trials_up_to`` has how far each partition has been read for trials. A new series of
+        # trials starts over.
         if not self._trials.current:
-            self._peeked.clear()
+            self._read_for_trials_up_to.clear()
         failing = [item.record for item in self._pending if item in self._calls.policy.failing]
 
         for index, failing_offsets in _offsets_by_partition_and_key(failing).items():
             first_failing = min(failing_offsets.values())
 
-            start = self._peeked.get(index, first_failing + 1)
+            start = self._read_for_trials_up_to.get(index, first_failing + 1)
             records, end = await read_from(self._cluster, self._view.partitions[index], start)
             later = _records_behind(records, failing_offsets)
             if self._calls.wants_witnesses and self._trials.submit(map(_trial_of, later)):
                 return
 
-            self._peeked[index] = end
+            self._read_for_trials_up_to[index] = end
             if start < end < first_failing + WITNESS_RECORDS_MAX:
                 # There is more to read within the limit, so wake the loop to continue at once.
                 self._calls.changed.set()
                 return
-        self._peek_at = now + POLL_S
+        self._next_trial_read_at = now + POLL_S
 
     async def _receive(self) -> None:
         """Submit the chunk of tasks that has arrived, or raise the error that has arrived instead."""
@@ -230,14 +238,14 @@ class TaskSource:
         if error is not None:
             raise error
         chunk = receiver.chunk
-        receiver.began_at = asyncio.get_running_loop().time()
+        receiver.chunk_began_at = asyncio.get_running_loop().time()
         chunk.tasks = [task for task in chunk.tasks if not task.is_lost]
 
         items = [Item(task) for task in chunk.tasks]
         if not items:
             return
 
-        self._received_at = receiver.began_at
+        self._received_at = receiver.chunk_began_at
         if self._config.semantics == "at-most-once":
             # In this mode, the tasks are finished before their calls.
             for task in chunk:
@@ -268,7 +276,7 @@ class TaskSource:
 
         Such a task may have killed a worker, so it waits until it can run alone.
         """
-        self._held.extend(item for item in items if item.record.failed)
+        self._waiting_to_run_alone.extend(item for item in items if item.record.failed)
         return [item for item in items if not item.record.failed]
 
     def _submit(self, items: list[Item[Task]], *, may_wait: bool) -> None:
@@ -328,8 +336,8 @@ class TaskSource:
         """
         if self._view.partitions[0].deleted:
             return True
-        has_unread_chunk = self._asked_at is not None and self._receiver.arrived is None
-        if self._pending or self._held or has_unread_chunk:
+        has_unread_chunk = self._requested_at is not None and self._receiver.on_arrival is None
+        if self._pending or self._waiting_to_run_alone or has_unread_chunk:
             return False
 
         ends = self._ends

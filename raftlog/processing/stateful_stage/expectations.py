@@ -30,37 +30,43 @@ class Expectations:
     def __init__(self, group: str, topic: StateTopic) -> None:
         self._group = group
         self._topic = topic
-        self._unmet = dict(topic.operator.expectations)
+        self._warnings_by_unseen_event = dict(topic.operator.expectations)
         self._check_at = math.inf
         self._is_reported = False
 
-    def doubt(self) -> str | None:
+    def current_warning(self) -> str | None:
         """Return the warnings about likely mistakes that the health check should show, or None."""
-        return "; ".join(self._unmet.values()) if self._is_reported and self._unmet else None
+        return (
+            "; ".join(self._warnings_by_unseen_event.values())
+            if self._is_reported and self._warnings_by_unseen_event
+            else None
+        )
 
     async def check(self, parts: Collection[PartitionState], now: float, *, is_at_end: bool = False) -> None:
         """Warn once if many records have passed without a join match, or without a value in an optional
         field. Call this only between batches.
         """
-        # ``_unmet`` maps each expected event that has never happened to its warning. Drop those that have
-        # happened now.
-        self._unmet = {
-            name: text for name, text in self._unmet.items() if all(name in part.unseen for part in parts)
+        # ``_warnings_by_unseen_event`` maps each expected event that has never happened to its warning. Drop
+        # those that have happened now.
+        self._warnings_by_unseen_event = {
+            name: text
+            for name, text in self._warnings_by_unseen_event.items()
+            if all(name in part.unseen_events for part in parts)
         }
-        if not self._unmet:
+        if not self._warnings_by_unseen_event:
             return
 
         # A *chance* is a record that could have caused such an event.
-        chances = sum(part.chances for part in parts)
+        chances = sum(part.event_opportunities for part in parts)
         if not self._is_check_due(chances, now, is_at_end=is_at_end):
             return
         self._check_at = now + _CHECK_S
 
         await self._drop_events_seen_by_other_workers(parts)
 
-        if self._unmet and not self._is_reported:
+        if self._warnings_by_unseen_event and not self._is_reported:
             self._is_reported = True
-            log.warning("group %s: after %d records, %s", self._group, chances, self.doubt())
+            log.warning("group %s: after %d records, %s", self._group, chances, self.current_warning())
 
     def _is_check_due(self, chances: int, now: float, *, is_at_end: bool) -> bool:
         """Return whether to check now, and schedule a check once there have been a few chances.
@@ -76,4 +82,8 @@ class Expectations:
         """Stop expecting the events that the progress records of the other partitions mention."""
         for index in sorted(set(range(self._topic.partitions)) - {part.index for part in own_parts}):
             if (other := await self._topic.last_progress(index)) is not None:
-                self._unmet = {name: text for name, text in self._unmet.items() if name not in other.seen}
+                self._warnings_by_unseen_event = {
+                    name: text
+                    for name, text in self._warnings_by_unseen_event.items()
+                    if name not in other.seen
+                }

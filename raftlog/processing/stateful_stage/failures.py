@@ -69,7 +69,7 @@ class StateFailures:
         self._trials = Trials(calls)
         self._failed: Item[Record] | None = None
         self._rehearsal: Rehearsal | None = None
-        calls.replacement = self._try, call.checked
+        calls.replacement_function = self._try, call.checked
         calls.outcomes.success_of = _success_of
         if self._config.event_time is not None:
             calls.policy.history.has_had_valid_record = self._has_had_valid_record
@@ -81,7 +81,7 @@ class StateFailures:
         # version too.
         return any(
             part.input_of(topic).clock.newest > NEVER
-            and not part.is_converted
+            and not part.is_converted_in_memory
             and (part.has_succeeded or part.saved.former is UNSET)
             for part in self._parts.values()
         )
@@ -95,7 +95,7 @@ class StateFailures:
             item.was_judged = True
             item.attempts = trial.attempts
 
-    def is_open(self) -> bool:
+    def is_undecided(self) -> bool:
         """Return whether the outcome of the failed call is still unknown. Otherwise the step may continue."""
         failed = self._failed
         if failed is None:

@@ -56,7 +56,7 @@ class KeyCheck:
         self._on_found = on_found
         self._is_active = work.config.state is not None
         self._samples: dict[str, dict[bytes, _Sample]] = {}
-        self._room: dict[str, int] = {}
+        self._samples_left: dict[str, int] = {}
         self._round_ends_at = -math.inf
 
     def sample(self, records: Sequence[Record], partitions: int, now: float) -> None:
@@ -70,7 +70,7 @@ class KeyCheck:
             self._begin_round(now)
 
         topic = records[0].topic
-        if self._room[topic] <= 0:
+        if self._samples_left[topic] <= 0:
             return
 
         count_before = len(self._samples[topic])
@@ -79,7 +79,9 @@ class KeyCheck:
             return
 
         # Check whether two sources place keys differently, or whether this topic has gained partitions.
-        problem = self._disagreement(partitions) or self._enlargement(topic, partitions)
+        problem = self._find_partitioner_mismatch(partitions) or self._find_added_partitions(
+            topic, partitions
+        )
         if problem:
             self._report(problem)
 
@@ -88,7 +90,7 @@ class KeyCheck:
         samples = self._samples[topic]
         stride = math.ceil(len(records) / _RECORDS_PER_POLL)
         for record in records[::stride]:
-            self._room[topic] -= 1
+            self._samples_left[topic] -= 1
             if (key := record.key) and len(key) <= _KEY_BYTES_MAX and key not in samples:
                 samples[key] = _Sample(record.partition, (murmur2(key) & 0x7FFFFFFF, zlib.crc32(key)))
 
@@ -96,7 +98,7 @@ class KeyCheck:
         """Discard the samples, so that a change of the producers' partitioner is noticed."""
         self._round_ends_at = now + ROUND_S
         self._samples = {name: {} for name in self._work.source}
-        self._room = dict.fromkeys(self._work.source, _RECORDS_MAX)
+        self._samples_left = dict.fromkeys(self._work.source, _RECORDS_MAX)
 
     def _report(self, problem: str) -> None:
         """Warn that equal keys arrive in different partitions, and stop sampling."""
@@ -111,7 +113,7 @@ class KeyCheck:
         )
         self._on_found()
 
-    def _disagreement(self, count: int) -> str | None:
+    def _find_partitioner_mismatch(self, count: int) -> str | None:
         """Return a message if two source topics put the same key in different partitions, or else None."""
         for (name, samples), (other_name, others) in permutations(self._samples.items(), 2):
             # Find the hash functions that explain the first topic's partitions, and test them on the other
@@ -127,14 +129,17 @@ class KeyCheck:
         return None
 
     def _known_hashes(self, topic: str, count: int) -> list[int]:
-        """Return the hash functions that explain a topic's partitions, or none if the samples are too few."""
+        """Return the hash functions that explain a topic's partitions.
+
+        The result is empty if the samples are too few, unless a ``regroup`` has written the topic.
+        """
         samples = self._samples[topic]
         kinds = [kind for kind in (_MURMUR2, _CRC32) if _follow(samples, kind, count)]
         if topic in self._work.regrouped and _MURMUR2 in kinds:
             return [_MURMUR2]
         return kinds if len(samples) >= _KEYS_MIN else []
 
-    def _enlargement(self, topic: str, count: int) -> str | None:
+    def _find_added_partitions(self, topic: str, count: int) -> str | None:
         """Return a message if the sampled keys show that partitions were added to the topic, and otherwise
         None.
         """

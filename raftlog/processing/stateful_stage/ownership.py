@@ -99,7 +99,7 @@ class OwnedPartitions:
         self._cluster = cluster
         self._work = work
         self._calls = calls
-        self._topic = topic
+        self._state_topic = topic
         self._parts = parts
         self._note_revoked = on_revoked
         time = self._event_time = work.config.event_time
@@ -113,19 +113,19 @@ class OwnedPartitions:
         )
 
         self._peers = Peers(work, topic, parts)
-        self._keys = KeyCheck(work, calls.report.note_scattered_keys)
+        self._key_check = KeyCheck(work, calls.report.note_scattered_keys)
         self._consumer: Consumer
         self._reader: GroupReader
         self._rebuilds: TableRebuilds
 
         self._assigned: set[TopicPartition] = set()
         self._loading: dict[int, asyncio.Task[PartitionState]] = {}
-        self._stops: dict[TopicPartition, int] = {}
+        self._stop_offsets: dict[TopicPartition, int] = {}
         """Where a run with ``until`` stops, even if a partition leaves and returns."""
 
-        self._observation = Observation(work, cluster.name)
-        self._mirrors = Mirrors(cluster, work.group, self._observation, has_grace=not work.until_end)
-        self._ends: dict[Input, _End] = {}
+        self._outages = Observation(work, cluster.name)
+        self._mirrors = Mirrors(cluster, work.group, self._outages, has_grace=not work.until_end)
+        self._unapplied_end_offsets: dict[Input, _End] = {}
         """The inputs' latest end offsets, which have been fetched but not yet applied to the partitions."""
 
         self._clock = asyncio.get_running_loop().time
@@ -133,7 +133,7 @@ class OwnedPartitions:
         # Adding this to the loop's monotonic clock gives times that are close to the wall clock, but never
         # jump.
         self._epoch_ms = cluster.runtime.wall_ms() - int(self._clock() * 1000)
-        self._active_ms = self._now_ms()
+        self._last_activity_ms = self._now_ms()
         """When the worker last loaded a partition, had data records, or failed to fetch end offsets.
 
         The longer ago that was, the less often the worker checks its inputs' end offsets.
@@ -164,7 +164,11 @@ class OwnedPartitions:
 
         core = self._consumer._core
         self._rebuilds = TableRebuilds(
-            self._cluster, operator=self._topic.operator, calls=self._calls, core=core, reader=self._reader
+            self._cluster,
+            operator=self._state_topic.operator,
+            calls=self._calls,
+            core=core,
+            reader=self._reader,
         )
         core.on_missed_tombstones = self._on_missed_tombstones
 
@@ -232,28 +236,28 @@ class OwnedPartitions:
     async def _load(self, index: int) -> PartitionState:
         """Load the state of partition ``index``, and find the end offset of each of its inputs.
 
-        For a run with ``until``, also record in ``_stops`` where reading each input stops.
+        For a run with ``until``, also record in ``_stop_offsets`` where reading each input stops.
         """
         await self._wait_for_mirrors(index)
         if self._work.until_end and not self._work.drains:
             await self._find_stops_of_plain_topics(index)
 
-        part = await self._topic.load(index, self._consumer._core.in_group.member)
+        part = await self._state_topic.load(index, self._consumer._core.in_group.member)
         ends = await self._find_ends([part])
         for source, (end, _, _) in ends.items():
             if end < source.offset:
-                raise self._topic.advice.went_back(source.place)
+                raise self._state_topic.advice.went_back(source.place)
             if self._stops_at_high_watermark(source):
-                self._stops.setdefault(source.place, end)
+                self._stop_offsets.setdefault(source.place, end)
             source.end = end
-            source.stop = self._stops.get(source.place)
+            source.stop = self._stop_offsets.get(source.place)
             # Start the ``idle`` timeout afresh when the worker takes over a partition. Skip this for
             # ``log.process(until=...)``, which may return before the timeout has passed. Such a run continues
             # the timeout from the previous run instead.
             source.clock.take_over(self._now(), is_break=not self._work.until_end)
 
-        self._ends |= ends
-        self._active_ms = self._now_ms()
+        self._unapplied_end_offsets |= ends
+        self._last_activity_ms = self._now_ms()
         return part
 
     async def _wait_for_mirrors(self, index: int) -> None:
@@ -261,8 +265,8 @@ class OwnedPartitions:
 
         A join would otherwise start with an incomplete table. A drain is final, so it needs all its sources.
         """
-        for topic in self._topic.sources:
-            is_needed_whole = self._work.drains or self._topic.is_table(topic.name)
+        for topic in self._state_topic.sources:
+            is_needed_whole = self._work.drains or self._state_topic.is_table(topic.name)
             if is_needed_whole and topic.name not in self._work.regrouped:
                 await self._mirrors.wait_until_copied(topic, index)
 
@@ -270,10 +274,10 @@ class OwnedPartitions:
         """Make reading stop at the end offsets that the worker first finds in the user's own topics."""
         places = [TopicPartition(name, index) for name in self._work.source]
         plain = [place for place in places if place.topic not in self._work.regrouped]
-        if unknown := [place for place in plain if place not in self._stops]:
-            # Other partitions load at the same time, so read ``_stops`` only after the lookup.
+        if unknown := [place for place in plain if place not in self._stop_offsets]:
+            # Other partitions load at the same time, so read ``_stop_offsets`` only after the lookup.
             ends_found = await self._consumer._core.assignment.end_offsets([unknown])
-            self._stops = ends_found | self._stops
+            self._stop_offsets = ends_found | self._stop_offsets
 
     def _stops_at_high_watermark(self, source: Input) -> bool:
         """Return whether the run reads an input up to its high watermark, and not its last stable offset."""
@@ -336,7 +340,7 @@ class OwnedPartitions:
             self._calls.changed.set()  # a join may have to poll again before it has work
             self._received_at = self._clock()
             if not all(map(is_watermark, records)):
-                self._active_ms = self._now_ms()
+                self._last_activity_ms = self._now_ms()
 
         self._note_passed_offsets()
 
@@ -346,7 +350,9 @@ class OwnedPartitions:
         for part in self._parts.values():
             for source in part.inputs:
                 needs_records = (
-                    reads_ahead or source.needs_successors or (not source.waiting and part.waits_for is None)
+                    reads_ahead
+                    or source.needs_successors
+                    or (not source.waiting and part.waits_for_partition is None)
                 )
                 is_paused = not (needs_records and self._may_read(part, source))
                 if core.assignment.find(source.place).paused != is_paused:
@@ -359,7 +365,7 @@ class OwnedPartitions:
         """Add the polled records of one partition to their input, up to the offset at which the run stops."""
         source = self._parts[polled[0].partition].input_of(polled[0].topic)
         if polled[0].offset < source.offset:
-            raise self._topic.advice.went_back(source.place)
+            raise self._state_topic.advice.went_back(source.place)
 
         if source.stop is not None and polled[-1].offset >= source.stop:
             polled = [record for record in polled if record.offset < source.stop]
@@ -368,7 +374,7 @@ class OwnedPartitions:
 
         source.receive(polled, self._now_ms())
         self._mirrors.note_record(polled[-1])
-        self._keys.sample(polled, self._topic.partitions, self._clock())
+        self._key_check.sample(polled, self._state_topic.partitions, self._clock())
 
     def _note_passed_offsets(self) -> None:
         """Have a quiet or stopped input committed if its position has moved without a record.
@@ -376,7 +382,7 @@ class OwnedPartitions:
         Such a position has only passed transaction markers or deleted records. Without the commit, the next
         owner would report those offsets as skipped records once retention has deleted them.
         """
-        quiet_s = _WIDE_QUIET_S if self._topic.partitions > WIDE_PARTITIONS else LOOKUP_S
+        quiet_s = _WIDE_QUIET_S if self._state_topic.partitions > WIDE_PARTITIONS else LOOKUP_S
         is_quiet = self._clock() - self._received_at >= quiet_s
 
         for part in self._parts.values():
@@ -394,7 +400,7 @@ class OwnedPartitions:
         pairs = [
             (source, topic.partitions[part.index])
             for part in parts
-            for source, topic in zip(part.inputs, self._topic.sources, strict=True)
+            for source, topic in zip(part.inputs, self._state_topic.sources, strict=True)
         ]
         notes = {}
         if self._event_time is not None and self._event_time.idle_ms is not None:
@@ -402,7 +408,7 @@ class OwnedPartitions:
             # records between the two requests and report that it has caught up. The worker would then believe
             # that it has read everything, although those records lie beyond its end offsets.
             notes = await self._mirrors.notes(
-                topic for topic in self._topic.sources if topic.name not in self._work.regrouped
+                topic for topic in self._state_topic.sources if topic.name not in self._work.regrouped
             )
         finder = OffsetFinder(self._cluster, READ_UNCOMMITTED)
         lookup = self._now()
@@ -419,22 +425,22 @@ class OwnedPartitions:
             # Record when the next check of the end offsets is due before sleeping. If the process is
             # suspended during the sleep, the check is then overdue, so the gap counts as an outage instead of
             # as idle time.
-            self._observation.note_scheduled(self._now_ms() + int(LOOKUP_S * 1000))
+            self._outages.note_scheduled(self._now_ms() + int(LOOKUP_S * 1000))
             await asyncio.sleep(LOOKUP_S)
             try:
-                await self._topic.refresh()
+                await self._state_topic.refresh()
                 if self._needs_lookup(looked_up_ms):
                     looked_up_ms = self._now_ms()
-                    self._ends = await self._find_ends(list(self._parts.values()))
+                    self._unapplied_end_offsets = await self._find_ends(list(self._parts.values()))
             except RaftlogError as error:
                 log.info("group %s: cannot look up the ends of the sources: %s", self._work.group, error)
-                self._observation.note_failure()
-                # ``_needs_lookup`` lets the interval between checks grow with the time since ``_active_ms``,
-                # the worker's last activity. Count the failure as activity, so that the checks return to the
-                # usual interval.
-                self._active_ms = self._now_ms()
+                self._outages.note_failure()
+                # ``_needs_lookup`` lets the interval between checks grow with the time since
+                # ``_last_activity_ms``, the worker's last activity. Count the failure as activity, so that
+                # the checks return to the usual interval.
+                self._last_activity_ms = self._now_ms()
             else:
-                self._observation.note_response(self._now_ms())
+                self._outages.note_response(self._now_ms())
 
     def _needs_lookup(self, previous_ms: int) -> bool:
         if self._event_time is None and len(self._work.source) == 1:
@@ -443,12 +449,12 @@ class OwnedPartitions:
         inputs = [source for part in self._parts.values() for source in part.inputs]
         # An input with unread records is not quiet, even if an open transaction keeps them from being
         # delivered.
-        if any(source.has_lag and not source.is_regrouped for source in inputs):
-            self._active_ms = now_ms
+        if any(source.expects_more_records and not source.is_regrouped for source in inputs):
+            self._last_activity_ms = now_ms
 
-        quiet_ms = now_ms - max(self._active_ms, self._observation.since_ms)
+        quiet_ms = now_ms - max(self._last_activity_ms, self._outages.outage_ended_ms)
         interval_ms = lookup_interval_ms(
-            self._work, quiet_ms, owns_all=len(self._parts) == self._topic.partitions
+            self._work, quiet_ms, owns_all=len(self._parts) == self._state_topic.partitions
         )
         # This method is called about every LOOKUP_S. Allow half of that as tolerance, so that a slightly
         # early call does not postpone the lookup by a whole period.
@@ -459,7 +465,7 @@ class OwnedPartitions:
         now = self._now()
         # After an outage, the watermarks wait during a grace period for the records that producers have
         # buffered. A run with ``until`` has no such period.
-        grace_until_ms = NEVER if self._work.until_end else self._observation.grace_until_ms(now.steady_ms)
+        grace_until_ms = NEVER if self._work.until_end else self._outages.grace_until_ms(now.steady_ms)
 
         for part in self._parts.values():
             # Collect the inputs that have just been found to have nothing to read, each with the time of that
@@ -496,7 +502,7 @@ class OwnedPartitions:
         clock = source.clock
         position = self._position(source)
         lookup = None
-        new_end = self._ends.pop(source, None)
+        new_end = self._unapplied_end_offsets.pop(source, None)
         if new_end is not None:
             # For a mirrored topic, this sets the time back to when the mirror last had all of Kafka's
             # records.
@@ -505,7 +511,7 @@ class OwnedPartitions:
 
         # After an outage, hold the watermark back during a grace period, until the producers' buffered
         # records are processed.
-        clock.note_break(self._observation.since_ms, grace_until_ms, now)
+        clock.note_break(self._outages.outage_ended_ms, grace_until_ms, now)
         processed = source.offset if source.waiting else position
         part.is_changed |= clock.end_grace_if_due(lookup, source.end, processed)
 
@@ -532,7 +538,7 @@ class OwnedPartitions:
         # A possible outlier waits for later records to compare it with, but only while there are any to poll.
         source.needs_successors &= source.has_unread
         is_at_end = position >= source.end and not self._rebuilds.holds_back(part, source)
-        source.has_lag = not (is_at_end or self._has_stopped(source))
+        source.expects_more_records = not (is_at_end or self._has_stopped(source))
         return is_at_end
 
     def _end_table_load_if_complete(self, part: PartitionState, source: Input, processed: int) -> None:

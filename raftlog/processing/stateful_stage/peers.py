@@ -70,7 +70,7 @@ def _slowest_regrouped_input(part: PartitionState, now: float) -> Input:
     for source in regrouped:
         # Loading the partition counts as an advance. Otherwise the other inputs would be read to their
         # ends while the previous stage is still starting.
-        source.seen = _seen_again(source.seen or (NEVER, now), source.clock.limit, now)
+        source.last_advance = _seen_again(source.last_advance or (NEVER, now), source.clock.limit, now)
     return min(regrouped, key=lambda candidate: candidate.clock.limit)
 
 
@@ -81,25 +81,25 @@ class Peers:
         self._work = work
         self._topic = topic
         self._parts = parts
-        self._others: dict[int, tuple[int, bool]] = {}
+        self._peer_watermarks: dict[int, tuple[int, bool]] = {}
         """For each partition of another worker, its watermark and whether it is idle. The values are
         discarded after one use.
         """
         self._reading: asyncio.Task[None] | None = None
         self._seen: dict[int, tuple[int, float]] = {}
         """For each partition, its position, and when that was last seen to advance."""
-        self._backlogged: set[int] = set()
+        self._peers_with_backlog: set[int] = set()
         """The partitions of other workers that had a backlog at the latest read."""
-        self._own_at_reads = deque[dict[int, int]]([{}], maxlen=3)
+        self._own_positions_at_reads = deque[dict[int, int]]([{}], maxlen=3)
         """The committed positions of this worker's partitions at the latest reads, oldest first."""
 
     def align(self, now_ms: int) -> None:
         """Make each partition that is far ahead in a replay wait for the slowest one. Call this between two
         steps.
 
-        This updates ``has_backlog`` and ``waits_for`` of the worker's partitions. A partition's *position* is
-        the event time that it has reached. Only a stage that forwards watermarks is aligned, because the next
-        stage must keep the lead in memory.
+        This updates ``has_backlog`` and ``waits_for_partition`` of the worker's partitions. A partition's
+        *position* is the event time that it has reached. Only a stage that forwards watermarks is aligned,
+        because the next stage must keep the lead in memory.
         """
         work = self._work
         parts = self._parts
@@ -111,36 +111,36 @@ class Peers:
 
         own_backlogged = [index for index, part in parts.items() if part.has_backlog]
         if own_backlogged and len(parts) < self._topic.partitions:
-            self._start_reading()
+            self._start_reading_peers()
         own_position, own_slowest = self._slowest(own_backlogged, now)
-        peer_position, peer_slowest = self._slowest(self._backlogged - parts.keys(), now)
+        peer_position, peer_slowest = self._slowest(self._peers_with_backlog - parts.keys(), now)
 
         for index, part in parts.items():
-            part.waits_for = None
+            part.waits_for_partition = None
             if not part.has_backlog or _must_keep_reading(part):
                 continue
 
             if part.position > own_position + AHEAD_MS:
-                part.waits_for = own_slowest
+                part.waits_for_partition = own_slowest
             # The progress of other workers is outdated, so compare it with an even older position of
             # this partition. Otherwise workers that advance equally fast would keep waiting for each
             # other. ``_own_at_reads[0]`` has this worker's positions from up to three reads of that
             # progress ago.
-            earlier = min(part.position, self._own_at_reads[0].get(index, NEVER))
+            earlier = min(part.position, self._own_positions_at_reads[0].get(index, NEVER))
             if earlier > peer_position + AHEAD_MS:
-                part.waits_for = peer_slowest
+                part.waits_for_partition = peer_slowest
 
     def _update_backlogs(self, now_ms: int, now: float) -> None:
         """Note each partition's position, and whether it is replaying a backlog of old records."""
         for index, part in self._parts.items():
             self._note_position(index, part.position, now)
             has_backlog = any(map(self._has_backlog, part.inputs))
-            part.has_backlog = has_backlog and self._is_old(part.position, now_ms)
+            part.has_backlog = has_backlog and self._is_replaying(part.position, now_ms)
 
     def follow_replays(self, part: PartitionState, now_ms: int) -> None:
-        """Begin or end the replay of each input, after a poll has updated its ``has_lag``."""
+        """Begin or end the replay of each input, after a poll has updated its ``expects_more_records``."""
         for source in part.inputs:
-            if source.has_caught_up or not self._is_old(source.clock.limit, now_ms):
+            if source.has_caught_up or not self._is_replaying(source.clock.limit, now_ms):
                 source.clock.end_replay()
             elif self._has_backlog(source):
                 source.clock.begin_replay()
@@ -158,22 +158,22 @@ class Peers:
             return
 
         slowest = _slowest_regrouped_input(part, now)
-        assert slowest.seen is not None, "it has just been set"
-        lowest, advanced_at = slowest.seen
+        assert slowest.last_advance is not None, "it has just been set"
+        lowest, advanced_at = slowest.last_advance
         part.waits_for_input = False
 
         for source in part.inputs:
-            if source.clock.limit <= lowest + AHEAD_MS or not self._is_old(source.clock.limit, now_ms):
-                # ``level_offset`` is the offset at which the input was last found not to be far ahead.
-                source.level_offset = source.offset
+            if source.clock.limit <= lowest + AHEAD_MS or not self._is_replaying(source.clock.limit, now_ms):
+                # ``last_aligned_offset`` is the offset at which the input was last found not to be far ahead.
+                source.last_aligned_offset = source.offset
                 continue
             # An input may lead by a batch of records, so that a few old ones are joined without delay.
-            lead = max(source.end, source.offset) - source.level_offset
+            lead = max(source.end, source.offset) - source.last_aligned_offset
             if source.waiting and lead > work.config.batch_records:
                 # Wait only if the slowest input has advanced recently.
                 part.waits_for_input = now - advanced_at < ADVANCING_S
         # A join waits for an input that has lag, so this makes the partition wait.
-        slowest.has_lag |= part.waits_for_input
+        slowest.expects_more_records |= part.waits_for_input
 
     def _aligns_inputs(self, part: PartitionState) -> bool:
         work = self._work
@@ -185,7 +185,7 @@ class Peers:
         end = source.end if source.stop is None else source.stop
         return end - source.offset > self._work.config.batch_records
 
-    def _is_old(self, position: int, now_ms: int) -> bool:
+    def _is_replaying(self, position: int, now_ms: int) -> bool:
         return position + (self._work.lateness_ms or 0) <= now_ms - LIVE_MS
 
     def _note_position(self, index: int, position: int, now: float) -> None:
@@ -209,8 +209,8 @@ class Peers:
         if time is None or not time.forward or time.idle_ms is None or time.lateness_ms is None:
             return
         # The watermarks that were read from the other workers are used only once.
-        others = self._others
-        self._others = {}
+        others = self._peer_watermarks
+        self._peer_watermarks = {}
 
         # A watermark must stay below this time, because records with later times may still arrive.
         present_ms = now_ms - time.lateness_ms - time.idle_ms
@@ -220,7 +220,7 @@ class Peers:
 
         known = others | {index: (part.watermark, part.is_idle) for index, part in self._parts.items()}
         if len(known) < self._topic.partitions:
-            self._start_reading()
+            self._start_reading_peers()
             return
 
         target = min(_combined_watermark(known.values()), present_ms)
@@ -237,7 +237,7 @@ class Peers:
             behind = [part for part in behind if part.store.first_timer(FOREVER) is not None]
         return behind
 
-    def _start_reading(self) -> None:
+    def _start_reading_peers(self) -> None:
         if self._reading is None or self._reading.done():
             self._reading = asyncio.create_task(self._read_others())
 
@@ -250,7 +250,9 @@ class Peers:
         backlogged = set()
         # Remember this worker's own positions at each read, so that :meth:`align` can compare values of a
         # similar age.
-        self._own_at_reads.append({index: part.saved.position for index, part in self._parts.items()})
+        self._own_positions_at_reads.append(
+            {index: part.saved.position for index, part in self._parts.items()}
+        )
         try:
             for index in [other for other in range(self._topic.partitions) if other not in self._parts]:
                 progress = await self._topic.last_progress(index)
@@ -263,8 +265,8 @@ class Peers:
         except RaftlogError as error:
             log.info("group %s: cannot read the watermarks of other workers: %s", self._work.group, error)
         else:
-            self._others = watermarks
-            self._backlogged = backlogged
+            self._peer_watermarks = watermarks
+            self._peers_with_backlog = backlogged
 
         await asyncio.sleep(self._pause_after_reading_s(len(watermarks)))
 

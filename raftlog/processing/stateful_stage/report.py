@@ -92,7 +92,7 @@ class TimeReport:
         self._work = work
         self._late_total = 0
         self._late_by_partition: dict[int, LateRecords] = {}
-        self._recent: deque[_Bucket] = deque(maxlen=int(RECENT_S / _BUCKET_S) + 1)
+        self._recent_buckets: deque[_Bucket] = deque(maxlen=int(RECENT_S / _BUCKET_S) + 1)
 
         # A *standstill* is the period for which a partition's watermark has had its current value.
         self._standstills: dict[int, _Standstill] = {}
@@ -101,7 +101,7 @@ class TimeReport:
         self._input_awaited_at: dict[int, float] = {}
         """When each partition was last found to wait for a regrouped input."""
         # These partitions wait on purpose, for a slower partition or input.
-        self._ahead: set[int] = set()
+        self._waiting_on_purpose: set[int] = set()
         self._has_warned_at_end = False
         self._counted_drains: set[int] = set()
         """The partitions that have finished ``until="drain"``, and whose unfired timers have already been
@@ -109,9 +109,9 @@ class TimeReport:
         """
 
         # These are the source partitions that a warning has already named for holding a watermark back.
-        self._named: set[str] = set()
+        self._holders_warned_of: set[str] = set()
         self._stall_warned_at = -math.inf
-        self._unmentioned = LateRecords()
+        self._unreported_late = LateRecords()
         """The late records that no warning has mentioned yet."""
         self._last_late: Item[Record] | None = None
         self._late_warned_at = -math.inf
@@ -133,13 +133,13 @@ class TimeReport:
                 waiting_for=self.waiting_for.get(index),
                 is_held_back=index in self._stalled and self._standstills[index].has_steady_input(now),
                 late=self._late_by_partition.get(index) or LateRecords(),
-                is_ahead=index in self._ahead,
+                is_ahead=index in self._waiting_on_purpose,
             )
             for index, watermark in self.watermarks.items()
             if index < PARTITIONS_MAX
         ]
 
-        recent = [bucket for bucket in self._recent if now - bucket.number * _BUCKET_S < RECENT_S]
+        recent = [bucket for bucket in self._recent_buckets if now - bucket.number * _BUCKET_S < RECENT_S]
         records = sum(bucket.records for bucket in recent)
         late = sum((bucket.late for bucket in recent), LateRecords())
         return TimeStatus(
@@ -158,22 +158,24 @@ class TimeReport:
         if late.count:
             self._last_late = next(item for item in reversed(items) if item.kind == "late")
 
-        if not self._recent or self._recent[-1].number != now // _BUCKET_S:
-            self._recent.append(_Bucket(int(now // _BUCKET_S), 0, LateRecords()))
-        self._recent[-1].records += late.count + sum([item.size for item in items if item.kind == "record"])
-        self._recent[-1].late += late
-        self._unmentioned += late
+        if not self._recent_buckets or self._recent_buckets[-1].number != now // _BUCKET_S:
+            self._recent_buckets.append(_Bucket(int(now // _BUCKET_S), 0, LateRecords()))
+        self._recent_buckets[-1].records += late.count + sum(
+            [item.size for item in items if item.kind == "record"]
+        )
+        self._recent_buckets[-1].late += late
+        self._unreported_late += late
         self._late_total += late.count
         if now >= self._late_warned_at + LATE_WARNING_S:
             self.warn_of_late_records(now)
 
     def warn_of_late_records(self, now: float) -> None:
         """Log the late records that no warning has mentioned yet, if there are any."""
-        late = self._unmentioned
+        late = self._unreported_late
         losses = []
         if (item := self._last_late) is not None:
             copy = item.outputs[0]
-            _, watermark = copy.headers[-1]  # ``Step.set_aside`` adds this header last.
+            _, watermark = copy.headers[-1]  # ``Step.send_to_late_topic`` adds this header last.
             losses.append(
                 f"{late.count} late {_records_have(late.count)} gone to the topic {copy.topic}. The last was "
                 f"{place_of(item.record)}, when the watermark was {int(watermark or b'')}"
@@ -182,7 +184,7 @@ class TimeReport:
             losses.append(f"{late.partly} {_records_have(late.partly)} missed some of their hopping windows")
         if losses:
             log.warning("group %s: %s. %s", self._work.group, ". ".join(losses), self._explain_late(late))
-            self._unmentioned = LateRecords()
+            self._unreported_late = LateRecords()
             self._last_late = None
             self._late_warned_at = now
 
@@ -205,7 +207,7 @@ class TimeReport:
         self._standstills = {}
         self.waiting_for.clear()
         self._stalled.clear()
-        self._ahead.clear()
+        self._waiting_on_purpose.clear()
 
         for part in parts:
             standstill = self._continue_standstill(part, previous.get(part.index), now)
@@ -244,18 +246,22 @@ class TimeReport:
         if part.waits_for_input:
             self._input_awaited_at[part.index] = now
         awaited_at = self._input_awaited_at.get(part.index, -math.inf)
-        if part.waits_for is not None or now - awaited_at < _AWAITED_S:
+        if part.waits_for_partition is not None or now - awaited_at < _AWAITED_S:
             standstill.since = now
-            self._ahead.add(part.index)
-            peer = None if part.waits_for is None else f"{self._work.source[0]}[{part.waits_for}]"
+            self._waiting_on_purpose.add(part.index)
+            peer = (
+                None
+                if part.waits_for_partition is None
+                else f"{self._work.source[0]}[{part.waits_for_partition}]"
+            )
             self.waiting_for[part.index] = f"{peer or _holder_of(part)}{CATCH_UP}"
 
     def _warn_of_new_holders(self, now: float) -> None:
         """Warn if a stalled watermark waits for a source partition that no warning has named yet."""
         holders = {self.waiting_for[index] for index in self._stalled}
-        self._named &= holders
-        if holders - self._named and now >= self._stall_warned_at + STALLED_S:
-            self._named = holders
+        self._holders_warned_of &= holders
+        if holders - self._holders_warned_of and now >= self._stall_warned_at + STALLED_S:
+            self._holders_warned_of = holders
             self._stall_warned_at = now
             self._warn_of_stall(sorted(holders))
 
@@ -308,7 +314,7 @@ class TimeReport:
         if time is None or part.watermark == FOREVER:
             return False
         slowest = _slowest_input(part)
-        if slowest.has_lag or (time.idle_ms is not None and not slowest.is_regrouped):
+        if slowest.expects_more_records or (time.idle_ms is not None and not slowest.is_regrouped):
             return False
         if part.newest == NEVER < slowest.clock.limit and part.watermark == NEVER:
             # All sources are idle and have never had a record, so no results are waiting for the watermark.

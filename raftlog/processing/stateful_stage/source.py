@@ -85,14 +85,14 @@ class StateSource:
         """The step that is running or has not been collected. Until then, nothing else may use its state."""
         self._step_began_at = 0.0
         self._next_step_at = 0.0
-        self._deferred: dict[PartitionState, list[Item[Record]]] = {}
+        self._uncommitted_items: dict[PartitionState, list[Item[Record]]] = {}
         """The items of the steps that have ended since the last commit."""
         self._budget = TransactionBudget(work.config)
 
         self._commit: Commit
         """What :meth:`collect` has last chosen to write."""
         self._forwarder = Forwarder(work, self._parts)
-        self._forwarded: Forwarded | None = None
+        self._watermarks_to_send: Forwarded | None = None
         """The watermarks that :meth:`collect` has last chosen to send."""
         self._report_at = 0.0
 
@@ -120,15 +120,20 @@ class StateSource:
         )
 
         self._failures = StateFailures(calls, self._call, self._parts)
-        self._topic = StateTopic(cluster, work, self._call.operator)
+        self._state_topic = StateTopic(cluster, work, self._call.operator)
         self._owned = OwnedPartitions(
-            cluster, work, calls=calls, topic=self._topic, parts=self._parts, on_revoked=self._on_revoked
+            cluster,
+            work,
+            calls=calls,
+            topic=self._state_topic,
+            parts=self._parts,
+            on_revoked=self._on_revoked,
         )
-        self._drain = GroupDrain(work, self._topic, calls.changed.set)
-        self._expectations = Expectations(work.group, self._topic)
-        calls.report.doubt = self._expectations.doubt
+        self._drain = GroupDrain(work, self._state_topic, calls.changed.set)
+        self._expectations = Expectations(work.group, self._state_topic)
+        calls.report.result_warning = self._expectations.current_warning
 
-        await self._topic.open()
+        await self._state_topic.open()
         await self._owned.open(stack)
         stack.callback(self._drain.close)
         # Mention the remaining late records at the end. The time matters only for the next warning, so 0.0
@@ -149,14 +154,14 @@ class StateSource:
         """
         calls = self._calls
         owned = self._owned
-        # ``_deferred`` holds the results of earlier steps that wait to share one commit.
-        if self._deferred and owned.is_rebalancing and self._budget.has_room():
+        # ``_uncommitted_items`` holds the results of earlier steps that wait to share one commit.
+        if self._uncommitted_items and owned.is_rebalancing and self._budget.has_room():
             # Commit first, or the work on the partitions that leave would be wasted.
             if self._step is not None:
                 self._step.is_cut_short = True
             return
 
-        if not is_stopping and self._failures.is_open():
+        if not is_stopping and self._failures.is_undecided():
             await self._supply_trials()
             return
 
@@ -166,7 +171,7 @@ class StateSource:
         else:
             await self._prepare_step()
 
-        if not (is_stopping or calls.running or calls.error or self._failures.is_open()):
+        if not (is_stopping or calls.running or calls.error or self._failures.is_undecided()):
             self._continue_step()
 
     async def _supply_trials(self) -> None:
@@ -177,7 +182,7 @@ class StateSource:
         owned = self._owned
         owned.load_assigned()
         now_ms = self._cluster.runtime.wall_ms()
-        self._call.update_limits(now_ms, self._topic.record_bytes_max)
+        self._call.update_limits(now_ms, self._state_topic.record_bytes_max)
         reads_ahead = self._failures.lacks_trials(now_ms) and self._has_room_for_trials()
         if reads_ahead:
             await owned.poll(reads_ahead=True)
@@ -194,7 +199,7 @@ class StateSource:
         loop = asyncio.get_running_loop()
         permits = calls.permits(loop.time())
         if permits:
-            self._call.update_limits(self._cluster.runtime.wall_ms(), self._topic.record_bytes_max)
+            self._call.update_limits(self._cluster.runtime.wall_ms(), self._state_topic.record_bytes_max)
             self._call.output_bytes_max = calls.check.sink_bytes_max()
             calls.start(partial(self._run, step, permits))
         elif calls.rate is not None:
@@ -205,16 +210,18 @@ class StateSource:
         step.
         """
         parts = self._parts.values()
-        await self._topic.check()
+        await self._state_topic.check()
         self._owned.load_assigned()
 
         for part in parts:
             # After an upgrade of the cluster, the partitions switch to the newer state format.
-            part.version = max(part.version, self._topic.version)
-            if part.overrun is not None:
-                raise self._error_for_fatal_record(part, part.overrun)
+            part.version = max(part.version, self._state_topic.version)
+            if part.fatal_record is not None:
+                raise self._error_for_fatal_record(part, part.fatal_record)
 
-        for source in [candidate for part in parts for candidate in part.inputs if not candidate.retried]:
+        for source in [
+            candidate for part in parts for candidate in part.inputs if not candidate.retried_count
+        ]:
             if retried := await self._read_retried(source.place, source.offset):
                 source.add_retried(retried)
         self._budget.begin()
@@ -225,10 +232,10 @@ class StateSource:
         The record either holds the watermarks of a second upstream stage, or has arrived after a drain.
         """
         if not is_watermark(record):
-            return self._topic.advice.drained(record)
+            return self._state_topic.advice.drained(record)
         first_writer = part.input_of(record.topic).clock.upstream
         assert first_writer is not None, "a second writer follows a first one"
-        return self._topic.advice.second_writer(record, first_writer)
+        return self._state_topic.advice.second_writer(record, first_writer)
 
     async def _keep_pace(self) -> None:
         """Sleep until the next poll is due, so that records accumulate into larger transactions.
@@ -240,7 +247,8 @@ class StateSource:
         clock = asyncio.get_running_loop().time
         owned = self._owned
         is_behind = owned.has_backlog or any(
-            part.has_work() or any(source.has_lag for source in part.inputs) for part in self._parts.values()
+            part.has_work() or any(source.expects_more_records for source in part.inputs)
+            for part in self._parts.values()
         )
         if clock() < self._next_step_at and owned.is_settled and not is_behind:
             await asyncio.sleep(self._next_step_at - clock())
@@ -248,7 +256,7 @@ class StateSource:
 
     def _pace_s(self) -> float:
         work = self._work
-        partitions = self._topic.partitions
+        partitions = self._state_topic.partitions
         if work.pace_s <= SHORT_PACE_MS / 1000:  # someone may be waiting for the outputs
             return work.pace_s
         # A stage behind a ``regroup`` receives its records in the bursts of the first stage, so waiting
@@ -261,13 +269,13 @@ class StateSource:
     async def _prepare_step(self) -> None:
         """Poll for records unless some are waiting, and create the next step if any partition has work."""
         # A paced stage waits before the first step of a transaction, so that more records accumulate.
-        # ``_deferred`` holds the results of the transaction's earlier steps.
-        if self._work.pace_s and not self._deferred:
+        # ``_uncommitted_items`` holds the results of the transaction's earlier steps.
+        if self._work.pace_s and not self._uncommitted_items:
             await self._keep_pace()
         parts = self._parts.values()
         now = asyncio.get_running_loop().time()
 
-        is_first_step = not self._deferred
+        is_first_step = not self._uncommitted_items
         if is_first_step:
             await self._prepare_transaction()
 
@@ -302,9 +310,11 @@ class StateSource:
         for later if the transaction is already too large.
         """
         chosen = []
-        rewritten = sum(part.store.committed_bytes for part in self._deferred if part.is_converted)
+        rewritten = sum(
+            part.store.committed_bytes for part in self._uncommitted_items if part.is_converted_in_memory
+        )
         for part in filter(PartitionState.has_work, self._parts.values()):
-            if part.is_converted:
+            if part.is_converted_in_memory:
                 if rewritten >= REWRITTEN_BYTES_MAX:
                     continue
                 rewritten += part.store.committed_bytes
@@ -342,9 +352,9 @@ class StateSource:
 
         # If a call hung and was abandoned, the step's thread cannot write the operator's cache back to the
         # state.
-        if watch.abandoned:
+        if watch.abandon_reason:
             step.write_back()
-        failure = watch.abandoned or step.failure
+        failure = watch.abandon_reason or step.failure
         watch.bulk_count = step.successes
 
         if calls.rate is not None:
@@ -382,11 +392,11 @@ class StateSource:
 
         self._step = None
         # With a backlog, another step may share this transaction.
-        if step is not None and self._defer(step):
+        if step is not None and self._add_step_and_may_continue(step):
             calls.changed.set()
             return None
 
-        items = self._take_deferred()
+        items = self._take_uncommitted_items()
         # A *promise* is what a partition tells the next stage about its watermark.
         promises = self._promises_to_send(has_items=bool(items), now=now)
 
@@ -394,10 +404,10 @@ class StateSource:
         if not (affected or promises):
             return None
 
-        self._forwarded = None
+        self._watermarks_to_send = None
         if promises:
-            self._forwarded = self._forwarder.message(
-                promises, self._topic.partitions, self._topic.feature_level
+            self._watermarks_to_send = self._forwarder.message(
+                promises, self._state_topic.partitions, self._state_topic.feature_level
             )
         self._commit = Commit(self._owned.positions(), affected, promises)
         self._budget.note_writing()
@@ -421,10 +431,10 @@ class StateSource:
         is_recent = now < self._step_began_at + PAUSED_STEP_S
         return is_recent and not (step.is_complete or self._calls.is_winding_down)
 
-    def _take_deferred(self) -> list[Item[Record]]:
+    def _take_uncommitted_items(self) -> list[Item[Record]]:
         """Remove and return the items of the finished steps, except those of partitions that were revoked."""
-        deferred = self._deferred
-        self._deferred = {}
+        deferred = self._uncommitted_items
+        self._uncommitted_items = {}
 
         items: list[Item[Record]] = []
         for part, part_items in deferred.items():
@@ -439,7 +449,7 @@ class StateSource:
 
     def _promises_to_send(self, *, has_items: bool, now: float) -> dict[PartitionState, Promise]:
         """Return the watermarks that this transaction forwards to the next stage, if any."""
-        promises = self._forwarder.unsent(self._topic.partitions, self._topic.feature_level)
+        promises = self._forwarder.unsent(self._state_topic.partitions, self._state_topic.feature_level)
         is_cheap = bool(promises) and has_items and self._forwards_with_records()
         is_awaited = is_cheap and self._forwarder.may_close_window(promises)
         if self._calls.is_winding_down or is_awaited or self._forwarder.is_due(promises, now):
@@ -451,17 +461,19 @@ class StateSource:
         closes its windows sooner. That costs little if transactions are paced, and write to few partitions.
         """
         sink = self._cluster.cache.topics.get(self._work.sink or "")
-        is_narrow = sink is not None and max(len(sink.partitions), self._topic.partitions) <= WIDE_PARTITIONS
+        is_narrow = (
+            sink is not None and max(len(sink.partitions), self._state_topic.partitions) <= WIDE_PARTITIONS
+        )
         # With a backlog, each further watermark would only end a run of the next stage's records early.
         return is_narrow and self._work.pace_s > SHORT_PACE_MS / 1000 and not self._owned.has_backlog
 
-    def _defer(self, step: Step) -> bool:
+    def _add_step_and_may_continue(self, step: Step) -> bool:
         """Add a step's items to the transaction, and return whether another step may precede the commit."""
         for part, items in step.items.items():
             part.note_step()
-            self._deferred.setdefault(part, []).extend(items)
+            self._uncommitted_items.setdefault(part, []).extend(items)
             self._budget.spend(items, step.bulk_entries[part])
-        state_bytes = sum(part.store.changed_bytes for part in self._deferred)
+        state_bytes = sum(part.store.changed_bytes for part in self._uncommitted_items)
         # A step that empties the inputs is not full if timers have pushed some records out of the one before.
         has_backlog = step.is_full or (step.is_complete and self._owned.has_backlog)
         is_urgent = step.is_cut_short or self._calls.is_winding_down
@@ -469,9 +481,11 @@ class StateSource:
 
     async def send_results(self, producer: Producer, done: Sequence[Item[Record]]) -> RejectedOutput | None:
         """Send the changed entries, the progress, and the watermarks, which must follow the outputs."""
-        await self._commit.send_state(producer, self._topic.name)
-        if self._forwarded is not None and self._work.sink is not None:
-            await self._commit.send_watermarks(producer, self._cluster, self._work.sink, self._forwarded)
+        await self._commit.send_state(producer, self._state_topic.name)
+        if self._watermarks_to_send is not None and self._work.sink is not None:
+            await self._commit.send_watermarks(
+                producer, self._cluster, self._work.sink, self._watermarks_to_send
+            )
         return None
 
     def note_rejected(self, item: Item[Record], error: RaftlogError) -> None:
@@ -501,7 +515,7 @@ class StateSource:
         await self._calls.running.wait_until_idle()
         self._failures.give_up()
         self._step = None
-        self._deferred = {}
+        self._uncommitted_items = {}
         self._budget.note_failed()
         self._owned.roll_back()
         await asyncio.sleep(pause_s)
@@ -511,9 +525,9 @@ class StateSource:
         watermarks are forwarded. A drain also waits for the partitions of other members.
         """
         parts = self._parts.values()
-        if self._step is not None or self._deferred or not self._owned.may_end():
+        if self._step is not None or self._uncommitted_items or not self._owned.may_end():
             return False
-        if self._forwarder.unsent(self._topic.partitions, self._topic.feature_level):
+        if self._forwarder.unsent(self._state_topic.partitions, self._state_topic.feature_level):
             return False
         if not all(map(_is_finished, parts)):
             return False
@@ -526,4 +540,4 @@ class StateSource:
 
 def _is_finished(part: PartitionState) -> bool:
     """Return whether a partition has reached its end, and has nothing left to process or to commit."""
-    return not part.is_changed and part.has_ended and not part.has_work() and part.overrun is None
+    return not part.is_changed and part.has_ended and not part.has_work() and part.fatal_record is None

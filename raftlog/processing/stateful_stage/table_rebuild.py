@@ -71,7 +71,7 @@ class TableRebuilds:
         self._group = core.config.group
         self._operator = operator
         self._calls = calls
-        self._watch = core.tombstones
+        self._tombstone_watch = core.tombstones
         self._reader = reader
         self._running: dict[PartitionState, _Rebuild] = {}
         self._applied: dict[PartitionState, _Applied] = {}
@@ -110,16 +110,16 @@ class TableRebuilds:
                 continue
 
             del self._running[part]
-            count = self._delete_rows(part, source, kept=rebuild.keys.result())
+            count = self._delete_rows(part, source, keys_to_keep=rebuild.keys.result())
 
             # Remember how to undo the rebuild, unless an earlier one in the same transaction has done so.
             # ``part.saved`` is the progress of the last commit, so it is the same object within a
             # transaction.
             if part not in self._applied or self._applied[part].saved is not part.saved:
-                needed_from = self._watch.needed_from(missed.view.topic_id, missed.view.index)
+                needed_from = self._tombstone_watch.needed_from(missed.view.topic_id, missed.view.index)
                 self._applied[part] = _Applied(missed.view, needed_from, part.saved)
 
-            self._watch.accept(missed)
+            self._tombstone_watch.accept(missed)
             part.is_changed = True
             log.warning(
                 "group %s: %s, so the join has rebuilt its table, and has removed %d deleted keys. The times "
@@ -131,10 +131,10 @@ class TableRebuilds:
             )
             self._reader.count_tombstones(missed, count)
 
-    def _delete_rows(self, part: PartitionState, source: Input, kept: set[bytes]) -> int:
+    def _delete_rows(self, part: PartitionState, source: Input, keys_to_keep: set[bytes]) -> int:
         """Delete all rows except those with these keys, and return how many were deleted."""
         count = 0
-        for key in sorted(part.store.keys_with_slots - kept):
+        for key in sorted(part.store.keys_with_slots - keys_to_keep):
             # The key's real tombstone was removed by compaction, so the time of the deletion is unknown.
             # Assume the earliest possible time, just after the newest record read so far. That way, no record
             # is joined with a row that had already been deleted.
@@ -169,7 +169,9 @@ class TableRebuilds:
         # If the table was rebuilt after the last commit, the rollback has undone the rebuild. Detect that
         # from ``part.saved``, which every commit replaces with a new object.
         if applied is not None and applied.saved is part.saved:
-            self._watch.set_needed_from(applied.view.topic_id, applied.view.index, applied.needed_from)
+            self._tombstone_watch.set_needed_from(
+                applied.view.topic_id, applied.view.index, applied.needed_from
+            )
 
     def drop(self, part: PartitionState) -> None:
         """Forget a partition that the worker has given up."""

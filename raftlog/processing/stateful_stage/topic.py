@@ -93,7 +93,7 @@ class StateTopic:
         self._logged_changes: set[str] = set()
 
     @property
-    def _counts(self) -> dict[str, int]:
+    def _partition_counts(self) -> dict[str, int]:
         return {topic.name: len(topic.partitions) for topic in self.sources}
 
     @property
@@ -180,8 +180,8 @@ class StateTopic:
         """Raise unless this version of the pipeline can continue from one partition's progress record."""
         self._check_version(written.version)
         # An empty store stands in for the entries, which are not loaded.
-        stored = self._inherited(written, Store())
-        if stored.has_timers and (error := self._changed_setting(stored)):
+        stored = self._adapt_to_pipeline(written, Store())
+        if stored.has_timers and (error := self._changed_setting_error(stored)):
             raise error
 
         for source in (topic for topic in self.sources if topic.name in stored.inputs):
@@ -260,15 +260,15 @@ class StateTopic:
             )
             await self._cluster.metadata([self.name], timeout=LOOKUP_TIMEOUT_S)
         elif count < self.partitions:
-            raise self.advice.repartitioned(self._counts, count)
+            raise self.advice.repartitioned(self._partition_counts, count)
         elif count > self.partitions and has_keyed_state:
             raise self.advice.start_over(
                 f"{self.name!r} has {count} partitions, but the source has {self.partitions}"
             )
 
     def _check_sources(self) -> None:
-        if len(set(self._counts.values())) > 1:
-            raise self.advice.unequal_sources(self._counts)
+        if len(set(self._partition_counts.values())) > 1:
+            raise self.advice.unequal_sources(self._partition_counts)
 
     # -- loading ---------------------------------------------------------------------------------------------
 
@@ -291,9 +291,9 @@ class StateTopic:
 
         # ``written`` is the progress record as it was read. ``stored`` is that record adapted to this
         # pipeline.
-        stored = self._inherited(written, store)
+        stored = self._adapt_to_pipeline(written, store)
         await self._check_timers(stored, store)
-        is_converted = await self._convert(stored, store)
+        is_converted = await self._convert_aggregates(stored, store)
         self._log_changes(written)
 
         inputs = await self._resume_inputs(views, committed, stored)
@@ -307,11 +307,11 @@ class StateTopic:
         saved = self._with_current_settings(stored, inputs)
         # If the pipeline has changed, remember the previous owner of the state, so that it can return after a
         # failed deploy.
-        self._update_former(saved, stored, identity, has_record=has_progress)
+        self._remember_previous_version(saved, stored, identity, has_record=has_progress)
 
         state = PartitionState(index, self._work, self.operator, store=store, saved=saved)
         state.version = max(stored.version, self.version)
-        state.is_converted = is_converted
+        state.is_converted_in_memory = is_converted
         # The next transaction must write the partition unless the topic and the group are already up to date.
         is_recorded = written == saved and stored.identity == identity
         state.is_changed = (
@@ -376,7 +376,7 @@ class StateTopic:
             saved.has_window_serde = self.operator.has_window_serde
         return saved
 
-    def _update_former(
+    def _remember_previous_version(
         self, saved: Progress, stored: Progress, identity: str | None, *, has_record: bool
     ) -> None:
         """Set ``saved.former`` if the pipeline's settings have changed, or clear it if they have changed
@@ -399,7 +399,7 @@ class StateTopic:
         elif saved.former is msgspec.UNSET and owner != before:
             saved.former = before
 
-    def _inherited(self, written: Progress, store: Store) -> Progress:
+    def _adapt_to_pipeline(self, written: Progress, store: Store) -> Progress:
         """Check a stored progress record against this pipeline, and return the progress to resume from. Raise
         StateMismatch if they are incompatible.
         """
@@ -413,7 +413,7 @@ class StateTopic:
             self._check_owner(stored, store)
         return stored
 
-    async def _convert(self, stored: Progress, store: Store) -> bool:
+    async def _convert_aggregates(self, stored: Progress, store: Store) -> bool:
         """Convert the loaded windows to the program's current aggregates, and return whether any were
         converted.
         """
@@ -482,7 +482,7 @@ class StateTopic:
 
     async def _check_timers(self, stored: Progress, store: Store) -> None:
         """Raise StateMismatch if a setting has changed that may only change while the group has no timers."""
-        if (error := self._changed_setting(stored)) is None:
+        if (error := self._changed_setting_error(stored)) is None:
             return
         if store.first_timer(FOREVER) is not None:
             raise error
@@ -491,11 +491,11 @@ class StateTopic:
         if not self._has_checked_all_timers:
             for index in range(self.partitions):
                 other = await self.last_progress(index)
-                if other is not None and other.has_timers and (error := self._changed_setting(other)):
+                if other is not None and other.has_timers and (error := self._changed_setting_error(other)):
                     raise error
             self._has_checked_all_timers = True
 
-    def _changed_setting(self, stored: Progress) -> StateMismatch | None:
+    def _changed_setting_error(self, stored: Progress) -> StateMismatch | None:
         """Return the error to raise if this state has timers, or None if they would keep their meaning."""
         config = self._work.config
         if config.state is None:  # the function ignores timers
@@ -597,7 +597,7 @@ class StateTopic:
 
     def _check_partitions(self, progress: Progress) -> None:
         if progress.partitions != self.partitions and self._work.config.state is not None:
-            raise self.advice.repartitioned(self._counts, progress.partitions)
+            raise self.advice.repartitioned(self._partition_counts, progress.partitions)
 
     async def _resume(
         self, view: PartitionView, committed: int | None, stored: InputProgress | None

@@ -35,7 +35,7 @@ that the shortcut does not apply, and ``on_timer`` must be called.
 
 _KEY_IN_ADDRESS: Final = slice(len(SLOT_PREFIX), -9)
 """A window's address ends with a slot of eight bytes, and one byte for that length."""
-_OUTPUTS: Final = {
+_OUTPUT_TEMPLATES: Final = {
     False: b'{"start":%d,"end":%d,"value":%s}',
     True: b'{"start":%d,"end":%d,"value":%s,"final":true}',
 }
@@ -68,7 +68,7 @@ def close_all_keys(window: WindowOperator, step: Step, part: PartitionState) -> 
             aggregates = [_encode(result_of(_decode(aggregate))) for aggregate in aggregates]
 
         # Format the parts of the output around the aggregate only once, by splitting it at a placeholder.
-        prefix, suffix = (_OUTPUTS[bool(window._early)] % (start, end, b"|")).split(b"|")
+        prefix, suffix = (_OUTPUT_TEMPLATES[bool(window._early)] % (start, end, b"|")).split(b"|")
         values = [prefix + aggregate + suffix for aggregate in aggregates]
         keys = [address[_KEY_IN_ADDRESS] for address in addresses]
 
@@ -78,7 +78,7 @@ def close_all_keys(window: WindowOperator, step: Step, part: PartitionState) -> 
         return OutputRun(values, keys, times=[end - 1] * len(keys), headers=[()] * len(keys), longest=longest)
 
     changed_before = len(store.undo)
-    run = store.delete_first_timers(step.count_max, close)
+    run = store.delete_first_timers(step.remaining_count, close)
 
     # The next attempt would fail in the same way, so the rest of this step closes windows one at a time.
     if run is None:
@@ -106,7 +106,7 @@ def close_each(window: WindowOperator, step: Step, part: PartitionState) -> bool
         # ``key`` and ``entry`` belong to the current iteration of the loop below.
         return _close(window, key, entry)
 
-    for _ in range(step.count_max):
+    for _ in range(step.remaining_count):
         due = store.first_timer(part.watermark)
         if due is None or step.is_cut_short:
             break
@@ -194,7 +194,7 @@ def _close(window: WindowOperator, key: bytes, entry: bytes, *, may_run_user_cod
         (start, end), aggregate, rest = split
         if window._is_named and aggregate.find(TAG_START) >= 0:
             aggregate = _encode(result_of(_decode(aggregate)))
-        value = _OUTPUTS[bool(window._early)] % (start, end, aggregate)
+        value = _OUTPUT_TEMPLATES[bool(window._early)] % (start, end, aggregate)
     elif not may_run_user_code:
         return False
     else:

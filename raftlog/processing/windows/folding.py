@@ -71,9 +71,9 @@ class Folder(ABC):
         self._step = step
         self._part = part
         self._bytes_max = step.call.bytes_max
-        self._late: list[int] = []
+        self._late_positions: list[int] = []
         """The positions of the run's late records."""
-        self._partly_late: list[list[int]] = []
+        self._partly_late_positions: list[list[int]] = []
         """Lists with the positions of the records that miss some of their windows, but not all."""
 
     @abstractmethod
@@ -120,7 +120,7 @@ class Folder(ABC):
             # A record of the run might fail, so these records are processed one at a time. The sets of
             # ``agg.distinct`` only grow, so with them every later run of the batch would fail too.
             last_single = columns.records[run.stop - 1 if cached_sets is None else -1]
-            step.single_until[part] = last_single.offset
+            step.no_bulk_until_offset[part] = last_single.offset
             return False
 
         if cached_sets is not None:
@@ -135,7 +135,7 @@ class Folder(ABC):
         """If an optional field has never had a value in this partition, check whether the run gives it
         one.
         """
-        if self._part.unseen:
+        if self._part.unseen_events:
             self._window.note_fields(self._part, [column[run] for column in columns.fields])
 
     def _writable_changes(self, columns: Columns, run: slice) -> list[SlotChanges] | None:
@@ -163,8 +163,8 @@ class Folder(ABC):
 
     def _pass_records(self, columns: Columns, run: slice) -> None:
         """Advance the input and the watermark over the run, and add its items to the step."""
-        # ``_late`` has the positions in ``columns`` of the records whose windows have all closed.
-        # ``_partly_late`` has lists of those that have missed only some of their hopping windows.
+        # ``_late_positions`` has the positions in ``columns`` of the records whose windows have all closed.
+        # ``_partly_late_positions`` has lists of those that have missed only some of their hopping windows.
         step = self._step
         part = self._part
         source = self._part.inputs[0]
@@ -172,14 +172,14 @@ class Folder(ABC):
         # A late record is written to the late-records topic along with the watermark at which it arrived. To
         # get that value, advance the watermark over the records up to the late one, instead of over the whole
         # run at once.
-        late = set(self._late)
+        late = set(self._late_positions)
         noted_until = run.start
-        for position in sorted(chain(late, *self._partly_late)):
+        for position in sorted(chain(late, *self._partly_late_positions)):
             part.note_time(source, max(columns.times[noted_until : position + 1]))
             self._window.note_behind(part, columns.times[position], is_late=position in late)
             if position in late:
                 item = Item(columns.records[position])
-                step.set_aside(part, item)
+                step.send_to_late_topic(part, item)
                 step.add(item, 0)
             noted_until = position
 
@@ -212,11 +212,11 @@ class FixedFolder(Folder):
 
     def __init__(self, window: NamedFixedWindows, step: Step, part: PartitionState) -> None:
         super().__init__(window, step, part)
-        self._grains: dict[int, list[int]] = {}
+        self._positions_by_grain: dict[int, list[int]] = {}
         """The positions of the records, grouped by *grain*. A grain is a time interval that is so short that
         all its timestamps belong to the same windows.
         """
-        self._blocks: dict[bytes, dict[Bounds, list[int]]] = {}
+        self._grains_by_block_and_window: dict[bytes, dict[Bounds, list[int]]] = {}
         """The open windows that receive records, each with its grains, grouped by the end of their address.
         """
 
@@ -240,7 +240,7 @@ class FixedFolder(Folder):
         # windows as the previous record, whose grain has the list ``positions``. The range starts empty, so
         # the initial value of ``positions`` is never used.
         low = high = 0
-        positions = self._late
+        positions = self._late_positions
         watermark = part.watermark
         noted_until = start
 
@@ -257,7 +257,7 @@ class FixedFolder(Folder):
                 return position
 
             grain = at // grain_ms
-            if grain not in self._grains:
+            if grain not in self._positions_by_grain:
                 # ``_add_grain`` needs the current watermark to decide which of this record's windows are
                 # still open. For speed, the loop does not update the watermark for every record, so catch up
                 # now with the records since the last update.
@@ -267,9 +267,9 @@ class FixedFolder(Folder):
                 first_end = self._add_grain(grain, at, watermark)
                 closing_at = min(closing_at, clock.time_reaching(first_end, call.now_ms))
 
-            # All grains whose windows have closed share the list ``_late``.
-            positions = self._grains[grain]
-            if positions is self._late and not self._takes_late_records:
+            # All grains whose windows have closed share the list ``_late_positions``.
+            positions = self._positions_by_grain[grain]
+            if positions is self._late_positions and not self._takes_late_records:
                 return position
             positions.append(position)
             if at >= closing_at:
@@ -291,27 +291,29 @@ class FixedFolder(Folder):
             for bounds in share.bounds:
                 _, end = bounds
                 if end > watermark:
-                    self._blocks.setdefault(share.address_end, {}).setdefault(bounds, []).append(grain)
+                    self._grains_by_block_and_window.setdefault(share.address_end, {}).setdefault(
+                        bounds, []
+                    ).append(grain)
                     first_end = min(first_end, end)
 
-        self._grains[grain] = self._late if first_end == FOREVER else []
+        self._positions_by_grain[grain] = self._late_positions if first_end == FOREVER else []
         _, earliest_end = plan[0].bounds[0]
         if earliest_end < first_end < FOREVER:  # Some of the windows have closed, but not all.
-            self._partly_late.append(self._grains[grain])
+            self._partly_late_positions.append(self._positions_by_grain[grain])
         return first_end
 
     def _changes(self, columns: Columns, run: slice) -> list[SlotChanges] | None:
         """Return the new state entries for the run, or None if one of them may become too large.
 
-        A key's windows are stored in *blocks*, one entry each. ``_blocks`` lists the windows of each block
-        that receive records, each with its *grains*, the short time intervals by which ``_grains`` groups
-        those records.
+        A key's windows are stored in *blocks*, one entry each. ``_grains_by_block_and_window`` lists the
+        windows of each block that receive records, each with its *grains*, the short time intervals by which
+        ``_positions_by_grain`` groups those records.
         """
         changes = []
         # Overlapping windows often receive exactly the same records, so each selection is made only once.
         selections: dict[tuple[int, ...], _Selection] = {}
         # ``address_end`` identifies a block: it is what follows the key in the entry's address.
-        for address_end, grains_by_window in self._blocks.items():
+        for address_end, grains_by_window in self._grains_by_block_and_window.items():
             added = self._select_for_windows(columns, grains_by_window, selections)
 
             # Collect the keys (element 0) of all these windows, going through each shared selection only
@@ -348,7 +350,7 @@ class FixedFolder(Folder):
         for bounds, grain_list in grains_by_window.items():
             grains = tuple(grain_list)
             if grains not in cache:
-                cache[grains] = _select(columns, [self._grains[grain] for grain in grains])
+                cache[grains] = _select(columns, [self._positions_by_grain[grain] for grain in grains])
             selections[bounds] = cache[grains]
         return selections
 
@@ -391,13 +393,13 @@ class SessionFolder(Folder):
     def __init__(self, window: NamedSessionWindows, step: Step, part: PartitionState) -> None:
         super().__init__(window, step, part)
         self._gap_ms = window._gap_ms
-        self._sessions: list[Any] = []
+        self._session_of_each_record: list[Any] = []
         """The session of each record."""
 
     def _find_run(self, columns: Columns, start: int, stop: int) -> int:
         """Assign the records from ``start`` on to sessions, and return the position at which the run ends.
 
-        The session of each record is appended to ``_sessions``.
+        The session of each record is appended to ``_session_of_each_record``.
         """
         part = self._part
         gap = self._gap_ms
@@ -437,14 +439,14 @@ class SessionFolder(Folder):
             if at > newest:
                 newest = at
             latest[key] = session
-            self._sessions.append(session)
+            self._session_of_each_record.append(session)
         return stop
 
     def _changes(self, columns: Columns, run: slice) -> list[SlotChanges] | None:
         """Return the new state entries of the run's sessions, or None if one of them may become too large."""
-        # ``_sessions`` has the session of each record. Start each with its stored accumulators, or with empty
-        # ones if it is new.
-        stored = dict.fromkeys(self._sessions, self._aggregates.empty)
+        # ``_session_of_each_record`` has the session of each record. Start each with its stored accumulators,
+        # or with empty ones if it is new.
+        stored = dict.fromkeys(self._session_of_each_record, self._aggregates.empty)
         old = {}
         for session in stored:
             if session.address is not None:
@@ -453,7 +455,7 @@ class SessionFolder(Folder):
 
         fields = [column[run] for column in columns.fields]
         # The sessions take the place of the keys, because one key may have several in this run.
-        folded: Any = self._aggregates.fold(stored, self._sessions, columns.times[run], fields)
+        folded: Any = self._aggregates.fold(stored, self._session_of_each_record, columns.times[run], fields)
         new = {}
         for session, accumulators in folded.items():
             address = address_of(session.key, time_slot(session.end))

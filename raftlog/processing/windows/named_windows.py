@@ -92,14 +92,14 @@ class NamedWindows(WindowOperator):
 
     def note_fields(self, part: PartitionState, columns: Sequence[Sequence[Any]]) -> None:
         """Record which optional fields have had a value. ``columns`` has a list of values for each field."""
-        part.chances += len(columns[0])
+        part.event_opportunities += len(columns[0])
         for name, position in self.aggregates.optional_fields.items():
             if columns[position].count(None) < len(columns[position]):
-                part.unseen.discard(name)
+                part.unseen_events.discard(name)
 
     def _fields_of(self, scope: Scope, record: Record) -> Sequence[Any]:
         fields = self.aggregates.reader.read(scope.deserialized(record).value)
-        if scope.part.unseen:
+        if scope.part.unseen_events:
             self.note_fields(scope.part, [[value] for value in fields])
         return fields
 
@@ -163,7 +163,7 @@ class NamedFixedWindows(NamedWindows, FixedWindows):
         if step.call.parser is not None:
             return FixedFolder(self, step, part).consume()
         # Only the general path notes an optional field's first value, and caches large sets.
-        if part.unseen or not self.is_tumbling:
+        if part.unseen_events or not self.is_tumbling:
             return False
         if self.aggregates.has_distinct:
             return update_each(self, step, part, held_sets.may_be_held)

@@ -26,12 +26,15 @@ if TYPE_CHECKING:
 
 
 def update_each(
-    window: FixedWindows, step: Step, part: PartitionState, declines: Callable[[bytes], bool] | None = None
+    window: FixedWindows,
+    step: Step,
+    part: PartitionState,
+    needs_general_path: Callable[[bytes], bool] | None = None,
 ) -> bool:
     """Add the next records to their windows until a timer is due. Return whether there was at least one.
 
     Args:
-        declines: returns whether an existing entry needs the general path.
+        needs_general_path: returns whether an existing entry needs the general path.
     """
     if not _allows_shortcut(window, part):
         return False
@@ -62,7 +65,7 @@ def update_each(
 
     add = window._add if call.work.config.value_deserializer is None else add_deserialized
     # This loop is a hot path, so it calls no helpers. It breaks at any record that needs the general path.
-    for _ in range(min(len(waiting), step.count_max)):
+    for _ in range(min(len(waiting), step.remaining_count)):
         record = waiting[0]
         if record.key is None or (record.headers and is_watermark(record)):
             break
@@ -82,7 +85,9 @@ def update_each(
                 break
             aggregate = window._new_aggregate()
             due_at = min(due_at, end - 1)
-        elif not old_entry.startswith(entry_start) or (declines is not None and declines(old_entry)):
+        elif not old_entry.startswith(entry_start) or (
+            needs_general_path is not None and needs_general_path(old_entry)
+        ):
             break
         else:
             aggregate = values.decode(old_entry.removeprefix(entry_start))[0]
@@ -101,7 +106,7 @@ def update_each(
         store.update(address, entry)
         part.note_time(source, at)
         waiting.popleft()
-        source.first_time = None
+        source.next_record_time = None
         source.offset = record.offset + 1
         step.add(item, 1)
         if part.watermark > due_at or step.is_cut_short:

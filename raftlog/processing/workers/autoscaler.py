@@ -52,7 +52,7 @@ class Autoscaler:
         self._minimum = minimum
         self._maximum = maximum
         self._records_per_worker = records_per_worker
-        self._behind: deque[Sample] = deque()
+        self._samples_while_behind: deque[Sample] = deque()
         """The latest consecutive samples in which records were waiting, covering at most GROW_AFTER_S."""
         self._spare_s = 0.0
         """For how long the pool could have done without one of its workers."""
@@ -69,7 +69,7 @@ class Autoscaler:
                 return None
 
         # The pool is changing or empty, so the observation periods begin again.
-        self._behind.clear()
+        self._samples_while_behind.clear()
         self._spare_s = 0.0
         return decision
 
@@ -89,7 +89,7 @@ class Autoscaler:
         The pool at most doubles.
         """
         # These are the latest consecutive samples in which records were waiting.
-        behind = self._behind
+        behind = self._samples_while_behind
         if not self._is_behind(sample):
             behind.clear()
             return None

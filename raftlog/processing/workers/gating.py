@@ -108,7 +108,7 @@ async def check_before_start(
             if not error.retriable:
                 log.warning("group %s cannot start: %s", stages[-1].work.group, error)
                 raise
-            await asyncio.sleep(BACKOFF.most_s)
+            await asyncio.sleep(BACKOFF.max_s)
         else:
             if gated is not None:
                 gated.warnings = warnings

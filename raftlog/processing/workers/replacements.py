@@ -46,12 +46,12 @@ class Replacements:
 
     def __init__(self, work: Work) -> None:
         self._work = work
-        self._fruitless = 0
+        self._workers_without_success = 0
 
     @property
     def backoff_s(self) -> float:
         """How long the slot waits before it starts its next worker."""
-        return min(self._fruitless * BACKOFF_STEP_S, BACKOFF_MAX_S)
+        return min(self._workers_without_success * BACKOFF_STEP_S, BACKOFF_MAX_S)
 
     def count(
         self, error: WorkerLost | ProcessingFailed, *, ran_s: float, has_succeeded: bool, was_idle: bool
@@ -76,17 +76,17 @@ class Replacements:
         # with ``until`` waits out an outage for only a minute, so all of its workers count.
         may_be_outage = not has_end and (had_hung_calls or (has_died and ran_s >= LONG_LIFE_S))
         if has_succeeded or may_be_outage:
-            self._fruitless = 0
+            self._workers_without_success = 0
         elif not (has_died and was_idle):
             # A worker that dies while there is nothing to process had no chance to succeed, so it does not
             # count.
-            self._fruitless += 1
+            self._workers_without_success += 1
 
         # An explicit ``failures_max=None`` turns the limit off, except for workers whose calls hang.
         is_limit_disabled = config.failures_max is None and "failures_max" in config.model_fields_set
         # Identifying a record that kills the process costs a worker for each of its retries.
         limit = REPLACEMENTS_MAX + (config.retries if has_died else 0)
-        if self._fruitless > limit and (had_hung_calls or not is_limit_disabled):
+        if self._workers_without_success > limit and (had_hung_calls or not is_limit_disabled):
             raise self._gave_up_error(error, limit) from error
 
     def _gave_up_error(self, last_error: Exception, limit: int) -> ProcessingFailed:

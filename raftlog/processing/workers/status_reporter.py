@@ -102,7 +102,7 @@ class _Reporter:
         self._worker = worker
         self._samples: deque[tuple[float, ...]] = deque(maxlen=_RATE_SAMPLES)
         """The time, the records in and out, the busy seconds and the call totals, at the latest checks."""
-        self._calls: dict[str, float] = {}
+        self._call_figures: dict[str, float] = {}
         """The duration and size of recent calls. They stay while no call ends, as one may take minutes."""
 
         is_queue = work.config.order != "partition"
@@ -115,16 +115,16 @@ class _Reporter:
             function=_wire_text(name_of_function(function)),
         )
 
-        self._sending: dict[int, asyncio.Task[None]] = {}
+        self._reports_in_flight: dict[int, asyncio.Task[None]] = {}
         """The latest report to each broker, which may still be in flight."""
-        self._outdated: dict[int, RpcConnection] = {}
+        self._connections_to_older_brokers: dict[int, RpcConnection] = {}
         """The connections to brokers of an older release. An upgraded broker gets a new connection."""
         self._paused_until: dict[int, float] = {}
         self._task = cluster.spawn(self._run())
 
     def close(self) -> None:
         """Stop reporting."""
-        for task in (self._task, *self._sending.values()):
+        for task in (self._task, *self._reports_in_flight.values()):
             task.cancel()
 
     async def report_end(self, state: str, error: Exception | None = None) -> None:
@@ -178,8 +178,13 @@ class _Reporter:
                     next_report_at = clock() + REPORT_INTERVAL_S
                     for broker_id in brokers:
                         # A broker that has not responded to the previous report does not get another one yet.
-                        if broker_id not in self._sending or self._sending[broker_id].done():
-                            self._sending[broker_id] = self._cluster.spawn(self._send(broker_id, report))
+                        if (
+                            broker_id not in self._reports_in_flight
+                            or self._reports_in_flight[broker_id].done()
+                        ):
+                            self._reports_in_flight[broker_id] = self._cluster.spawn(
+                                self._send(broker_id, report)
+                            )
             except RaftlogError as error:
                 log.debug("group %s: a worker cannot report its status: %s", self._work.group, error)
                 pause_s = _DENIED_PAUSE_S if isinstance(error, PermissionDenied) else 0
@@ -223,12 +228,12 @@ class _Reporter:
         records_in, records_out, busy, calls, records, seconds = rates
         # While no call ends, keep the previous figures, because one call may take minutes.
         if calls:
-            self._calls = {"call_s": seconds / calls, "batch_size": records / calls}
+            self._call_figures = {"call_s": seconds / calls, "batch_size": records / calls}
         return {
             "records_in_per_s": records_in,
             "records_out_per_s": records_out,
             "busy": min(busy, 1.0),
-        } | self._calls
+        } | self._call_figures
 
     async def _send(self, broker_id: int, report: WorkerReport) -> None:
         """Send a report to one broker, and ignore any failure.
@@ -247,12 +252,12 @@ class _Reporter:
 
         with suppress(RaftlogError):  # the next report follows within seconds
             connection = await self._cluster.connections.to(broker_id)
-            if self._outdated.get(broker_id) is connection:
+            if self._connections_to_older_brokers.get(broker_id) is connection:
                 return
             try:
                 await connection.call(request, timeout=REPORT_INTERVAL_S)
             except IncompatibleVersion:
-                self._outdated[broker_id] = connection
+                self._connections_to_older_brokers[broker_id] = connection
             except PermissionDenied:
                 self._paused_until[broker_id] = clock() + _DENIED_PAUSE_S
 

@@ -144,16 +144,16 @@ class Supervisor:
         self._recommit = recommit
         # Launch the first worker in the caller's thread, so that the caller gets errors in its options.
         # Even with a minimum of 0 one worker starts, so that a broken constructor is noticed at once.
-        self._first = launch(0)
+        self._first_worker = launch(0)
 
         # A *slot* is a numbered place in the pool. It holds one worker, and later that worker's replacements.
         self._slots: dict[int, _Slot] = {}
         self._changed = asyncio.Event()
         self._is_stopping = False
         self._has_reached_end = False
-        self._has_loaded = False
+        self._has_any_worker_loaded = False
         """Whether any worker has loaded, which shows that the constructor and the environment can work."""
-        self._last_ran_at = 0.0
+        self._last_worker_ended_at = 0.0
         """When a worker that had loaded last ended."""
         self._error: Exception | None = None
         # These inform the autoscaler: the busy time of all workers, and how long the latest one took to load.
@@ -161,14 +161,14 @@ class Supervisor:
         self._loading_s = 0.0
 
         # In a deployment, workers wait at a *gate* until the program's previous version has stopped.
-        # ``_check`` validates the pipeline before that.
+        # ``_check_before_start`` validates the pipeline before that.
         self.gated: GatedLoop | None = None
-        self._check: Callable[[GatedLoop | None], Awaitable[None]] | None = None
+        self._check_before_start: Callable[[GatedLoop | None], Awaitable[None]] | None = None
         self._gate_passed = asyncio.Event()
         self._last_error: str | None = None
         """In a deployment, why no record has succeeded yet."""
         self._has_placed = False
-        self._working: frozenset[Code] = frozenset()
+        self._working_code: frozenset[Code] = frozenset()
         """The parts of the user's code that have succeeded in any worker, including those that have ended."""
 
     def join_gate(
@@ -191,7 +191,7 @@ class Supervisor:
             last_error=lambda: self._last_error,
             obstacle=self._obstacle,
         )
-        self._check = check
+        self._check_before_start = check
 
     @property
     def has_reached_end(self) -> bool:
@@ -201,7 +201,7 @@ class Supervisor:
     def _obstacle(self) -> str | None:
         if self._has_placed:
             return None
-        return f"Ray has not placed a worker of log.process, which needs {self._first.resources}"
+        return f"Ray has not placed a worker of log.process, which needs {self._first_worker.resources}"
 
     def stop(self) -> None:
         """Make all workers end after their current calls. Must be called on the event loop."""
@@ -217,11 +217,11 @@ class Supervisor:
         """Start the first worker and the background jobs that size the pool, and wait until all workers have
         ended.
         """
-        self._add(0, self._first)
+        self._add(0, self._first_worker)
         jobs = (
             self.meter.run(),
-            self._guarded(self._fit_to_partitions()),
-            self._guarded(self._scale()),
+            self._stop_pipeline_on_error(self._fit_to_partitions()),
+            self._stop_pipeline_on_error(self._scale()),
             self._warn_of_few_partitions(),
         )
         helpers = [asyncio.create_task(job) for job in jobs]
@@ -245,7 +245,7 @@ class Supervisor:
         await self.meter.finish(has_reached_end=not self._is_stopping)
         return self.stats
 
-    async def _guarded(self, job: Awaitable[None]) -> None:
+    async def _stop_pipeline_on_error(self, job: Awaitable[None]) -> None:
         """Run a job, and stop the whole pipeline if it fails."""
         try:
             await job
@@ -290,7 +290,7 @@ class Supervisor:
 
     def _add(self, number: int, worker: Worker) -> None:
         slot = self._slots[number] = _Slot(number, worker)
-        slot.task = asyncio.create_task(self._guarded(self._keep_filled(slot)))
+        slot.task = asyncio.create_task(self._stop_pipeline_on_error(self._keep_filled(slot)))
         slot.task.add_done_callback(lambda _: self._remove(slot))
 
     def _remove(self, slot: _Slot) -> None:
@@ -322,7 +322,7 @@ class Supervisor:
                 return
             # Once another worker has shown that loading can work, a death before loading counts as a failed
             # load.
-            died_before_loading = slot.loaded_at is None and self._has_loaded
+            died_before_loading = slot.loaded_at is None and self._has_any_worker_loaded
             if isinstance(failure, LoadFailed) or died_before_loading:
                 if self._is_work_done():
                     return
@@ -352,11 +352,11 @@ class Supervisor:
         original = error.original if isinstance(error, LoadFailed) else error
         # If no worker has ever loaded, the constructor or the environment is broken, and retrying would not
         # help.
-        if not self._has_loaded:
+        if not self._has_any_worker_loaded:
             raise original
 
         slot.failed_loads += 1
-        outage_s = asyncio.get_running_loop().time() - self._last_ran_at
+        outage_s = asyncio.get_running_loop().time() - self._last_worker_ended_at
         has_healthy_worker = any(
             other.phase != "unplaced" and not other.failed_loads for other in self._slots.values()
         )
@@ -421,7 +421,7 @@ class Supervisor:
             log.info("group %s: worker %d has loaded after earlier failures", self._work.group, slot.number)
         slot.loaded_at = loop.time()
         slot.failed_loads = 0
-        self._has_loaded = True
+        self._has_any_worker_loaded = True
         self._loading_s = slot.loaded_at - placed_at
 
     async def _run_worker(self, slot: _Slot) -> None:
@@ -431,7 +431,7 @@ class Supervisor:
                 await self._follow_reports(slot)
                 await slot.worker.result()
         finally:
-            self._last_ran_at = asyncio.get_running_loop().time()
+            self._last_worker_ended_at = asyncio.get_running_loop().time()
 
     async def _begin(self, slot: _Slot) -> bool:
         """Start the worker's loop and return True.
@@ -457,8 +457,8 @@ class Supervisor:
         return True
 
     async def _wait_at_gate(self, slot: _Slot) -> None:
-        if self._check is not None and not self._gate_passed.is_set():
-            await self._check(self.gated)
+        if self._check_before_start is not None and not self._gate_passed.is_set():
+            await self._check_before_start(self.gated)
             if self.gated is not None:
                 await self.gated.wait_async(lambda: slot.is_leaving or self._is_stopping)
             if not (slot.is_leaving or self._is_stopping):
@@ -511,7 +511,7 @@ class Supervisor:
     async def _share_findings(self, slot: _Slot) -> None:
         """Tell a worker whose records are failing what the other workers have found."""
         own_findings = Findings(*slot.report.stats.findings)
-        self._working |= own_findings.working
+        self._working_code |= own_findings.working
         if own_findings.failing:
             others = [other for other in self._slots.values() if other is not slot]
             other_findings = [Findings(*other.report.stats.findings) for other in others]
@@ -519,7 +519,7 @@ class Supervisor:
             is_loading = any(other.phase == "loading" and not other.failed_loads for other in others)
             is_searching = is_loading or any(findings.is_searching for findings in other_findings)
             peers = Findings(
-                sum(findings.failing for findings in other_findings), self._working, is_searching
+                sum(findings.failing for findings in other_findings), self._working_code, is_searching
             )
             await slot.worker.note_peers(peers)
 

@@ -135,8 +135,8 @@ class Journal:
         self._logs_to_copy: dict[int, tuple[ReplicaLog, int]] = {}
         # The callers of :meth:`checkpoint` that wait for the next write, and those that wait for the write in
         # flight.
-        self._waiters: list[asyncio.Future[None]] = []
-        self._running_waiters: list[asyncio.Future[None]] = []
+        self._waiters_of_next_write: list[asyncio.Future[None]] = []
+        self._waiters_of_write_in_flight: list[asyncio.Future[None]] = []
 
         self._loop = asyncio.get_running_loop()
         self._busy = True
@@ -161,7 +161,7 @@ class Journal:
 
     # -- for the store ---------------------------------------------------------------------------------------
 
-    def note_confirmed(self) -> None:
+    def publish_confirmed_positions(self) -> None:
         """Store the journal's written and synced positions in shared memory, so that the next startup can
         detect lost writes. Call this before acknowledging a write.
         """
@@ -220,7 +220,7 @@ class Journal:
         for log in logs:
             self._due_checkpoints[log.spec.replica_id] = log
         waiter = self._loop.create_future()
-        self._waiters.append(waiter)
+        self._waiters_of_next_write.append(waiter)
         self._schedule_advance()
         await waiter
 
@@ -320,7 +320,7 @@ class Journal:
         if self._task is not None:
             self._task.cancel()
             await asyncio.wait((self._task,))
-        for waiter in self._running_waiters + self._waiters:
+        for waiter in self._waiters_of_write_in_flight + self._waiters_of_next_write:
             waiter.cancel()
         self._files.close()
 
@@ -378,15 +378,15 @@ class Journal:
         assert file.file is not None
         journal_part = Write(file.file, file_position, write.buffers)
         syncs_earlier_writes = write.sync and self._unsynced_writes.due is not None
-        # Syncing the files of earlier writes, or opening a segment for a large entry (``direct``), takes
-        # several disk operations, and so a task.
-        if syncs_earlier_writes or (write.direct and not write.segments_are_open):
+        # Syncing the files of earlier writes, or opening a segment for a large entry (``direct_entries``),
+        # takes several disk operations, and so a task.
+        if syncs_earlier_writes or (write.direct_entries and not write.segments_are_open):
             self._start_task(partial(self._write_in_steps, file, journal_part, write, now))
         else:
-            parts = [journal_part, *write.direct_writes()] if write.direct else [journal_part]
-            self._disk.begin_commit(parts, partial(self._written, file, parts, write, now), write.sync)
+            parts = [journal_part, *write.direct_writes()] if write.direct_entries else [journal_part]
+            self._disk.begin_commit(parts, partial(self._on_write_done, file, parts, write, now), write.sync)
 
-    def _written(
+    def _on_write_done(
         self,
         file: JournalFile,
         parts: list[Write],
@@ -402,7 +402,7 @@ class Journal:
         if error is None:
             if not write.sync:
                 self._add_unsynced(parts, write, now)
-            self._finish(file, write)
+            self._finish_write(file, write)
         elif isinstance(error, StorageFull | UnreadablePage) or is_shortage(error):
             self._start_task(partial(self._write_in_steps, file, parts[0], write, now))
         else:
@@ -426,7 +426,7 @@ class Journal:
             await self._retry_with_unsynced(self._disk.commit)
             self._synced_position = self._position
             self._unsynced_writes.clear()
-        file = await self._retry(lambda: self._files.create(self._position))
+        file = await self._retry_while_full(lambda: self._files.create(self._position))
         if self.failed is not None:
             # The store failed while the file was being created. Write nothing, because the file's checkpoints
             # would describe appends that were never written.
@@ -434,9 +434,9 @@ class Journal:
         self._write(file, header=encode_file_header(FileHeader(self._disk_id, file.sequence, file.base)))
 
     def _build_write(
-        self, items: list[_PendingAppend], *, is_first_in_file: bool, now: float
+        self, appends: list[_PendingAppend], *, is_first_in_file: bool, now: float
     ) -> JournalWrite:
-        """Assemble the records of the next write from the queued appends (``items``), and decide whether it
+        """Assemble the records of the next write from the queued appends (``appends``), and decide whether it
         must be synced.
         """
         self.write_count += 1
@@ -457,15 +457,15 @@ class Journal:
                 write.add_checkpoint(log)
             for damaged in self._unrecovered_replicas.values():
                 write.add_unrecovered(damaged)
-        for item in items:
+        for item in appends:
             write.add_append(item.log, item.append, item.direct)
         # These entries are copied from the oldest file, so that it can be released.
         for log, index in self._logs_to_copy.values():
             write.add_copy(log, index)
         self._logs_to_copy.clear()
 
-        self._running_waiters = self._waiters
-        self._waiters = []
+        self._waiters_of_write_in_flight = self._waiters_of_next_write
+        self._waiters_of_next_write = []
         # The sync may be deferred only if the write holds nothing but appends of replicas with a flush
         # interval (``interval_ms`` is 0 if it has none), no caller is waiting for it, and no earlier write is
         # due for its sync. Checkpoints force a sync only if there are older files, which they may allow to be
@@ -473,7 +473,7 @@ class Journal:
         if (
             is_first_in_file
             or self._sync_mark_due
-            or self._running_waiters
+            or self._waiters_of_write_in_flight
             or write.resets
             or (self._due_checkpoints and len(self._files) > 1)
             or not write.interval_ms
@@ -496,18 +496,18 @@ class Journal:
         return write
 
     # This runs for every write, so its steps are not separate methods.
-    def _finish(self, file: JournalFile, write: JournalWrite) -> None:
+    def _finish_write(self, file: JournalFile, write: JournalWrite) -> None:
         """Update the journal's state and notify the waiting callers after a write has succeeded. The write
         has also been synced, unless its sync was deferred.
         """
         self._position = write.position
-        # ``direct`` has the large entries, which went straight to their segments, together with any missing
-        # header.
-        for _, segment, _, _ in write.direct:
+        # ``direct_entries`` has the large entries, which went straight to their segments, together with any
+        # missing header.
+        for _, segment, _, _ in write.direct_entries:
             segment.header_written = True
         if write.sync:
             self._synced_position = write.position
-        self.note_confirmed()
+        self.publish_confirmed_positions()
 
         if file is not self._current_file:
             self._current_file = file
@@ -544,8 +544,8 @@ class Journal:
             self._unsynced_writes.clear()
             self._on_durable()
 
-        waiters = self._running_waiters
-        self._running_waiters = []
+        waiters = self._waiters_of_write_in_flight
+        self._waiters_of_write_in_flight = []
         for waiter in waiters:
             if not waiter.done():
                 waiter.set_result(None)
@@ -573,9 +573,9 @@ class Journal:
         self._appends_in_flight = []
         self._queue = []
         self.pending_bytes = 0
-        waiters = self._running_waiters + self._waiters
-        self._running_waiters = []
-        self._waiters = []
+        waiters = self._waiters_of_write_in_flight + self._waiters_of_next_write
+        self._waiters_of_write_in_flight = []
+        self._waiters_of_next_write = []
 
         for item in appends:
             self._call_back(item.done, error)
@@ -595,7 +595,9 @@ class Journal:
 
     # -- writing ---------------------------------------------------------------------------------------------
 
-    async def _write_in_steps(self, file: JournalFile, part: Write, write: JournalWrite, now: float) -> None:
+    async def _write_in_steps(
+        self, file: JournalFile, journal_part: Write, write: JournalWrite, now: float
+    ) -> None:
         """Perform a journal (WAL) write that cannot be done with a single disk operation.
 
         There are three such cases: a large entry needs a new segment file to be opened, the sync must also
@@ -605,9 +607,9 @@ class Journal:
 
         async def attempt(unsynced_files: list[Write]) -> None:
             nonlocal parts
-            for _, segment, _, _ in write.direct:
+            for _, segment, _, _ in write.direct_entries:
                 await segment.open(self._disk)
-            parts = [part, *write.direct_writes()]
+            parts = [journal_part, *write.direct_writes()]
             earlier = unsynced_files if write.sync else []
             try:
                 await self._disk.commit([*earlier, *parts], sync=write.sync)
@@ -615,38 +617,42 @@ class Journal:
                 # A segment cannot be written, or the journal file itself. Put the large entries into the
                 # journal instead, and keep trying that alone.
                 write.store_direct_entries(self._synced_position)
-                parts = [part]
-                await self._commit_despite_unreadable_page(earlier, part, sync=write.sync)
+                parts = [journal_part]
+                await self._commit_despite_unreadable_page(earlier, journal_part, sync=write.sync)
 
         await self._retry_with_unsynced(attempt)
         if self.failed is not None:
             return
         if not write.sync:
             self._add_unsynced(parts, write, now)
-        self._finish(file, write)
+        self._finish_write(file, write)
 
-    async def _commit_despite_unreadable_page(self, earlier: list[Write], part: Write, *, sync: bool) -> None:
+    async def _commit_despite_unreadable_page(
+        self, unsynced_files: list[Write], journal_part: Write, *, sync: bool
+    ) -> None:
         """Repeat a write to the journal file while its first page is unreadable, for a limited time.
 
         Failing at once would restart the broker, and replicas with ``flush_interval_ms`` would then have to
         assume that they have lost entries.
         """
         # Nothing valid follows the write, so pad it to the end of its last page, which then needs no read.
-        end = part.position + sum(map(len, part.buffers))
+        end = journal_part.position + sum(map(len, journal_part.buffers))
 
-        padded = Write(part.file, part.position, [*part.buffers, bytes(-end % PAGE_BYTES)])
+        padded = Write(
+            journal_part.file, journal_part.position, [*journal_part.buffers, bytes(-end % PAGE_BYTES)]
+        )
         deadline = self._loop.time() + SHORTAGE_S_MAX
         stop_watching = self._disk.watchdog.begin("its disk cannot read the last page of its write-ahead log")
         try:
             while True:
                 try:
-                    return await self._disk.commit([*earlier, padded], sync=sync)
+                    return await self._disk.commit([*unsynced_files, padded], sync=sync)
                 except UnreadablePage:
                     if self._closing or self._loop.time() >= deadline:
                         raise
                 # A file system that has shut itself down fails writes with the same error code. It also fails
                 # this sync, which ends the retries.
-                await self._disk.commit([Write(part.file, 0, ())])
+                await self._disk.commit([Write(journal_part.file, 0, ())])
                 await asyncio.sleep(self._config.retry_seconds)
         finally:
             stop_watching()
@@ -675,9 +681,9 @@ class Journal:
         """Call ``attempt`` with the files that have unsynced writes, so that it can sync them too. Retry for
         as long as the device is full.
         """
-        await self._retry(lambda: attempt(self._unsynced_writes.files()))
+        await self._retry_while_full(lambda: attempt(self._unsynced_writes.files()))
 
-    async def _retry(self, attempt: Callable[[], Awaitable[T]]) -> T:
+    async def _retry_while_full(self, attempt: Callable[[], Awaitable[T]]) -> T:
         """Call ``attempt``, and retry with backoff for as long as the device is full."""
         delay = self._config.retry_seconds
         was_full = False
@@ -704,7 +710,11 @@ class Journal:
     # -- waking ----------------------------------------------------------------------------------------------
 
     def _has_due_work(self) -> bool:
-        return bool(self._waiters or self._logs_to_copy or (self._due_checkpoints and len(self._files) > 1))
+        return bool(
+            self._waiters_of_next_write
+            or self._logs_to_copy
+            or (self._due_checkpoints and len(self._files) > 1)
+        )
 
     def _schedule_sync(self) -> None:
         """Set a timer for the deferred sync, in case no other write triggers a sync first."""

@@ -43,7 +43,7 @@ class JournalWrite:
     __slots__ = (
         "buffers",
         "checkpoints",
-        "direct",
+        "direct_entries",
         "entries",
         "interval_ms",
         "position",
@@ -55,7 +55,7 @@ class JournalWrite:
     def __init__(self, position: int) -> None:
         self.position = position
         self.buffers: list[Buffer] = []
-        self.direct: list[tuple[ReplicaLog, Segment, int, Buffer]] = []
+        self.direct_entries: list[tuple[ReplicaLog, Segment, int, Buffer]] = []
         self.resets: list[ReplicaLog] = []
         self.term_or_vote_changes: dict[int, ReplicaLog] = {}
         self.entries: list[tuple[int, int, int]] = []
@@ -110,7 +110,7 @@ class JournalWrite:
                 # A later append in the same write may have replaced this entry. In that case, do not write it
                 # to the segment, because its position there now belongs to another entry.
                 if location is not None and log.tail.at(entry.index) is entry:
-                    self.direct.append((log, direct[entry.index], location.position, frame))
+                    self.direct_entries.append((log, direct[entry.index], location.position, frame))
                     record = encode_entry_ref(position, replica_id, entry, location)
                     buffers.append(record)
                     position += len(record)
@@ -177,12 +177,12 @@ class JournalWrite:
     @property
     def segments_are_open(self) -> bool:
         """True if all segments that :meth:`direct_writes` writes to are already open."""
-        return all(segment.file is not None for _, segment, _, _ in self.direct)
+        return all(segment.file is not None for _, segment, _, _ in self.direct_entries)
 
     def direct_writes(self) -> list[Write]:
         """Return the writes that put the large entries into their segments, which must be open."""
         writes: list[Write] = []
-        for _, segment, position, frame in self.direct:
+        for _, segment, position, frame in self.direct_entries:
             assert segment.file is not None
             if not segment.header_written:
                 writes.append(Write(segment.file, 0, (segment.header.encode(),)))
@@ -193,10 +193,10 @@ class JournalWrite:
         """Add the large entries to the journal itself, because a segment cannot be written. On replay, these
         copies replace the references before them.
         """
-        for log, _, _, frame in self.direct:
+        for log, _, _, frame in self.direct_entries:
             log.stop_direct_writes()
             self.add_frame(log.spec.replica_id, frame)
-        self.direct = []
+        self.direct_entries = []
         if self.sync:
             self.finish(synced)
 

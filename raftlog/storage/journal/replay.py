@@ -177,9 +177,9 @@ class ReplicaReplay:
 
     def result(self) -> ReplayedReplica:
         """Return the replica's state after all records have been replayed."""
-        return ReplayedReplica(self._hard_state, self._checkpoint, self._entries())
+        return ReplayedReplica(self._hard_state, self._checkpoint, self._entries_in_log())
 
-    def _entries(self) -> list[JournaledEntry]:
+    def _entries_in_log(self) -> list[JournaledEntry]:
         """Return the entries above the checkpoint that belong to the log, without those that were
         truncated.
         """

@@ -269,13 +269,13 @@ def _add_file(scan: JournalScan, sequence: int, data: bytes, disk_id: bytes | No
         file.end = record.position + RECORD_HEADER_BYTES + len(record.body)
         if record.kind == RecordKind.SYNC_MARK:
             scan.synced_position = max(scan.synced_position, decode_sync_mark(record.body))
-            _note_write_end(scan, record)
+            _record_write_end(scan, record)
 
     # Marks after the first invalid record still show how far the file had been synced.
     for file_position, record in find_records(data, file.size, RecordKind.SYNC_MARK):
         if record.position == file.base + file_position - FILE_HEADER_BYTES:
             scan.synced_position = max(scan.synced_position, decode_sync_mark(record.body))
-            _note_write_end(scan, record)
+            _record_write_end(scan, record)
     scan.files.append(file)
 
 
@@ -294,11 +294,11 @@ def _add_file_without_header(scan: JournalScan, sequence: int, data: bytes) -> N
         # A mark that lies where its own position says belongs to this use of the file. It may show where
         # the last synced write ended.
         if record.position == base + file_position - FILE_HEADER_BYTES:
-            _note_write_end(scan, record)
+            _record_write_end(scan, record)
     scan.files.append(ScannedFile(sequence, data, base, base, header_valid=False))
 
 
-def _note_write_end(scan: JournalScan, mark: Record) -> None:
+def _record_write_end(scan: JournalScan, mark: Record) -> None:
     if mark.replica_id == WRITE_END:
         scan.write_end = max(scan.write_end, mark.position + SYNC_MARK_BYTES)
 

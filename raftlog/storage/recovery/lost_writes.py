@@ -52,7 +52,7 @@ def known_losses(manifest: Manifest, directory: RecoveredDirectory, boot_id: str
 
     The kernel is not asked about failed write-backs.
     """
-    is_whole = manifest.clean or (directory.is_whole and not manifest.rebooted(boot_id))
+    is_whole = manifest.clean or (directory.has_all_acknowledged_writes and not manifest.rebooted(boot_id))
     lost = set() if is_whole else manifest.deferred_sync_replicas
     amnesiac = {*manifest.amnesiac, *lost}
     doubtful = set(manifest.doubtful) - lost

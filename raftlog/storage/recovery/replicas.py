@@ -62,7 +62,7 @@ class RecoveredReplica:
     snapshot: LogSnapshot | None
     snapshots: list[int]
     locations: dict[int, FrameLocation]
-    needed: dict[int, int]
+    last_needed_index_by_file: dict[int, int]
     """Maps the sequence number of each journal (WAL) file to the highest index for which this replica needs
     it.
     """
@@ -88,7 +88,7 @@ class RecoveredDirectory:
     damaged: list[tuple[ReplicaSpec, ReplayedReplica, DamagedData]]
     lost: list[ReplicaSpec]
     """The replicas for which the journal (WAL) holds nothing, so that their term and vote are lost."""
-    is_whole: bool
+    has_all_acknowledged_writes: bool
     """True if the journal (WAL) is known to contain every write that was acknowledged. The caller must also
     check that the machine has not rebooted, because this value does not account for that.
     """
@@ -137,7 +137,13 @@ async def recover_directory(
     is_whole = await _has_all_acknowledged_writes(disk, manifest, scan, confirmed)
     last_indexes = {replica_id: replica.last_index for replica_id, replica in replayed.items()}
     directory = RecoveredDirectory(
-        scan=scan, frames=source, intact=[], damaged=[], lost=[], is_whole=is_whole, last_indexes=last_indexes
+        scan=scan,
+        frames=source,
+        intact=[],
+        damaged=[],
+        lost=[],
+        has_all_acknowledged_writes=is_whole,
+        last_indexes=last_indexes,
     )
 
     for number, spec in enumerate(manifest.replicas):
@@ -237,7 +243,7 @@ async def recover_replica(
         snapshot=snapshots.newest,
         snapshots=snapshots.indexes,
         locations=locations,
-        needed=needed,
+        last_needed_index_by_file=needed,
         unreferenced_files=leftovers,
         damaged_snapshots=snapshots.damaged,
         volumes=volumes,

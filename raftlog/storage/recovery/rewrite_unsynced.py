@@ -81,7 +81,9 @@ def _copy_frames(replica: RecoveredReplica, sequence: int, write: JournalWrite) 
     for entry in replica.recovered.tail:
         if entry.index in replica.locations:
             write.add_frame(replica_id, entry.frame)
-            replica.needed[sequence] = max(entry.index, replica.needed.get(sequence, 0))
+            replica.last_needed_index_by_file[sequence] = max(
+                entry.index, replica.last_needed_index_by_file.get(sequence, 0)
+            )
     log_files = {segment.path for segment in replica.segments}
     files = {
         segment_path(replica_id, place.base_index, place.base_offset) for place in replica.locations.values()

@@ -227,7 +227,7 @@ async def _load_chain(
     while name in names:
         previous = segments[-1] if segments else None
         try:
-            segment = await _load(
+            segment = await _load_segment(
                 disk, config, spec=spec, name=name, checkpoint=checkpoint, previous=previous
             )
         except BrokenLog as error:
@@ -240,7 +240,7 @@ async def _load_chain(
             break
 
         if not segment.is_full and _has_ended_early(segment, names, checkpoint):
-            segment.limit = segment.append_position = segment.end_position
+            segment.full_at_position = segment.append_position = segment.end_position
         segments.append(segment)
         if not segment.is_full:
             break
@@ -303,7 +303,7 @@ def _has_ended_early(segment: Segment, names: set[SegmentName], checkpoint: Chec
     return segment.base_index < following <= checkpoint.index and (following, segment.end_offset) in names
 
 
-async def _load(
+async def _load_segment(
     disk: Disk,
     config: StorageConfig,
     spec: ReplicaSpec,

@@ -94,8 +94,8 @@ class DamageRegistry:
         self._pause_flush = pause_flush
         # The damaged files of running replicas, by replica id: segments by their base index, and snapshots by
         # their index.
-        self._segments: dict[int, dict[int, Segment]] = {}
-        self._snapshots: dict[int, set[int]] = {}
+        self._damaged_segments: dict[int, dict[int, Segment]] = {}
+        self._damaged_snapshots: dict[int, set[int]] = {}
         self._verified_segments: dict[int, list[Segment]] = {}
         """For each replica that failed to recover, the intact segments before the damage, by replica id. The
         next recovery attempt does not verify them again.
@@ -106,23 +106,23 @@ class DamageRegistry:
     @property
     def needing_repair(self) -> list[int]:
         """The ids of all replicas that have something to repair."""
-        return sorted({*self.unrecovered, *self._segments, *self._snapshots})
+        return sorted({*self.unrecovered, *self._damaged_segments, *self._damaged_snapshots})
 
     @property
     def has_damaged_segments(self) -> bool:
         """Whether any running replica has a segment that is waiting for its repair."""
-        return bool(self._segments)
+        return bool(self._damaged_segments)
 
     def has_damage(self, replica_id: int) -> bool:
         """Return whether a running replica has damaged files or lacks volume files."""
-        if replica_id in self._segments or replica_id in self._snapshots:
+        if replica_id in self._damaged_segments or replica_id in self._damaged_snapshots:
             return True
         log = self._logs.get(replica_id)
         return log is not None and log.volumes.needs_volumes
 
     def is_damaged(self, segment: Segment) -> bool:
         """Return whether a segment of a running replica is waiting for its repair."""
-        return segment.base_index in self._segments.get(segment.spec.replica_id, ())
+        return segment.base_index in self._damaged_segments.get(segment.spec.replica_id, ())
 
     def spec_of(self, replica_id: int) -> ReplicaSpec | None:
         """Return the replica's spec, or None if the replica was removed."""
@@ -141,14 +141,14 @@ class DamageRegistry:
     def add_damaged_segment(self, segment: Segment) -> None:
         """Record that a segment of a running replica is damaged."""
         replica_id = segment.spec.replica_id
-        known = self._segments.setdefault(replica_id, {})
+        known = self._damaged_segments.setdefault(replica_id, {})
         if segment.base_index not in known:
             known[segment.base_index] = segment
             self.on_damage_found(replica_id)
 
     def add_damaged_snapshot(self, replica_id: int, index: int) -> None:
         """Record that a snapshot of a running replica is corrupt or missing."""
-        known = self._snapshots.setdefault(replica_id, set())
+        known = self._damaged_snapshots.setdefault(replica_id, set())
         if index not in known:
             known.add(index)
             self.on_damage_found(replica_id)
@@ -179,8 +179,8 @@ class DamageRegistry:
         """Drop everything that is recorded about a removed replica."""
         self.unrecovered.pop(replica_id, None)
         self._verified_segments.pop(replica_id, None)
-        self._segments.pop(replica_id, None)
-        self._snapshots.pop(replica_id, None)
+        self._damaged_segments.pop(replica_id, None)
+        self._damaged_snapshots.pop(replica_id, None)
         self.missing.pop(replica_id, None)
 
     # -- repair ----------------------------------------------------------------------------------------------
@@ -228,7 +228,7 @@ class DamageRegistry:
         return None
 
     async def _next_segment(self, log: ReplicaLog, postponed: Container[int]) -> BrokenLog | None:
-        known = self._segments.get(log.spec.replica_id, {})
+        known = self._damaged_segments.get(log.spec.replica_id, {})
         for base_index, segment in sorted(known.items()):
             if base_index in postponed:
                 continue
@@ -241,12 +241,12 @@ class DamageRegistry:
                 await self.recheck_missing(log, segment)
             known.pop(base_index, None)
         if not known:
-            self._segments.pop(log.spec.replica_id, None)
+            self._damaged_segments.pop(log.spec.replica_id, None)
         return None
 
     async def _next_snapshot(self, log: ReplicaLog) -> BrokenSnapshot | None:
         replica_id = log.spec.replica_id
-        known = self._snapshots.get(replica_id, set())
+        known = self._damaged_snapshots.get(replica_id, set())
         for index in sorted(known):
             try:
                 log_starts_after_it = index == log.first_index - 1 > 0
@@ -256,7 +256,7 @@ class DamageRegistry:
                 return BrokenSnapshot.at(log.spec, (index,))
             known.discard(index)
         if not known:
-            self._snapshots.pop(replica_id, None)
+            self._damaged_snapshots.pop(replica_id, None)
         return None
 
     async def load_missing(self) -> None:
@@ -383,7 +383,7 @@ class DamageRegistry:
             scan.check(on_unreadable)
             segment.unproven = scan.unproven
             await self._apply_scan(log, segment, scan.segment)
-        self._segments.get(replica_id, {}).pop(base_index, None)
+        self._damaged_segments.get(replica_id, {}).pop(base_index, None)
         return True
 
     async def _skip_lost_in_unrecovered(
@@ -506,7 +506,7 @@ class DamageRegistry:
         if index in log.snapshots:
             log.snapshots.remove(index)
         await self._disk.remove(snapshot_path(replica_id, index))
-        known = self._snapshots.get(replica_id, set())
+        known = self._damaged_snapshots.get(replica_id, set())
         known.discard(index)
         return True
 

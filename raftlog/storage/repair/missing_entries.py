@@ -65,7 +65,7 @@ async def _append_entries(
     start = last.end_position
     buffers: list[Buffer] = []
     for number, entry in enumerate(entries):
-        if segment.end_position >= segment.limit:
+        if segment.end_position >= segment.full_at_position:
             await _save_segment(disk, segment, lock, start=start, buffers=buffers)
             segment = _next_segment(segment)
             start = segment.end_position

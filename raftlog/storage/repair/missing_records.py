@@ -193,7 +193,7 @@ async def apply_scan(disk: Disk, segment: Segment, scanned: Segment) -> None:
     assert scanned.index is not None
     if segment.sealed and scanned.last_index == segment.last_index and not scanned.missing:
         # If recovery skipped entries, it had to guess the segment's size, terms and timestamps.
-        scanned.limit = min(scanned.limit, scanned.end_position)
+        scanned.full_at_position = min(scanned.full_at_position, scanned.end_position)
         segment.restore(scanned.summary(), scanned.index)
     elif segment.index is not None:
         # The segment may have grown during the scan.
@@ -324,7 +324,7 @@ async def _scan_for_lost_ranges(disk: Disk, segment: Segment, end: _SegmentEnd) 
                 await scan_frames(file, scanned, end.index, read_bytes=READ_BYTES)
             if scanned.last_index >= end.index:
                 break
-            if await _skip_lost_range(disk, file, segment=scanned, end=end, known=known_crcs):
+            if await _skip_lost_range(disk, file, segment=scanned, end=end, known_crcs=known_crcs):
                 unproven.append(scanned.missing[-1].span(segment.spec))
 
     scanned.append_position = scanned.end_position
@@ -347,7 +347,7 @@ def _crcs_in(index: SparseIndex) -> dict[int, int]:
 
 
 async def _find_proven_frame(
-    file: DiskFile, segment: Segment, last_index: int, known: Mapping[int, int]
+    file: DiskFile, segment: Segment, last_index: int, known_crcs: Mapping[int, int]
 ) -> tuple[tuple[int, FrameHeader] | None, bool]:
     """Find the first frame (encoded entry) after the damage from which the checksum chain leads to a known
     CRC.
@@ -357,12 +357,12 @@ async def _find_proven_frame(
     """
     # An anchor is the (index, CRC) of an entry that is known to belong to this log. Valid frames that lead to
     # none are unproven, because a faulty disk may have written another log's frames here.
-    anchors = set(known.items())
+    anchors = set(known_crcs.items())
     head = await file.read(segment.end_position, FRAME_HEADER_BYTES)
     if len(head) == FRAME_HEADER_BYTES:
         damaged = FrameHeader(head)
         is_next = (damaged.index, damaged.prev_crc) == (segment.last_index + 1, segment.last_crc)
-        if is_next and damaged.index not in known:
+        if is_next and damaged.index not in known_crcs:
             anchors.add((damaged.index, damaged.crc))  # The damaged entry's header looks intact.
 
     chain_start = None
@@ -395,16 +395,16 @@ async def _find_offset(file: DiskFile, start: int, index: int, end: _SegmentEnd)
 
 
 async def _skip_lost_range(
-    disk: Disk, file: DiskFile, segment: Segment, end: _SegmentEnd, known: Mapping[int, int]
+    disk: Disk, file: DiskFile, segment: Segment, end: _SegmentEnd, known_crcs: Mapping[int, int]
 ) -> bool:
     """Mark the range up to the next valid entry, or up to the segment's end, as missing, and advance
     ``segment`` past it.
 
     Return whether the range has unproven records, whose checksums are correct but lead to none of the
-    ``known`` CRCs.
+    ``known_crcs`` CRCs.
     """
     start = segment.end_position
-    following, has_unproven = await _find_proven_frame(file, segment, end.index, known)
+    following, has_unproven = await _find_proven_frame(file, segment, end.index, known_crcs)
     if following is not None:
         position, header = following
         offset = await _find_offset(file, position, header.index, end)
@@ -419,7 +419,7 @@ async def _skip_lost_range(
             range_end = replace(
                 end, position=max(await disk.file_size(file.path), start + FRAME_HEADER_BYTES)
             )
-            segment.limit = range_end.position
+            segment.full_at_position = range_end.position
 
     # The sparse index gets an item for the lost range, and below one for the entry after it, so that readers
     # can continue there.

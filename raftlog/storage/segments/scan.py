@@ -43,31 +43,33 @@ async def scan_frames(
     """
     position = segment.end_position
     pending = b""
-    while segment.last_index < upto_index and position < segment.limit:
+    while segment.last_index < upto_index and position < segment.full_at_position:
         wanted = read_bytes
         if len(pending) >= FRAME_HEADER_BYTES:
             wanted = max(wanted, min(frame_length(pending), FRAME_BYTES_MAX))
         more = await file.read(position + len(pending), wanted - len(pending))
         data = join_reads(pending, more)
-        at = _take_frames(segment, data, position, upto_index, final=len(data) < wanted)
+        at = _add_complete_frames(segment, data, position, upto_index, is_last_read=len(data) < wanted)
         if at == 0 and not more:
             break
         position += at
         pending = data[at:]
 
 
-def _take_frames(segment: Segment, data: bytes, position: int, upto_index: int, *, final: bool) -> int:
+def _add_complete_frames(
+    segment: Segment, data: bytes, position: int, upto_index: int, *, is_last_read: bool
+) -> int:
     """Add the entries that are completely contained in ``data`` to the segment, and return their total
     size.
     """
     frame_start = 0
-    while segment.last_index < upto_index and position + frame_start < segment.limit:
+    while segment.last_index < upto_index and position + frame_start < segment.full_at_position:
         unread = len(data) - frame_start
         lacks_header = unread < FRAME_HEADER_BYTES
         is_incomplete = lacks_header or unread < min(frame_length(data, frame_start), FRAME_BYTES_MAX)
-        # An incomplete entry is left for the next read. If ``final`` says that there is none, it is reported
-        # as damage below.
-        if is_incomplete and not final:
+        # An incomplete entry is left for the next read. If ``is_last_read`` says that there is none, it is
+        # reported as damage below.
+        if is_incomplete and not is_last_read:
             break
 
         try:

@@ -180,6 +180,7 @@ class Segment:
         "end_position",
         "file",
         "first_batch_ms",
+        "full_at_position",
         "header_written",
         "index",
         "index_interval",
@@ -189,7 +190,6 @@ class Segment:
         "last_index",
         "last_leader_time_ms",
         "last_term",
-        "limit",
         "markers",
         "max_timestamp",
         "missing",
@@ -220,7 +220,7 @@ class Segment:
 
         self.append_position = SEGMENT_HEADER_BYTES
         """The file position that the next appended entry gets."""
-        self.limit = spec.segment_bytes
+        self.full_at_position = spec.segment_bytes
         """The segment is full once its entries reach this file position. The next entry then starts a new
         segment.
         """
@@ -298,7 +298,7 @@ class Segment:
     @property
     def is_full(self) -> bool:
         """True if no more entries can be appended to this segment."""
-        return self.append_position >= self.limit
+        return self.append_position >= self.full_at_position
 
     async def open(self, disk: Disk) -> DiskFile:
         """Return the segment's file, creating it if it is missing. The file stays open."""
@@ -345,7 +345,7 @@ class Segment:
             if attributes & CONTROL:
                 self.markers += 1
         elif header.kind == FrameKind.SEGMENT_END:
-            self.limit = position + length
+            self.full_at_position = position + length
         elif header.kind == FrameKind.CONF:
             payload = memoryview(frame)[at + FRAME_HEADER_BYTES : at + length]
             self.confs.append((header.index, decode_conf(payload)))
@@ -374,7 +374,7 @@ class Segment:
             terms=tuple(self.terms),
             confs=tuple(self.confs),
             markers=self.markers,
-            is_ended=self.limit == self.end_position < self.spec.segment_bytes,
+            is_ended=self.full_at_position == self.end_position < self.spec.segment_bytes,
             first_batch_ms=self.first_batch_ms,
             last_batch_ms=self.last_batch_ms,
         )
@@ -390,7 +390,7 @@ class Segment:
         self.end_position = self.append_position = self.index_saved_position = summary.end_position
         # The segment was ended before it reached its full size.
         if summary.is_ended:
-            self.limit = summary.end_position
+            self.full_at_position = summary.end_position
 
         self.end_offset = summary.end_offset
         self.max_timestamp = summary.max_timestamp

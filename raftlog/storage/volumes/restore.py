@@ -70,7 +70,7 @@ async def restore_volume(disk: Disk, spec: ReplicaSpec, volume: Volume, sources:
         slot = 0
         while slot < len(index.positions):
             # Each item of the index is a block with its own checksum, so each may come from another copy.
-            part = await _find_part(index, slot, all_sources)
+            part = await _read_intact_blocks(index, slot, all_sources)
             if not part:
                 return False
             slot = index.slot_after(slot, incoming.position + len(part))
@@ -107,7 +107,7 @@ async def read_remains(
     # This is the offset after the last intact entry so far.
     intact_end = volume.base_offset
     while slot < len(positions) - 1:
-        if index is not None and (part := await _find_part(index, slot, all_sources)):
+        if index is not None and (part := await _read_intact_blocks(index, slot, all_sources)):
             for header, frame_start in iter_frames(part, check=False):
                 intact_end, _ = batch_fields(part, frame_start)
                 yield part[frame_start : frame_start + header.length]
@@ -214,7 +214,7 @@ async def _find_index(spec: ReplicaSpec, volume: Volume, sources: Sequence[_Sour
     return None
 
 
-async def _find_part(index: VolumeIndex, slot: int, sources: Sequence[_Source]) -> Buffer:
+async def _read_intact_blocks(index: VolumeIndex, slot: int, sources: Sequence[_Source]) -> Buffer:
     """Read the block of entries at item ``slot`` of the volume's index from the first source that has an
     intact copy.
 

@@ -15,7 +15,7 @@ def test_abandoned_volumes_are_counted_and_then_removed(close_clusters, added, p
     def stored_and_held():
         site.cluster.loop.run_for(3 * KEPT_S)
         stored = sum(len(data) for name, (data, _) in site.store.objects.items() if name.endswith(".vol"))
-        return stored, site.cluster.brokers[0].archive.held_volume_bytes
+        return stored, site.cluster.brokers[0].archive.volume_bytes_kept_for_old_cuts
 
     with hurried(UPKEEP):
         site = Site(1)

@@ -154,7 +154,7 @@ def volumes_in(host: ArchivedHost) -> set[str]:
 @pytest.mark.slow
 def test_expired_records_are_deleted_from_the_archive_when_no_cut_needs_them(hurry: None) -> None:
     host = ArchivedHost(6, retention_bytes=4 * SEGMENT_BYTES)
-    host.wait(lambda: host.leader.host.cut_participant.kept.oldest > 0, 400.0)
+    host.wait(lambda: host.leader.host.cut_participant.retained_cuts.oldest > 0, 400.0)
     host.produce(100)
     host.wait(lambda: len(volumes_in(host)) > 0)
     before = volumes_in(host)
@@ -271,7 +271,7 @@ def test_a_topic_is_saved_whole_while_it_is_compacted(monkeypatch: pytest.Monkey
 
     async def both() -> None:
         async def compact_now() -> None:
-            async with replica.compaction.changing:
+            async with replica.compaction.volumes_lock:
                 await replica.compaction._compact([each for each in replica.log.segments if each.sealed][:1])
 
         running = asyncio.ensure_future(compact_now())
@@ -295,7 +295,7 @@ def test_a_delayed_compaction_rechecks_which_segments_remain(monkeypatch: pytest
     replica, node = host.leader, broker_name(host.leader_id or 0)
     host.wait(lambda: replica.host.archive is not None)
     host.cluster.run(seal(replica, 1), node=node)
-    changing, begun = replica.compaction.changing, list[Any]()
+    changing, begun = replica.compaction.volumes_lock, list[Any]()
 
     async def both() -> None:
         async with changing:

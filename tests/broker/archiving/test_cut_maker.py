@@ -134,7 +134,7 @@ def test_a_reelected_leader_restarts_its_wait_for_a_leaderless_partition(
     host.loop.run_for(20.0)
     # Simulate a period in which another broker leads the metadata group.
     with monkeypatch.context() as patch:
-        patch.setattr(cut_maker.CutMaker, "_is_responsible", False)
+        patch.setattr(cut_maker.CutMaker, "_is_responsible_for_cuts", False)
         host.cluster.start_broker(victim)
         host.loop.run_for(100.0)
         host.cluster.cut_power(victim)
@@ -396,7 +396,7 @@ def test_a_cut_that_takes_long_gets_more_time(monkeypatch: pytest.MonkeyPatch) -
     """The first cut (cluster snapshot) must upload all records that are not archived yet, and the object
     store may be slow.
     """
-    monkeypatch.setattr(cut_maker, "_TRY_S", 3.0)
+    monkeypatch.setattr(cut_maker, "_ATTEMPT_TIMEOUT_S", 3.0)
     monkeypatch.setattr(cut_participant, "TAIL_BYTES", 4000)
     monkeypatch.setattr(cut_participant, "_READ_BYTES", 4000)
     host = Cutting(32, topic={"segment_bytes": 8 << 20}, archive_interval_ms=100_000)
@@ -589,13 +589,13 @@ def test_a_topic_created_during_a_cut_waits_for_the_next_cut(monkeypatch: pytest
     """
     monkeypatch.setattr(cut_maker, "HOLD_MS", 2000)
     host = Saving(41)
-    leader, ask = host.metadata_leader(), cut_maker.CutMaker._ask
+    leader, ask = host.metadata_leader(), cut_maker.CutMaker._send_to_brokers
     host.wait(lambda: host.newest().tails)
     host.wait(lambda: not any(each.cut_participant.is_held for each in host.cluster.brokers.values()))
 
     async def mark_late(self: Any, requests: Any) -> Any:
         if any(isinstance(each, MarkRequest) for each in requests.values()):
-            monkeypatch.setattr(cut_maker.CutMaker, "_ask", ask)
+            monkeypatch.setattr(cut_maker.CutMaker, "_send_to_brokers", ask)
             await asyncio.sleep(1.0)
         return await ask(self, requests)
 
@@ -618,7 +618,7 @@ def test_a_topic_created_during_a_cut_waits_for_the_next_cut(monkeypatch: pytest
     is_there = asyncio.Event()
     writing = host.loop.run_as("writer", write())
     host.loop.run_for(0.5)
-    monkeypatch.setattr(cut_maker.CutMaker, "_ask", mark_late)
+    monkeypatch.setattr(cut_maker.CutMaker, "_send_to_brokers", mark_late)
     host.wait(lambda: all(each.cut_participant.is_held for each in host.cluster.brokers.values()))
     task = host.loop.run_as("admin", create())
     host.loop.run_for(0.2)

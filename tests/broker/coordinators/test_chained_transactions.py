@@ -417,7 +417,9 @@ def test_an_overdue_transaction_that_commits_does_not_time_out_the_next_one(
         monkeypatch.setattr(TransactionMarkers, "send", send)
         second = end(world, first)
         write(world, second, b"b", word(first, second))
-        world.until(lambda: bool(replica._delayed), 40.0)  # Wait until the second transaction is overdue.
+        world.until(
+            lambda: bool(replica._delayed_requests), 40.0
+        )  # Wait until the second transaction is overdue.
         third = end(world, second)
         assert third.begun
         write(world, third, b"c", word(second, third))

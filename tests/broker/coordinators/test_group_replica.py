@@ -632,5 +632,5 @@ def test_a_broker_that_is_far_behind_gets_a_snapshot() -> None:
         assert world.group_replica(world.leader_at(world.group_place)).log.first_index > 10
         restart(world, away)
         world.until(lambda: world.group_place in world.broker(away).replicas.by_partition)
-        world.until(lambda: world.group_replica(away).snapshot_transfer.installed == 1)
+        world.until(lambda: world.group_replica(away).snapshot_transfer.installed_count == 1)
         assert world.group_replica(away).machine.offsets

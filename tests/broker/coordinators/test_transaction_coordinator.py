@@ -237,7 +237,7 @@ def test_unused_transactional_ids_expire_and_open_transactions_do_not(at: Coordi
 def at_the_last_epoch(at: Coordinated) -> Identity:
     at.init()
     last = Identity(7, EPOCH_MAX)
-    moved = at.coordinator._changed(at.transaction, at.now_ms, identity=last)
+    moved = at.coordinator._updated_transaction(at.transaction, at.now_ms, identity=last)
     at.put(PutTransaction(moved))
     at.enlist(last, P0)
     return last

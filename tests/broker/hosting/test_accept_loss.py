@@ -168,13 +168,13 @@ def test_every_copy_is_read_again_before_records_are_deleted(host: Host, peer: s
     fail_reads(host)
     meet_fault(host)
     leader, other = host.leader, host.followers()[0]
-    host.cluster.run(leader.compaction.changing.acquire(), node=broker_name(host.leader_id))
+    host.cluster.run(leader.compaction.volumes_lock.acquire(), node=broker_name(host.leader_id))
     accept(host)
     assert leader.log.missing_ranges() == [(4, 6)]
     if peer == "is down":
         host.cluster.kill_broker(other)
     host.cluster.disks[other].end_read_errors()
-    host.loop.call_soon(leader.compaction.changing.release)
+    host.loop.call_soon(leader.compaction.volumes_lock.release)
     host.loop.run_for(20.0)
     assert not any(each.is_lost for each in leader.log.volumes.listed)
     if peer == "is down":
@@ -374,7 +374,7 @@ def test_a_transaction_that_spans_a_loss_is_aborted_up_to_it_and_reported() -> N
         batches = FetchedBatches(0, 1 << 20, at_least_one=True)
         for offset in (0, 5):
             batches.add(*try_read(host.leader, offset, 1 << 20, READ_COMMITTED))
-        assert [BatchHeader.parse(each).base_offset for each in batches.found] == [5, 6, 7, 8]
+        assert [BatchHeader.parse(each).base_offset for each in batches.batches] == [5, 6, 7, 8]
         assert batches.aborted() == []
 
 
@@ -396,7 +396,7 @@ def test_kafka_clients_are_not_told_to_wait_for_a_lost_marker() -> None:
         batches = FetchedBatches(1, 1 << 20, at_least_one=True)
         batches.add(frames, host.leader.machine.aborted_in(1, 4))
         [(producer_id, first, marker)] = host.leader.machine.aborted_in(1, 4)
-        assert (first, marker, len(batches.found) > 1) == (0, 1, True)
+        assert (first, marker, len(batches.batches) > 1) == (0, 1, True)
         assert (producer_id, first) not in batches.aborted()
 
 

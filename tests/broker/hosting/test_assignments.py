@@ -85,7 +85,7 @@ def test_a_new_group_elects_a_leader_as_soon_as_its_replicas_exist(monkeypatch: 
     """One replica is created five seconds before the others, so its first vote requests get no response. The
     election must still finish without waiting for a timeout.
     """
-    create = ReplicaManager._create
+    create = ReplicaManager._create_missing_replicas
 
     async def create_late(manager: ReplicaManager) -> None:
         topic = manager._metadata.image.topics.get("late")
@@ -93,7 +93,7 @@ def test_a_new_group_elects_a_leader_as_soon_as_its_replicas_exist(monkeypatch: 
             await asyncio.sleep(5.0)
         await create(manager)
 
-    monkeypatch.setattr(ReplicaManager, "_create", create_late)
+    monkeypatch.setattr(ReplicaManager, "_create_missing_replicas", create_late)
 
     def replicas() -> list[Replica[Any]]:
         found = [each for broker in world.cluster.brokers.values() for each in broker.replicas]

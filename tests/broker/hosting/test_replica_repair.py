@@ -286,7 +286,7 @@ def test_a_leader_with_a_damaged_border_snapshot_gets_it_from_a_peer() -> None:
     spoil_border(host, leader)
     host.cluster.start_broker(behind)
     host.wait(host.is_equal)
-    assert host.replica(behind).snapshot_transfer.installed == 1
+    assert host.replica(behind).snapshot_transfer.installed_count == 1
     assert host.cluster.brokers[leader].replica_repair.completed == 1
     assert host.leader_id == leader
     host.produce(5)
@@ -308,7 +308,7 @@ def test_a_boundary_snapshot_that_no_replica_has_stays_missing_until_retention_p
     host.produce(40)
     host.loop.run_for(10.0)
     assert [host.replica(broker_id).log.first_index for broker_id in (leader, other)] == [first, first]
-    assert host.replica(behind).snapshot_transfer.installed == 0
+    assert host.replica(behind).snapshot_transfer.installed_count == 0
     given_up = SetLogStart(host.count - 5)
     for broker_id in (leader, other):
         replica = host.replica(broker_id)
@@ -320,7 +320,7 @@ def test_a_boundary_snapshot_that_no_replica_has_stays_missing_until_retention_p
 
 
 async def _command(leader: PartitionReplica, command: SetLogStart) -> None:
-    leader._command(leader.check_serving(), command)
+    leader._propose_command(leader.check_serving(), command)
 
 
 # -- what cannot be repaired ---------------------------------------------------------------------------------
@@ -354,7 +354,7 @@ def test_a_failed_snapshot_request_is_retried(monkeypatch: pytest.MonkeyPatch) -
     failed request.
     """
     lost: list[int] = []
-    ask = ReplicaRepair._snapshot_of
+    ask = ReplicaRepair._download_snapshot
 
     async def fails_once(repairs: ReplicaRepair, broker_id: int, spec: ReplicaSpec, index: int) -> bytes:
         if len(lost) < 2:
@@ -362,7 +362,7 @@ def test_a_failed_snapshot_request_is_retried(monkeypatch: pytest.MonkeyPatch) -
             return b""
         return await ask(repairs, broker_id, spec, index)
 
-    monkeypatch.setattr(ReplicaRepair, "_snapshot_of", fails_once)
+    monkeypatch.setattr(ReplicaRepair, "_download_snapshot", fails_once)
     host = filled(12)
     behind = host.followers()[0]
     before = host.replica(behind).replica_id

@@ -74,7 +74,7 @@ def test_a_lagging_follower_gets_volumes_before_its_log_start_moves_past_them() 
     host.wait(lambda: host.leader.node.first_index > 200)
     host.cluster.start_broker(victim)
     host.wait(lambda: host.are_compacted(200))
-    assert host.replica(victim).snapshot_transfer.installed == 1
+    assert host.replica(victim).snapshot_transfer.installed_count == 1
     host.cluster.kill_broker(host.leader_id or 0)
     host.wait(lambda: host.leader_id is not None)
     host.check(host.consume())

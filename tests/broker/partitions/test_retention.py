@@ -179,7 +179,7 @@ def test_a_follower_that_was_down_during_retention_gets_a_snapshot() -> None:
     assert host.leader.log.start_offset > 60
     host.cluster.start_broker(victim)
     host.wait(host.is_equal)
-    assert host.replica(victim).snapshot_transfer.installed == 1
+    assert host.replica(victim).snapshot_transfer.installed_count == 1
     assert host.replica(victim).log.start_offset == host.leader.log.start_offset
     host.close()
 
@@ -257,7 +257,7 @@ def test_the_metadata_log_is_dropped_below_its_newest_snapshot(monkeypatch: pyte
     assert len(metadata(leader).log.segments) <= 2
     host.cluster.start_broker(victim)
     host.wait(lambda: metadata(victim).machine == metadata(leader).machine)
-    assert metadata(victim).snapshot_transfer.installed == 1
+    assert metadata(victim).snapshot_transfer.installed_count == 1
     assert metadata(victim).log.first_index == first
 
     def follows() -> bool:

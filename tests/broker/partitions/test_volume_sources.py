@@ -58,7 +58,7 @@ def test_a_broker_that_is_down_does_not_keep_a_replica_from_asking_the_next_one(
             host=SimpleNamespace(broker_id=1, router=Peers(intact)),
             name="orders/0",
         )
-        await PartitionCompaction(replica, propose=None, store_copies=None).follow()
+        await PartitionCompaction(replica, propose=None, store_copies=None).fetch_listed_volumes()
         assert not damaged.log.volumes.needs_volumes
         await check_volume(damaged.disk, path)
         await damaged.store.close()

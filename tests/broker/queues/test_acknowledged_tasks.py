@@ -40,7 +40,9 @@ class Member:
         return self._world.replica(self._broker).queues[GROUP]
 
     def take(self, room: int, limit_ms: int = 0, *, fills: bool = False) -> list[int]:
-        give = self._deliveries.give(self._name, room, 1 << 20, limit_ms, DeliveryRules(ATTEMPTS_MAX, fills))
+        give = self._deliveries.lease_and_read(
+            self._name, room, 1 << 20, limit_ms, DeliveryRules(ATTEMPTS_MAX, fills)
+        )
         given = self._world.cluster.run(give, node=broker_name(self._broker))
         return [] if given is None else list(given.tasks.offsets())
 

@@ -143,7 +143,7 @@ def test_new_tasks_wait_for_older_ones_and_for_the_end_of_their_transaction(worl
 
 @pytest.mark.slow
 def test_idle_workers_cost_little(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    leader, given, give = world.leader(), list[str](), TaskQueue._give
+    leader, given, give = world.leader(), list[str](), TaskQueue._deliver_fair_share
 
     async def counted(self: TaskQueue, session: Any, poll: Any) -> None:
         given.append(session.worker)
@@ -152,7 +152,7 @@ def test_idle_workers_cost_little(world: World, monkeypatch: pytest.MonkeyPatch)
     workers = [Worker(world, leader, f"worker-{each}") for each in range(10)]
     asked = [each.ask(wait_ms=10_000) for each in workers]
     world.loop.run_for(0.5)
-    monkeypatch.setattr(TaskQueue, "_give", counted)
+    monkeypatch.setattr(TaskQueue, "_deliver_fair_share", counted)
     put(world, leader, 1)
     world.until(lambda: any(each.done() for each in asked), 1.0)
     assert len(given) < 4, "the other workers should not be considered once no task is left"
@@ -622,7 +622,7 @@ def test_a_closing_connection_gets_no_tasks(world: World, monkeypatch: pytest.Mo
     assert bob.take().taken == [0]
     asked = ann.ask(wait_ms=10_000)
     world.loop.run_for(0.5)
-    give, given = deliveries.Deliveries.give, itertools.count(1)
+    give, given = deliveries.Deliveries.lease_and_read, itertools.count(1)
 
     async def counted(
         self: deliveries.Deliveries, *args: Any, **options: Any
@@ -635,7 +635,7 @@ def test_a_closing_connection_gets_no_tasks(world: World, monkeypatch: pytest.Mo
         world.replica(leader).queues[GROUP].end_leases("bob", has_begun=False)
         broker.queues.queue(world.topic_id, GROUP)._sessions["ann"].connection.close()  # type: ignore[union-attr]
 
-    monkeypatch.setattr(deliveries.Deliveries, "give", counted)
+    monkeypatch.setattr(deliveries.Deliveries, "lease_and_read", counted)
     world.cluster.run(close(), node=broker_name(leader))
     assert refusal(lambda: ann.answer(asked)) is ConnectionLost
     assert bob.take().taken == [0]
@@ -680,7 +680,7 @@ def test_time_limit_of_a_departed_worker_does_not_apply_to_the_next_worker(
     assert "ann" in queue.leases, "ann should hold the task while it is being read"
     ann.ask(-1)
     world.loop.run_for(0.05)
-    asked = world.loop.run_as(broker_name(leader), queue.give("bob", 1, 1_000, 0))
+    asked = world.loop.run_as(broker_name(leader), queue.lease_and_read("bob", 1, 1_000, 0))
     world.loop.run_until(asked.done, 1.0)
     assert asked.result() is not None
     world.loop.run_for(5)
@@ -716,7 +716,7 @@ def test_expiring_the_time_limits_of_many_workers_at_once_is_cheap(
 
     async def take() -> None:
         for number in range(1, 100):
-            assert await queue.give(f"worker-{number}", 10, 1, 5_000) is not None
+            assert await queue.lease_and_read(f"worker-{number}", 10, 1, 5_000) is not None
 
     world.cluster.run(take(), node=broker_name(leader))
     assert len(queue.leases) == 100

@@ -352,10 +352,10 @@ def test_heartbeats_of_an_older_incarnation_are_ignored(world: World) -> None:
         pulse.heartbeat_received(7, 2, BrokerHeartbeat([1]))
 
     world.cluster.run(hear(), node=broker_name(0))
-    heard = pulse._heard[7]
+    heard = pulse._peer_states[7]
     assert heard.incarnation == 3
-    assert not heard.retired
-    assert world.broker(0).now_ms() - heard.at_ms >= 499
+    assert not heard.out_of_service_replicas
+    assert world.broker(0).now_ms() - heard.last_heartbeat_ms >= 499
 
 
 @pytest.mark.slow

@@ -205,7 +205,7 @@ def test_messages_to_many_brokers_are_sent_over_several_iterations_and_stay_in_o
             links.members[each].received.clear()
             zero.peers.send(each, heartbeat())
         zero.peers.flush()
-        waiting = len(zero.peers._waiting)
+        waiting = len(zero.peers._links_to_flush)
         zero.peers.tell(8, Addresses({}))
         return waiting
 

@@ -111,8 +111,8 @@ class Chaos:
         for broker_id in broker_ids or self.host.cluster.brokers:
             replica = self.host.find(broker_id)
             if replica is not None:
-                self.counts["installs"] += replica.snapshot_transfer.installed
-                replica.snapshot_transfer.installed = 0
+                self.counts["installs"] += replica.snapshot_transfer.installed_count
+                replica.snapshot_transfer.installed_count = 0
 
     # -- checks ----------------------------------------------------------------------------------------------
 

@@ -63,7 +63,7 @@ def test_a_follower_too_far_behind_gets_a_snapshot_and_then_frames(host: Host) -
     host.cluster.start_broker(victim)
     host.wait(host.is_equal)
     replica = host.replica(victim)
-    assert replica.snapshot_transfer.installed == 1
+    assert replica.snapshot_transfer.installed_count == 1
     assert host.leader.snapshot_transfer.sent == 1
     assert replica.log.first_index == host.leader.log.first_index
     assert replica.log.start_offset == host.leader.log.start_offset > 0
@@ -73,7 +73,7 @@ def test_a_follower_too_far_behind_gets_a_snapshot_and_then_frames(host: Host) -
     host.cluster.cut_power(victim, CrashMode.NONE)
     host.cluster.start_broker(victim)
     host.wait(host.is_equal)
-    assert host.replica(victim).snapshot_transfer.installed == 0
+    assert host.replica(victim).snapshot_transfer.installed_count == 0
     other = next(b for b in host.cluster.brokers if b not in (victim, host.leader_id))
     host.cluster.kill_broker(other)
     host.wait(lambda: host.leader_id is not None)
@@ -96,13 +96,13 @@ def test_chunks_resume_where_a_connection_broke(host: Host, monkeypatch: pytest.
         return [message for message in seen if isinstance(message, InstallSnapshot)]
 
     host.wait(lambda: len(sent()) >= 4)
-    assert host.replica(victim).snapshot_transfer.installed == 0
+    assert host.replica(victim).snapshot_transfer.installed_count == 0
     reached = max(message.position for message in sent())
     host.cluster.network.break_connections(f"broker-{host.leader_id}", f"broker-{victim}")
     before = len(sent())
     host.wait(host.is_equal)
     after = sent()[before:]
-    assert host.replica(victim).snapshot_transfer.installed == 1
+    assert host.replica(victim).snapshot_transfer.installed_count == 1
     total = after[0].total
     assert total > 8 * 20
     again = [message.position for message in after if 0 < message.position <= reached - 20]
@@ -126,7 +126,7 @@ def test_a_snapshot_survives_a_change_of_leader(host: Host, monkeypatch: pytest.
     host.wait(lambda: host.leader_id is not None)
     assert host.leader_id not in (old, victim)
     host.wait(lambda: host.replica(victim).node.applied == host.leader.node.last_index)
-    assert host.replica(victim).snapshot_transfer.installed == 1
+    assert host.replica(victim).snapshot_transfer.installed_count == 1
     host.produce(5)
     host.cluster.start_broker(old)
     host.wait(host.is_equal)
@@ -134,7 +134,7 @@ def test_a_snapshot_survives_a_change_of_leader(host: Host, monkeypatch: pytest.
 
 MOMENTS: dict[str, Callable[[Replica[Any]], bool]] = {
     "some chunks are here": lambda replica: replica.snapshot_transfer._incoming is not None,
-    "all are here": lambda replica: replica.snapshot_transfer._storing,
+    "all are here": lambda replica: replica.snapshot_transfer._is_installing,
     "the log is being replaced": lambda replica: replica._is_installing_snapshot,
 }
 
@@ -193,7 +193,7 @@ def test_a_snapshot_replaces_the_uncommitted_entries_of_a_deposed_leader(host: H
     assert deposed.log.last_index > snapshot_index > deposed.node.commit
     host.cluster.network.heal()
     host.wait(host.is_equal)
-    assert deposed.snapshot_transfer.installed == 1
+    assert deposed.snapshot_transfer.installed_count == 1
     assert deposed.log.first_index == snapshot_index + 1
     assert len(failed) == 90
     assert all(isinstance(error, LeadershipLost) for error in failed)
@@ -210,4 +210,4 @@ def test_a_snapshot_from_a_release_without_volumes_is_accepted(
     victim = fall_behind(host)
     host.cluster.start_broker(victim)
     host.wait(host.is_equal)
-    assert host.replica(victim).snapshot_transfer.installed == 1
+    assert host.replica(victim).snapshot_transfer.installed_count == 1

@@ -243,7 +243,7 @@ def test_a_log_start_that_passes_an_open_transaction_is_reported() -> None:
         world.loop.run_for(3.0)
         assert not poll.done()
         replica = world.replica(0)
-        replica._command(replica.check_serving(), SetLogStart(2))
+        replica._propose_command(replica.check_serving(), SetLogStart(2))
         response, _ = world.answer(poll)
         (row,) = response.partitions
         assert row.error is not None

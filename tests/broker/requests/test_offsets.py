@@ -55,7 +55,7 @@ def test_records_that_were_removed_are_not_found() -> None:
         replica = world.replica(0)
 
         async def remove(until: int) -> None:
-            replica._command(replica.check_serving(), SetLogStart(until))
+            replica._propose_command(replica.check_serving(), SetLogStart(until))
 
         assert found(world, connection, 1_001, 4_000) == [(0, 5_000), (0, 5_000)]
         for start, expected in ((1, [(2, 1_001), (5, 6_000)]), (4, [(4, 1_003), (5, 6_000)])):

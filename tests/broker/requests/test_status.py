@@ -13,7 +13,7 @@ def test_a_follower_is_not_reported_as_behind_while_its_entries_are_in_flight() 
     follower.sent(3, size=100)
     assert not is_behind(follower, 3)
     assert is_behind(follower, 4), "a follower should be behind while an entry is unsent"
-    follower.seen_match = follower.match
+    follower.match_at_last_heartbeat = follower.match
     assert is_behind(follower, 3), (
         "a follower that acknowledged nothing since the last heartbeat should be behind"
     )

@@ -277,7 +277,7 @@ def waiting_in_thread(consumer, read):
     seen = []
     with ThreadPoolExecutor(1) as pool:
         reading = pool.submit(read, consumer, seen)
-        until("the wait for more records", lambda: len(seen) == 10 and consumer._core._waiting)
+        until("the wait for more records", lambda: len(seen) == 10 and consumer._core._arrival_waiters)
         yield
     reading.result()
 

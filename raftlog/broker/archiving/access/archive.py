@@ -37,7 +37,7 @@ class Archive:
         # Uploads check periodically that no other cluster has taken over the archive. These are the time of
         # the next check, and the number of the newest cut (cluster snapshot) that the last check has seen.
         self._next_owner_check_s = 0.0
-        self._checked_cut = 0
+        self._last_checked_cut_number = 0
         self._faults: dict[str, str] = {}
         """Maps each kind of operation (VOLUMES, CUTS or REMOVALS) whose last attempt failed to the error
         message.
@@ -46,7 +46,7 @@ class Archive:
         """The id of the cluster that has taken over the archive, or an empty string if none has."""
         self.bytes_written = 0
         self.errors = 0
-        self.held_volume_bytes = 0
+        self.volume_bytes_kept_for_old_cuts = 0
         """The size of the archived files that only older cluster snapshots still need. This broker deletes
         the files once those snapshots have expired.
         """
@@ -141,7 +141,9 @@ class Archive:
     async def check_owner(self) -> None:
         """Raise ArchiveTaken if another cluster has taken over the archive."""
         try:
-            self._checked_cut = await check_owner(self.bucket, self._cluster_id, self._checked_cut)
+            self._last_checked_cut_number = await check_owner(
+                self.bucket, self._cluster_id, self._last_checked_cut_number
+            )
         except ArchiveTaken as error:
             self.taken_by = error.details["cluster_id"]
             raise

@@ -37,12 +37,12 @@ class ArchiveWaiters:
 
     Args:
         applied_index: Returns the index of the last applied entry.
-        want_cut: Requests a cut soon.
+        request_cut: Requests a cut soon.
     """
 
-    def __init__(self, applied_index: Callable[[], int], want_cut: Callable[[], None]) -> None:
+    def __init__(self, applied_index: Callable[[], int], request_cut: Callable[[], None]) -> None:
         self._applied_index: Final = applied_index
-        self._want_cut: Final = want_cut
+        self._request_cut: Final = request_cut
         self._waiting_requests: deque[_WaitingResponse] = deque()
 
     def __bool__(self) -> bool:
@@ -64,7 +64,7 @@ class ArchiveWaiters:
                 self._waiting_requests.append(
                     _WaitingResponse(self._applied_index(), deadline_s, done, result)
                 )
-                self._want_cut()
+                self._request_cut()
 
         return settle
 

@@ -111,7 +111,7 @@ class UnneededObjects:
         for name in names:
             self._items.pop(name, None)
 
-    def has_news(self, cuts: KnownCuts) -> bool:
+    def has_pending_work(self, cuts: KnownCuts) -> bool:
         """Return whether there is work to do: an unneeded item still lacks its removal marker, or can be
         removed now.
         """
@@ -130,7 +130,7 @@ class UnneededObjects:
     def _needs_removal_marker(self, item: _Item, cuts: KnownCuts) -> bool:
         return cuts.taken >= 0 and item.since_s < cuts.marked_s and not _unneeded_from_cut(item, cuts)
 
-    async def mark(self, cuts: KnownCuts) -> None:
+    async def write_removal_markers(self, cuts: KnownCuts) -> None:
         """Write a removal marker to the archive for each unneeded item that has none yet.
 
         The marker records that the newest cut (cluster snapshot) and all later ones do not need the item. The
@@ -149,7 +149,7 @@ class UnneededObjects:
         for start in range(0, len(names), _CONCURRENT_WRITES):
             await asyncio.gather(*map(mark, names[start : start + _CONCURRENT_WRITES]))
 
-    def due(self, cuts: KnownCuts) -> list[str]:
+    def removable_names(self, cuts: KnownCuts) -> list[str]:
         """Return the names of the items that can be removed, because no retained cut (cluster snapshot)
         references them.
         """

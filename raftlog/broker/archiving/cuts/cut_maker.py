@@ -112,7 +112,7 @@ _ACTIONS_PER_CUT_MAX: Final = 10
 _RETRY_S: Final = 1.0
 _RETRY_S_MAX: Final = 30.0
 _RESPONSE_TIMEOUT_S: Final = 5.0
-_TRY_S: Final = 600.0
+_ATTEMPT_TIMEOUT_S: Final = 600.0
 _DEAD_AFTER_TIMEOUTS: Final = 3
 """After this number of election timeouts of silence, a broker is assumed to have lost all its leaderships."""
 
@@ -123,18 +123,18 @@ for the cut.
 
 
 @dataclass(eq=False, slots=True)
-class WantedPoint:
+class RestorePointRequest:
     """A restore point that must be taken before a destructive request, such as deleting a topic, can run.
 
     The fields that end in ``_s`` are times on the event loop's clock.
     """
 
     action: str
-    urgent_s: float
+    omit_unavailable_from_s: float
     """From this time on, the cluster snapshot omits unavailable partitions instead of waiting for them."""
-    until_s: float
+    deadline_s: float
     """The deadline for the restore point. A cluster snapshot that begins after this time does not count."""
-    closed: bytes = b""
+    closed_topic_id: bytes = b""
     """The id of the topic that is about to be deleted, and that rejects writes until ``until_s``. The value
     is empty if no topic is known to reject writes.
     """
@@ -154,18 +154,18 @@ class CutMaker:
 
     Args:
         host: The broker.
-        part: This broker's own participant in the cuts.
+        local_participant: This broker's own participant in the cuts.
 
     Attributes:
         kept: Decides which cuts stay in the archive.
         last_failure: Why the last attempt at a cut has failed, or an empty string.
     """
 
-    def __init__(self, host: CutMakerHost, part: CutParticipant) -> None:
+    def __init__(self, host: CutMakerHost, local_participant: CutParticipant) -> None:
         self._host = host
-        self._local_participant = part
+        self._local_participant = local_participant
         self._loop = asyncio.get_running_loop()
-        self._term = 0
+        self._term_of_last_read = 0
         """The metadata group's Raft term at the time when this broker last read the newest cut (cluster
         snapshot).
 
@@ -178,7 +178,7 @@ class CutMaker:
         """Says which log entries of each Raft group are already archived, as of the newest cluster
         snapshot.
         """
-        self._marks: dict[Group, MarkedGroup] = {}
+        self._positions_in_newest_cut: dict[Group, MarkedGroup] = {}
         """The log position of each Raft group in the newest archive cut."""
         self._last_cut_s = 0.0
         self._unmerged_tails: list[Tail] = []
@@ -187,15 +187,15 @@ class CutMaker:
         """
         self._tails_max = TAILS_MAX
         # How long the last attempt has paused the group and transaction coordinators.
-        self._held_s = 0.0
-        self._attempt_timeout_s = _TRY_S
-        self._is_writing = False
+        self._coordinator_pause_s = 0.0
+        self._attempt_timeout_s = _ATTEMPT_TIMEOUT_S
+        self._has_begun_upload = False
         """True if the current attempt at a cut (cluster snapshot) has reached its upload step. A failure in
         that step is expensive, so the next attempt is delayed for longer.
         """
         assert host.archive is not None, "creating cuts requires an archive"
         self._url = host.archive.bucket.url
-        self.kept = KeptCuts(host.archive.bucket)
+        self.retained_cuts = KeptCuts(host.archive.bucket)
         self._scrub = Scrub[Tail]()
         self._image = host.image
         """A copy of the cluster metadata, consistent with the log positions in the latest cluster
@@ -204,13 +204,14 @@ class CutMaker:
         self._spare_metadata_index = 0
         """The metadata index of the spare copy of the metadata that was last written to the archive."""
         # The archive is scanned periodically for lost files, and ``_scrub`` picks the files that a scan reads
-        # back. ``_scan_intervals`` multiplies the time between scans, and grows with the archive's size.
+        # back. ``_scan_interval_factor`` multiplies the time between scans, and grows with the archive's
+        # size.
         self._last_scan_s = -SCAN_INTERVAL_S
-        self._scan_intervals = 1.0
+        self._scan_interval_factor = 1.0
         # The size of the archived log files that only older cuts still need.
-        self._held_tail_bytes = 0
+        self._tail_bytes_kept_for_old_cuts = 0
         self.last_failure = ""
-        self._wanted_after = -1
+        self._awaited_after_attempt = -1
         """Attempts at a cluster snapshot are numbered, and :meth:`take_cut` is waiting for an attempt with a
         higher number than this one. Until such an attempt succeeds, a snapshot is taken even if no data has
         changed.
@@ -220,15 +221,15 @@ class CutMaker:
         self._has_new_cut = asyncio.Event()
         self._waiting_callers = 0
         """The number of calls of :meth:`take_cut` that are in progress."""
-        self._wanted_points: dict[WantedPoint, int] = {}
+        self._requested_points: dict[RestorePointRequest, int] = {}
         """Maps each requested restore point to the number of the latest attempt at a cluster snapshot when
         the point was requested. Only a later attempt can satisfy the request.
         """
-        self._served_points: list[WantedPoint] = []
+        self._points_of_this_attempt: list[RestorePointRequest] = []
         """The restore points that were requested before the current attempt at a cluster snapshot began. If
         the attempt succeeds, its snapshot serves as all of these points.
         """
-        self._kept_cut = 0
+        self._cut_number_to_keep = 0
         """The number of an existing cluster snapshot that must be kept as a restore point.
 
         Snapshots are grouped into series called eras, and the archive keeps the last snapshot of each era.
@@ -254,7 +255,7 @@ class CutMaker:
         pause_s = min_pause_s = retry_s = _RETRY_S
         while True:
             await self._sleep_between_cuts(pause_s, min_pause_s)
-            if not self._is_responsible:
+            if not self._is_responsible_for_cuts:
                 self._forget_leadership()
                 pause_s = min_pause_s = retry_s = _RETRY_S
                 # One reason for not being responsible is that another cluster has taken over the archive. In
@@ -266,7 +267,7 @@ class CutMaker:
             try:
                 async with asyncio.timeout(self._attempt_timeout_s):
                     await self._make_cut()
-                self._attempt_timeout_s = _TRY_S
+                self._attempt_timeout_s = _ATTEMPT_TIMEOUT_S
                 self.last_failure = ""
                 retry_s = _RETRY_S
                 took_s = self._loop.time() - began_s
@@ -277,13 +278,13 @@ class CutMaker:
                 pause_s = min_pause_s = _RETRY_S
                 # The sleep at the top of the loop supplies the remaining ``_RETRY_S`` of the backoff.
                 await self._back_off(retry_s - _RETRY_S)
-            # The attempt has paused the coordinators for ``_held_s``. Let them run for a multiple of that
-            # time before they are paused again.
-            min_pause_s = max(min_pause_s, _RUN_TO_PAUSE_RATIO * self._held_s)
+            # The attempt has paused the coordinators for ``_coordinator_pause_s``. Let them run for a
+            # multiple of that time before they are paused again.
+            min_pause_s = max(min_pause_s, _RUN_TO_PAUSE_RATIO * self._coordinator_pause_s)
 
     def _forget_leadership(self) -> None:
         """Forget what this broker knew while it was taking the cuts, because another may take them now."""
-        self._term = 0  # This forces the newest cut to be read again.
+        self._term_of_last_read = 0  # This forces the newest cut to be read again.
         self._silent_since = {}
         self._leaderless_since = {}
         self._unreadable_since = {}
@@ -294,11 +295,11 @@ class CutMaker:
         logger.info(
             "broker %d: could not create a restore point, will retry: %s", self._host.broker_id, error
         )
-        if self._is_writing and isinstance(error, TimeoutError):
+        if self._has_begun_upload and isinstance(error, TimeoutError):
             # Double the timeout, or a large upload might time out on every attempt.
             self._attempt_timeout_s *= 2
 
-        is_costly = self._is_writing or isinstance(error, ArchiveUnavailable)
+        is_costly = self._has_begun_upload or isinstance(error, ArchiveUnavailable)
         return min(2 * last_backoff_s, _RETRY_S_MAX) if is_costly else _RETRY_S
 
     @property
@@ -307,15 +308,15 @@ class CutMaker:
 
         Each broker counts only a part of the archive, so add up the values of all brokers to get the total.
         """
-        volumes = 0 if self._host.archive is None else self._host.archive.held_volume_bytes
-        return volumes + self._held_tail_bytes if self._is_responsible else volumes
+        volumes = 0 if self._host.archive is None else self._host.archive.volume_bytes_kept_for_old_cuts
+        return volumes + self._tail_bytes_kept_for_old_cuts if self._is_responsible_for_cuts else volumes
 
     @property
     def oldest_ms(self) -> int:
         """The time of the oldest restore point. It is 0 if it is unknown, or if another broker takes the
         cluster snapshots.
         """
-        return self.kept.oldest_ms if self._is_responsible else 0
+        return self.retained_cuts.oldest_ms if self._is_responsible_for_cuts else 0
 
     @property
     def attempt(self) -> int:
@@ -333,8 +334,8 @@ class CutMaker:
         try:
             async with asyncio.timeout(wait_s):
                 while self._last_success.attempt <= after:
-                    self._wanted_after = max(self._wanted_after, after)
-                    self._local_participant.is_wanted.set()
+                    self._awaited_after_attempt = max(self._awaited_after_attempt, after)
+                    self._local_participant.cut_requested.set()
                     self._has_new_cut.clear()
                     await self._has_new_cut.wait()
                 return self._last_success.cut
@@ -343,18 +344,18 @@ class CutMaker:
         finally:
             self._waiting_callers -= 1
 
-    async def take_point(self, wanted: WantedPoint, until_s: float) -> None:
+    async def take_point(self, wanted: RestorePointRequest, until_s: float) -> None:
         """Request a restore point, and wait until it is stored in ``wanted.cut`` or the deadline ``until_s``
         has passed.
         """
         if wanted.cut is None:
-            after = self._wanted_points.setdefault(wanted, self._attempt)
+            after = self._requested_points.setdefault(wanted, self._attempt)
             await self.take_cut(after, until_s - self._loop.time())
 
     @property
     def _is_point_awaited(self) -> bool:
         """Whether a caller is waiting for a cluster snapshot that has not been created yet."""
-        return self._last_success.attempt <= self._wanted_after
+        return self._last_success.attempt <= self._awaited_after_attempt
 
     def keep_newest_cut(self) -> None:
         """Keep the newest existing cluster snapshot as a restore point.
@@ -362,7 +363,7 @@ class CutMaker:
         This is the fallback for a destructive request, such as deleting a topic, if taking a new snapshot has
         failed.
         """
-        self._kept_cut = 0 if self._newest_cut is None else self._newest_cut.number
+        self._cut_number_to_keep = 0 if self._newest_cut is None else self._newest_cut.number
 
     async def _back_off(self, seconds: float) -> None:
         """Sleep before retrying a cluster snapshot that has failed.
@@ -373,7 +374,7 @@ class CutMaker:
         if not self._waiting_callers:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(seconds):
-                    await self._local_participant.is_wanted.wait()
+                    await self._local_participant.cut_requested.wait()
 
     async def _sleep_between_cuts(self, pause_s: float, min_pause_s: float) -> None:
         """Sleep for ``pause_s``, or only for ``min_pause_s`` if a client is waiting for an archive cut."""
@@ -386,8 +387,8 @@ class CutMaker:
             await asyncio.sleep(min(left_s, _RETRY_S))
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(pause_s - min_pause_s):
-                await self._local_participant.is_wanted.wait()
-        self._local_participant.is_wanted.clear()
+                await self._local_participant.cut_requested.wait()
+        self._local_participant.cut_requested.clear()
 
     async def _announce_takeover(self) -> None:
         """Notify all brokers if another cluster has taken over the archive, because they must reject writes
@@ -403,7 +404,7 @@ class CutMaker:
             )
 
     @property
-    def _is_responsible(self) -> bool:
+    def _is_responsible_for_cuts(self) -> bool:
         """Whether this broker is currently responsible for creating archive cuts (cluster snapshots)."""
         host = self._host
         return (
@@ -428,18 +429,18 @@ class CutMaker:
         assert archive is not None, "a broker without an archive does not create cuts"
         # This is the first attempt in this term, or the outcome of the last write is unknown. The archive may
         # then have a newer cut than the one that this broker remembers.
-        if self._term != term or self._cut_index is None:
+        if self._term_of_last_read != term or self._cut_index is None:
             with archive.tracking_faults(CUTS):
                 self._cut_index = await self._read_newest(archive)
-            self._term = term
-            self._marks = {}
+            self._term_of_last_read = term
+            self._positions_in_newest_cut = {}
             self._unmerged_tails = []
 
         # A scan may have found archived log files (tails) damaged or missing. Forget those, so that this cut
         # uploads their contents again.
-        self._forget_lost(self._cut_index)
+        self._forget_lost_tails(self._cut_index)
         self._attempt += 1
-        self._is_writing = False
+        self._has_begun_upload = False
         brokers = self._participants()
         began_s = self._loop.time()
         wall_ms = self._host.wall_ms()
@@ -452,7 +453,7 @@ class CutMaker:
         pieces = self._cut_index.copy()
         # If no log has grown since the previous cut, that cut is still current, and the brokers are told so.
         # An idle cluster creates a new cut only now and then, or when a caller is waiting for one.
-        is_idle = marks == self._marks
+        is_idle = marks == self._positions_in_newest_cut
         if is_idle:
             assert self._newest_cut is not None, "unchanged marks imply that there is a previous cut"
             await self._notify(brokers, self._build_archived_request(self._newest_cut, len(left_out)))
@@ -464,10 +465,10 @@ class CutMaker:
             marks = {group: mark for group, mark in marks.items() if group not in unreadable}
 
         with archive.tracking_faults(CUTS):
-            newest = await self._create(archive.bucket, pieces, tuple(sorted(left_out)), wall_ms)
-        self.kept.created(newest, began_s)
+            newest = await self._write_next_cut(archive.bucket, pieces, tuple(sorted(left_out)), wall_ms)
+        self.retained_cuts.created(newest, began_s)
         self._cut_index = pieces
-        self._marks = marks
+        self._positions_in_newest_cut = marks
         self._last_cut_s = began_s
         archive.losses.written([tail.name for tail in self._tails_to_rewrite])
         self._tails_to_rewrite.clear()
@@ -475,33 +476,33 @@ class CutMaker:
 
         self._wake_waiting_callers(newest)
         self._start_scan_if_due(archive, pieces)
-        await self._write_spare(archive.bucket, newest, pieces)
+        await self._write_spare_metadata(archive.bucket, newest, pieces)
 
     def _select_points_to_serve(self, now_s: float) -> None:
         """Let the current attempt serve every requested restore point whose deadline has not passed."""
-        self._wanted_points = {
-            point: attempt for point, attempt in self._wanted_points.items() if now_s < point.until_s
+        self._requested_points = {
+            point: attempt for point, attempt in self._requested_points.items() if now_s < point.deadline_s
         }
-        self._served_points = list(self._wanted_points)
+        self._points_of_this_attempt = list(self._requested_points)
 
     def _wake_waiting_callers(self, newest: Cut) -> None:
         """Hand a new cut to the callers of :meth:`take_cut` and :meth:`take_point`."""
         # A point that an earlier cut has already served keeps that cut.
-        for point in self._served_points:
+        for point in self._points_of_this_attempt:
             point.cut = point.cut or newest
         self._last_success = _Success(self._attempt, newest)
         self._has_new_cut.set()
 
     def _start_scan_if_due(self, archive: Archive, pieces: CutIndex) -> None:
         """Start a background check of the archive for lost files, unless the last one is recent."""
-        if self._loop.time() >= self._last_scan_s + SCAN_INTERVAL_S * self._scan_intervals:
+        if self._loop.time() >= self._last_scan_s + SCAN_INTERVAL_S * self._scan_interval_factor:
             self._last_scan_s = self._loop.time()
             self._host.spawn(self._scan_archive(archive, pieces.copy()))
             # The archive may have lost its backup copy of the metadata too, so force a rewrite.
             self._spare_metadata_index = 0
 
     async def _upload_changes(
-        self, brokers: list[int], term: int, pieces: CutIndex, leaders: _Leaders, needed: set[Group]
+        self, brokers: list[int], term: int, pieces: CutIndex, leaders: _Leaders, all_groups: set[Group]
     ) -> set[Group]:
         """Let the leaders upload the log entries that the archive lacks, and add those to ``pieces``.
 
@@ -517,10 +518,10 @@ class CutMaker:
         self._unmerged_tails = [tail for tail in self._unmerged_tails if tail in archived_tails]
         tails_to_merge = self._unmerged_tails if len(self._unmerged_tails) >= MERGE_AFTER_TAILS else []
         uploads_by_broker = self._plan_uploads(
-            pieces, {group: leaders[group] for group in leaders.keys() & needed}, tails_to_merge
+            pieces, {group: leaders[group] for group in leaders.keys() & all_groups}, tails_to_merge
         )
 
-        written, unreadable = await self._write(brokers, term, uploads_by_broker)
+        written, unreadable = await self._request_uploads(brokers, term, uploads_by_broker)
         self._check_may_omit_partitions(unreadable, self._unreadable_since, "is damaged")
 
         for tail, tail_pieces in written:
@@ -530,7 +531,7 @@ class CutMaker:
         else:
             self._unmerged_tails = [*self._unmerged_tails, *(tail for tail, _ in written)]
         # ``forget`` keeps the groups that pass the test, and so drops the partitions of deleted topics.
-        pieces.forget(lambda group: group in needed)
+        pieces.forget(lambda group: group in all_groups)
         return unreadable
 
     # -- the archive -----------------------------------------------------------------------------------------
@@ -563,7 +564,7 @@ class CutMaker:
                 host.archive.taken_by = cut.cluster_id
             raise taken(bucket, cut.cluster_id)
 
-    async def _create(
+    async def _write_next_cut(
         self, bucket: Bucket, pieces: CutIndex, left_out: tuple[Group, ...], wall_ms: int
     ) -> Cut:
         """Create the next cut (cluster snapshot) in the archive.
@@ -578,8 +579,8 @@ class CutMaker:
 
         # If this method fails or is cancelled, the cut may exist anyway. A term of 0 makes the next attempt
         # read the newest cut again.
-        term = self._term
-        self._term = 0
+        term = self._term_of_last_read
+        self._term_of_last_read = 0
         try:
             await create_cut(bucket, cut)
         except (FileExistsError, ArchiveUnavailable) as error:
@@ -595,7 +596,7 @@ class CutMaker:
                 raise Busy(
                     f"restore point {number} already exists in the archive: another attempt wrote it first"
                 ) from None
-        self._term = term
+        self._term_of_last_read = term
         self._newest_cut = cut
         return cut
 
@@ -605,8 +606,10 @@ class CutMaker:
         previous_cut = self._newest_cut
         number = 1 if previous_cut is None else previous_cut.number + 1
 
-        waiting_actions = {point.action for point in self._served_points if point.cut is None}
-        topics_closed_for_deletion = tuple(point.closed for point in self._served_points if point.closed)
+        waiting_actions = {point.action for point in self._points_of_this_attempt if point.cut is None}
+        topics_closed_for_deletion = tuple(
+            point.closed_topic_id for point in self._points_of_this_attempt if point.closed_topic_id
+        )
         cuts_restored_from = {restore.cut for restore in self._image.restores.values() if not restore.undo}
         next_cut_within_s = int(IDLE_CUT_INTERVAL_S + host.config.archive_interval_ms / 1000)
         cuts_discarded_by_restores = () if previous_cut is None else previous_cut.abandoned
@@ -636,11 +639,11 @@ class CutMaker:
         previous_cut = self._newest_cut
         previous_pieces = self._cut_index or pieces
         has_lost_topics = bool(previous_pieces.topics - pieces.topics)
-        if previous_cut is None or has_lost_topics or previous_cut.number == self._kept_cut:
+        if previous_cut is None or has_lost_topics or previous_cut.number == self._cut_number_to_keep:
             return number
         return previous_cut.era or number
 
-    async def _write_spare(self, bucket: Bucket, cut: Cut, pieces: CutIndex) -> None:
+    async def _write_spare_metadata(self, bucket: Bucket, cut: Cut, pieces: CutIndex) -> None:
         """Write a spare copy of the cut's metadata to the archive, if the metadata has changed."""
         index, crc = pieces.end(*METADATA_LOG)
         node = self._host.metadata.replica.node
@@ -648,7 +651,7 @@ class CutMaker:
             return
         data = self._image.snapshot()
         snapshot = LogSnapshot(
-            index, self._term, crc, ConfState(), data, leader_time_ms=node.last_leader_time_ms
+            index, self._term_of_last_read, crc, ConfState(), data, leader_time_ms=node.last_leader_time_ms
         )
         with contextlib.suppress(ArchiveUnavailable, ArchiveRefused):  # On failure, the next cut tries again.
             await write_spare(bucket, SpareMetadata(cut.number, snapshot))
@@ -661,11 +664,11 @@ class CutMaker:
             pieces: The log pieces of the newest cut.
         """
         try:
-            sizes = await self.kept.look()
+            sizes = await self.retained_cuts.look()
             needed_sizes = pieces.sizes
             # Listing a large archive takes many requests, so a large archive is scanned less often.
-            self._scan_intervals = max(len(sizes) / TAILS_PER_SCAN_INTERVAL, 1.0)
-            self._held_tail_bytes = max(sum(sizes.values()) - sum(needed_sizes.values()), 0)
+            self._scan_interval_factor = max(len(sizes) / TAILS_PER_SCAN_INTERVAL, 1.0)
+            self._tail_bytes_kept_for_old_cuts = max(sum(sizes.values()) - sum(needed_sizes.values()), 0)
             # A tail (an archived log file) is lost if the listing lacks it or shows it truncated. Other
             # damage shows only in the contents, so each scan also reads back a few tails.
             self._lost_tails |= {
@@ -675,7 +678,7 @@ class CutMaker:
                 if not await pieces.is_tail_intact(tail):
                     self._lost_tails.add(tail)
             with archive.tracking_faults(REMOVALS):
-                await self.kept.remove_old(self._host.metadata.replica.confirm_leadership)
+                await self.retained_cuts.remove_old(self._host.metadata.replica.confirm_leadership)
         except RaftlogError as error:
             logger.warning(
                 "broker %d: could not remove old restore points from the archive: %s",
@@ -683,7 +686,7 @@ class CutMaker:
                 error,
             )
 
-    def _forget_lost(self, pieces: CutIndex) -> None:
+    def _forget_lost_tails(self, pieces: CutIndex) -> None:
         """Forget the lost archived log files (tails), so that the next cut saves their contents again."""
         lost = self._lost_tails & set(pieces.tails)
         self._lost_tails = set()
@@ -691,7 +694,9 @@ class CutMaker:
             assert self._host.archive is not None, "lost tails can only be found in an archive"
             self._rewrite(self._host.archive, lost)
             groups = pieces.lose(lost)
-            self._marks = {group: mark for group, mark in self._marks.items() if group not in groups}
+            self._positions_in_newest_cut = {
+                group: mark for group, mark in self._positions_in_newest_cut.items() if group not in groups
+            }
 
     def _rewrite(self, archive: Archive, lost: set[Tail]) -> None:
         for tail in lost:
@@ -709,9 +714,14 @@ class CutMaker:
         """Build the request that notifies brokers that the current cut (cluster snapshot) is in the
         archive.
         """
-        kept = self.kept
+        kept = self.retained_cuts
         return ArchivedRequest(
-            self._term, self._attempt, newest.number, kept.oldest, left_out=left_out, taken=kept.taken
+            self._term_of_last_read,
+            self._attempt,
+            newest.number,
+            kept.oldest,
+            left_out=left_out,
+            taken=kept.takeover_cut_number,
         )
 
     def _participants(self) -> list[int]:
@@ -752,7 +762,7 @@ class CutMaker:
         """
         attempt = self._attempt
         began_s = self._loop.time()
-        twice_last_pause_ms = int(2 * 1000 * self._held_s)
+        twice_last_pause_ms = int(2 * 1000 * self._coordinator_pause_s)
         hold_ms = min(max(twice_last_pause_ms, HOLD_MS), _HOLD_MS_MAX)
         # The coordinators pause for at most ``hold_ms`` while a cluster snapshot is taken. Normally, an
         # attempt that exceeds this limit is retried with twice the limit. A request that is waiting for a
@@ -761,11 +771,13 @@ class CutMaker:
             hold_ms = _HOLD_MS_MAX
 
         try:
-            await self._ask(dict.fromkeys(brokers, HoldRequest(term, attempt, hold_ms)))
+            await self._send_to_brokers(dict.fromkeys(brokers, HoldRequest(term, attempt, hold_ms)))
             # Each broker compares this index with its own, and rejects the request if the metadata has
             # changed since.
             metadata_index = self._host.metadata.replica.machine.applied_index
-            responses = await self._ask(dict.fromkeys(brokers, MarkRequest(term, attempt, metadata_index)))
+            responses = await self._send_to_brokers(
+                dict.fromkeys(brokers, MarkRequest(term, attempt, metadata_index))
+            )
             leaders = _find_leaders({broker_id: answer for broker_id, (answer, _) in responses.items()})
             # The metadata group is paused too, so this copy is consistent with the recorded positions.
             self._image = self._host.image.copy()
@@ -782,7 +794,7 @@ class CutMaker:
             raise
         # Record how long the coordinators were paused. Brokers resume them after ``hold_ms`` at the latest.
         finally:
-            self._held_s = min(self._loop.time() - began_s, hold_ms / 1000)
+            self._coordinator_pause_s = min(self._loop.time() - began_s, hold_ms / 1000)
 
     def _abort_attempt(self, brokers: list[int], term: int) -> None:
         """Abort this attempt: tell the brokers to resume their coordinators and to upload nothing more."""
@@ -812,7 +824,10 @@ class CutMaker:
         since.clear()
         since.update(known)
 
-        is_urgent = any(point.cut is None and now_s >= point.urgent_s for point in self._served_points)
+        is_urgent = any(
+            point.cut is None and now_s >= point.omit_unavailable_from_s
+            for point in self._points_of_this_attempt
+        )
         patience_s = 0.0 if is_urgent else OMIT_PARTITION_AFTER_S
         for (topic_id, partition), since_s in since.items():
             topic = self._host.image.topic_by_id(topic_id)
@@ -822,18 +837,18 @@ class CutMaker:
         return lacking
 
     def _plan_uploads(
-        self, pieces: CutIndex, leaders: _Leaders, merged: Sequence[Tail]
+        self, pieces: CutIndex, leaders: _Leaders, tails_to_merge: Sequence[Tail]
     ) -> dict[int, list[WantedPiece]]:
         """Return, for each broker id, the log pieces that the broker has to upload.
 
         Args:
             pieces: The log pieces that the archive already has.
-            merged: The archived log files (tails) whose contents are to be merged.
+            tails_to_merge: The archived log files (tails) whose contents are to be merged.
         """
         uploads_by_broker: dict[int, list[WantedPiece]] = {}
         from_scratch: set[Group] = set()
-        rewritten = set(pieces.groups_in(set(merged)))
-        pieces_without_merged = pieces.without(set(merged)) if merged else pieces
+        rewritten = set(pieces.groups_in(set(tails_to_merge)))
+        pieces_without_merged = pieces.without(set(tails_to_merge)) if tails_to_merge else pieces
         # The cut refers to too many tails. Upload the groups that have data in the older half from scratch,
         # so that those tails become unnecessary.
         if len(pieces.tails) > self._tails_max:
@@ -847,7 +862,7 @@ class CutMaker:
             # leader then uploads their entries again.
             archived = pieces_without_merged if group in rewritten else pieces
             last_index, last_crc = (0, 0) if group in from_scratch else archived.end(*group)
-            previous_mark = self._marks.get(group)
+            previous_mark = self._positions_in_newest_cut.get(group)
             # Skip a group only if the archive already reaches its mark (the log position for this cut), and
             # the group's term is the same as at the previous cut.
             if last_index != mark.index or previous_mark is None or previous_mark.term != mark.term:
@@ -855,8 +870,8 @@ class CutMaker:
                 uploads_by_broker.setdefault(broker_id, []).append(piece)
         return uploads_by_broker
 
-    async def _write(
-        self, brokers: list[int], term: int, wanted: Mapping[int, list[WantedPiece]]
+    async def _request_uploads(
+        self, brokers: list[int], term: int, uploads_by_broker: Mapping[int, list[WantedPiece]]
     ) -> tuple[list[tuple[Tail, list[Piece]]], set[Group]]:
         """Tell the brokers to resume their coordinators and upload their archived log files (tails).
 
@@ -865,15 +880,19 @@ class CutMaker:
         # A broker with nothing to upload gets a request too, because the request resumes its coordinators.
         requests = {
             broker_id: WriteTailRequest(
-                term, self._attempt, tuple(wanted.get(broker_id, ())), is_cut=True, archive=self._url
+                term,
+                self._attempt,
+                tuple(uploads_by_broker.get(broker_id, ())),
+                is_cut=True,
+                archive=self._url,
             )
             for broker_id in brokers
         }
         written: list[tuple[Tail, list[Piece]]] = []
         unreadable: set[Group] = set()
-        self._is_writing = True
+        self._has_begun_upload = True
         try:
-            responses = await self._ask(requests)
+            responses = await self._send_to_brokers(requests)
         except RaftlogError:
             self._abort_attempt(brokers, term)
             raise
@@ -883,7 +902,7 @@ class CutMaker:
             unreadable.update(answer.unreadable)
         return written, unreadable
 
-    async def _ask(self, requests: Mapping[int, ArchiveRequest]) -> dict[int, tuple[Any, Buffer]]:
+    async def _send_to_brokers(self, requests: Mapping[int, ArchiveRequest]) -> dict[int, tuple[Any, Buffer]]:
         """Send each broker, possibly including this one, its request, and return the responses and their
         payloads.
 
@@ -905,7 +924,7 @@ class CutMaker:
 
         async def tell(broker_id: int) -> None:
             with contextlib.suppress(RaftlogError):
-                await self._ask({broker_id: request})
+                await self._send_to_brokers({broker_id: request})
 
         await asyncio.gather(*map(tell, brokers))
 

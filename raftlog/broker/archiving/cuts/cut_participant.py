@@ -68,7 +68,7 @@ _REQUEST_INTERVAL_S: Final = 1.0
 
 
 @dataclass(frozen=True, slots=True)
-class _Mark:
+class _RecordedPosition:
     """The log position of a Raft group that was recorded for an archive cut (cluster snapshot)."""
 
     replica: Replica[Any]
@@ -106,11 +106,11 @@ class CutParticipant:
         # The class's docstring describes the public attributes.
         self.is_held = False
         self.saved_s: float | None = None
-        self.claimed_s: float | None = None
-        self.kept = KnownCuts()
-        self.held_s = 0.0
-        self.left_out = 0
-        self.is_wanted: Final = asyncio.Event()
+        self.newest_cut_taken_s: float | None = None
+        self.retained_cuts = KnownCuts()
+        self.last_pause_s = 0.0
+        self.omitted_partition_count = 0
+        self.cut_requested: Final = asyncio.Event()
         self._host = host
         self._replicas = replicas
         self._loop = asyncio.get_running_loop()
@@ -118,7 +118,7 @@ class CutParticipant:
         """Identifies the newest attempt at a cut (cluster snapshot) that this broker knows of, as (metadata
         leader's term, attempt number). Requests from older attempts are rejected.
         """
-        self._marks: dict[Group, _Mark] = {}
+        self._marks: dict[Group, _RecordedPosition] = {}
         self._positions_recorded_s = 0.0
         self._opened_s = self._loop.time()
         self._request_task: asyncio.Task[None] | None = None
@@ -146,9 +146,9 @@ class CutParticipant:
 
     def forget_cuts(self) -> None:
         """Forget all known cuts, because the cluster no longer uses the archive that holds them."""
-        self.saved_s = self.claimed_s = None
-        self.kept = KnownCuts()
-        self.left_out = 0
+        self.saved_s = self.newest_cut_taken_s = None
+        self.retained_cuts = KnownCuts()
+        self.omitted_partition_count = 0
         self._opened_s = self._loop.time()
         self._marks.clear()
 
@@ -185,13 +185,13 @@ class CutParticipant:
                 term=current_term,
             )
 
-        self._release()
+        self._resume_coordinators()
         self._current_attempt = request.term, request.attempt
         self._marks.clear()
         self.is_held = True
         self._began_s = self._loop.time()
         self._coordinators_resumed.clear()
-        self._resume_timer = self._loop.call_later(request.hold_ms / 1000, self._release)
+        self._resume_timer = self._loop.call_later(request.hold_ms / 1000, self._resume_coordinators)
 
     def mark(self, request: MarkRequest) -> tuple[MarkedGroup, ...]:
         """Record the log position of every Raft group that this broker leads (step 2 of a cut).
@@ -208,7 +208,7 @@ class CutParticipant:
             if replica.staged is not None and replica.node.role is Role.LEADER:
                 spec = replica.log.spec
                 volumes = replica.machine.volumes if isinstance(replica, PartitionReplica) else ()
-                self._marks[spec.topic_id, spec.partition] = _Mark(
+                self._marks[spec.topic_id, spec.partition] = _RecordedPosition(
                     replica, replica.node.term, replica.machine.applied_index, volumes
                 )
         return tuple(MarkedGroup(*group, mark.term, mark.index) for group, mark in self._marks.items())
@@ -229,13 +229,13 @@ class CutParticipant:
         # The metadata leader has aborted the attempt, so only resume the coordinators.
         if not request.is_cut:
             if (request.term, request.attempt) == self._current_attempt:
-                self._release()
+                self._resume_coordinators()
                 self._marks.clear()
             return [], []
 
         self._check_coordinators_paused(request.term, request.attempt)
         marks = dict(self._marks)
-        self._release()
+        self._resume_coordinators()
         # The request names the archive to upload to. An empty string skips that check.
         if archive is None or request.archive not in ("", archive.bucket.url):
             raise ArchiveRefused(
@@ -246,12 +246,14 @@ class CutParticipant:
         # Coordinators and the metadata leader are the replicas of internal topics. If one of them had been
         # deposed, its successor could have made decisions during the pause, and the cut would be
         # inconsistent.
-        await asyncio.gather(*(_confirm(mark) for mark in marks.values() if mark.replica.log.spec.internal))
+        await asyncio.gather(
+            *(_confirm_still_leader(mark) for mark in marks.values() if mark.replica.log.spec.internal)
+        )
 
         return await self._upload_tails(archive, request, marks)
 
     async def _upload_tails(
-        self, archive: Archive, request: WriteTailRequest, marks: dict[Group, _Mark]
+        self, archive: Archive, request: WriteTailRequest, marks: dict[Group, _RecordedPosition]
     ) -> tuple[list[tuple[Tail, list[Piece]]], list[Group]]:
         """Upload the requested logs up to their recorded positions, in tails (files) of limited size.
 
@@ -271,11 +273,11 @@ class CutParticipant:
                     "attempt at a restore point began"
                 )
             try:
-                async for part in _read_parts(mark, wanted):
+                async for part in _read_unarchived_log(mark, wanted):
                     parts.append(part)
                     size += part.size
                     if size >= TAIL_BYTES:
-                        written.append(await self._write(archive, parts))
+                        written.append(await self._upload_tail(archive, parts))
                         parts = []
                         size = 0
                         # An upload takes time. Stop if a newer attempt has begun, or if this one was aborted,
@@ -290,10 +292,12 @@ class CutParticipant:
                 self._marks.pop(unreadable[-1], None)
 
         if parts:
-            written.append(await self._write(archive, parts))
+            written.append(await self._upload_tail(archive, parts))
         return written, unreadable
 
-    async def _write(self, archive: Archive, parts: Sequence[GroupToArchive]) -> tuple[Tail, list[Piece]]:
+    async def _upload_tail(
+        self, archive: Archive, parts: Sequence[GroupToArchive]
+    ) -> tuple[Tail, list[Piece]]:
         with archive.tracking_faults(CUTS):
             tail, pieces = await write_tail(archive.bucket, parts)
         archive.bytes_written += tail.index_position
@@ -322,7 +326,7 @@ class CutParticipant:
         """Record that this broker's logs are in the archive up to the positions recorded for the cut."""
         # Resume the coordinators. The upload step normally does that, but it is skipped if nothing has
         # changed since the previous cut (cluster snapshot).
-        self._release()
+        self._resume_coordinators()
         if self._host.archive is not None:
             # Other brokers may have uploaded what this broker could not.
             self._host.archive.clear_fault(CUTS)
@@ -330,10 +334,12 @@ class CutParticipant:
         # An idle cluster only confirms its previous cut. The logs are then known to be archived up to a
         # later time, although the newest cut is no younger than before.
         self.saved_s = self._positions_recorded_s
-        self.left_out = request.left_out
-        if request.number != self.kept.newest:
-            self.claimed_s = self._positions_recorded_s
-        self.kept = KnownCuts(request.number, self._positions_recorded_s, request.oldest, request.taken)
+        self.omitted_partition_count = request.left_out
+        if request.number != self.retained_cuts.newest:
+            self.newest_cut_taken_s = self._positions_recorded_s
+        self.retained_cuts = KnownCuts(
+            request.number, self._positions_recorded_s, request.oldest, request.taken
+        )
 
         # Release the responses that were waiting for their entries to be archived. After a change of
         # term, other entries may be at the same indexes.
@@ -344,7 +350,7 @@ class CutParticipant:
 
     # -- holding ---------------------------------------------------------------------------------------------
 
-    async def released(self) -> None:
+    async def wait_until_resumed(self) -> None:
         """Wait until the coordinators are no longer paused for an archive cut."""
         while self.is_held:
             await self._coordinators_resumed.wait()
@@ -358,7 +364,7 @@ class CutParticipant:
 
     # -- requesting cuts -------------------------------------------------------------------------------------
 
-    def want_cut(self) -> None:
+    def request_cut(self) -> None:
         """Request an archive cut (cluster snapshot), because a response on this broker is waiting for one."""
         if self._request_task is None:
             self._request_task = self._host.spawn(self._request_cuts())
@@ -380,20 +386,20 @@ class CutParticipant:
         finally:
             self._request_task = None
 
-    def _release(self) -> None:
+    def _resume_coordinators(self) -> None:
         if self._resume_timer is not None:
             self._resume_timer.cancel()
             self._resume_timer = None
         if self.is_held:
             self.is_held = False
             self._coordinators_resumed.set()
-            self.held_s = self._loop.time() - self._began_s
+            self.last_pause_s = self._loop.time() - self._began_s
             for replica in self._replicas:
                 if replica.log.spec.internal and replica.fault is None:
                     self._host.mark(replica)
 
 
-async def _confirm(mark: _Mark) -> None:
+async def _confirm_still_leader(mark: _RecordedPosition) -> None:
     """Confirm that no other replica has led the group since its position was recorded."""
     replica = mark.replica
     await replica.confirm_leadership()
@@ -405,7 +411,7 @@ async def _confirm(mark: _Mark) -> None:
         )
 
 
-async def _read_parts(mark: _Mark, wanted: WantedPiece) -> AsyncIterator[GroupToArchive]:
+async def _read_unarchived_log(mark: _RecordedPosition, wanted: WantedPiece) -> AsyncIterator[GroupToArchive]:
     """Yield the parts of a group's log that the archive lacks, up to the position recorded in ``mark``.
 
     Raises:
@@ -448,7 +454,7 @@ async def _read_parts(mark: _Mark, wanted: WantedPiece) -> AsyncIterator[GroupTo
         raise damage
 
 
-async def _find_upload_start(mark: _Mark, wanted: WantedPiece) -> tuple[LogSnapshot | None, int]:
+async def _find_upload_start(mark: _RecordedPosition, wanted: WantedPiece) -> tuple[LogSnapshot | None, int]:
     """Return the snapshot with which the upload begins, if it needs one, and the index of its first entry."""
     replica = mark.replica
     start = wanted.last_index + 1
@@ -487,10 +493,10 @@ def _check_backlog_is_short(replica: Replica[Any], start_index: int) -> None:
 
 
 def _goes_to_volumes(replica: Replica[Any]) -> bool:
-    return isinstance(replica, PartitionReplica) and replica.archiving.is_wanted
+    return isinstance(replica, PartitionReplica) and replica.archiving.should_archive_segments
 
 
-def _base_snapshot_index(mark: _Mark) -> int:
+def _base_snapshot_index(mark: _RecordedPosition) -> int:
     """Return the index of the Raft snapshot at which the archived copy of this log can start, or 0 if there
     is none.
 

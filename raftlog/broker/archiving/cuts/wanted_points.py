@@ -13,7 +13,7 @@ from contextlib import suppress
 from typing import Final
 
 from raftlog.archive import cut_retention
-from raftlog.broker.archiving.cuts.cut_maker import CutMaker, WantedPoint
+from raftlog.broker.archiving.cuts.cut_maker import CutMaker, RestorePointRequest
 from raftlog.broker.hosting.deleted_topics import CLOSED_S
 from raftlog.broker.hosting.host import CutMakerHost
 from raftlog.errors import NoRestorePoint, RaftlogError
@@ -35,11 +35,11 @@ class WantedPoints:
 
     def __init__(self, host: CutMakerHost) -> None:
         self._host = host
-        self._trims: dict[bytes, WantedPoint] = {}
+        self._trims: dict[bytes, RestorePointRequest] = {}
         """For each topic whose old records were deleted within the last hour, the restore point that was
         taken before the deletion. The keys are topic ids.
         """
-        self._gathering: dict[str, WantedPoint] = {}
+        self._gathering: dict[str, RestorePointRequest] = {}
         """The restore points that are briefly delayed, so that requests for other partitions can share them.
         Each key describes the destructive action, such as "deleting records of topic 'orders'".
         """
@@ -57,12 +57,14 @@ class WantedPoints:
         wait_s = request.wait_ms / 1000
         # After half of the time, the cut (cluster snapshot) stops waiting for unavailable partitions and
         # leaves them out.
-        wanted = WantedPoint(request.action, urgent_s=now_s + wait_s / 2, until_s=now_s + wait_s)
+        wanted = RestorePointRequest(
+            request.action, omit_unavailable_from_s=now_s + wait_s / 2, deadline_s=now_s + wait_s
+        )
 
         # The deletion of a topic must close the topic for writes first.
         topic_to_close = topic if request.closes else None
         if topic_to_close is not None:
-            wanted = await self._save_closed(maker, wanted, topic_to_close)
+            wanted = await self._save_with_writes_blocked(maker, wanted, topic_to_close)
         else:
             # One destructive operation may arrive as several requests, one for each partition, and those
             # share a restore point. For a trim, the sleep gives the other requests time to arrive.
@@ -84,12 +86,12 @@ class WantedPoints:
         for topic_id, index in wanted.cut.left_out:
             if topic_id == topic.topic_id:
                 raise NoRestorePoint(f"partition {index} of topic {topic.name!r} is unavailable")
-        if request.closes and not wanted.closed:
+        if request.closes and not wanted.closed_topic_id:
             raise NoRestorePoint(
                 f"not all brokers have confirmed that they reject records for {topic.name!r}"
             )
 
-    async def _share_with_other_partitions(self, wanted: WantedPoint) -> WantedPoint:
+    async def _share_with_other_partitions(self, wanted: RestorePointRequest) -> RestorePointRequest:
         """Return a restore point that is shared by concurrent requests for the same action on different
         partitions.
 
@@ -104,7 +106,9 @@ class WantedPoints:
                 del self._gathering[wanted.action]
         return shared
 
-    def _share_with_other_trims(self, topic_id: bytes, wanted: WantedPoint, now_s: float) -> WantedPoint:
+    def _share_with_other_trims(
+        self, topic_id: bytes, wanted: RestorePointRequest, now_s: float
+    ) -> RestorePointRequest:
         """Return the restore point to wait for before deleting (trimming) this topic's old records.
 
         If another trim of the topic is already waiting for a restore point, the two share that point. If not,
@@ -117,7 +121,7 @@ class WantedPoints:
         self._trims = {
             key: point
             for key, point in self._trims.items()
-            if now_s < point.until_s + (hour_s if point.cut else 0)
+            if now_s < point.deadline_s + (hour_s if point.cut else 0)
         }
         shared = self._trims.setdefault(topic_id, wanted)
         if shared.cut is not None:
@@ -128,38 +132,40 @@ class WantedPoints:
             )
         return shared
 
-    async def _save_closed(self, maker: CutMaker, wanted: WantedPoint, topic: Topic) -> WantedPoint:
+    async def _save_with_writes_blocked(
+        self, maker: CutMaker, wanted: RestorePointRequest, topic: Topic
+    ) -> RestorePointRequest:
         """Block writes to a topic, and take a restore point that has all its records."""
         clock = asyncio.get_running_loop().time
-        ends = await self._close_and_wait_for_ends(topic, wanted.urgent_s)
+        ends = await self._close_and_wait_for_ends(topic, wanted.omit_unavailable_from_s)
 
         # Brokers reopen the topic after a few seconds, so wait for the point in short steps, and close the
         # topic again after each.
-        while wanted.cut is None and clock() < wanted.until_s:
-            # ``closed`` labels the restore point as having all records of the topic with this id. It stays
-            # empty while the topic may still grow.
-            wanted.closed = b"" if ends is None else topic.topic_id
-            await maker.take_point(wanted, min(clock() + _RENEWAL_S, wanted.until_s))
+        while wanted.cut is None and clock() < wanted.deadline_s:
+            # ``closed_topic_id`` labels the restore point as having all records of the topic with this id. It
+            # stays empty while the topic may still grow.
+            wanted.closed_topic_id = b"" if ends is None else topic.topic_id
+            await maker.take_point(wanted, min(clock() + _RENEWAL_S, wanted.deadline_s))
             previous_ends = ends
-            ends, _ = await self._close(topic)
+            ends, _ = await self._block_writes(topic)
             if self._host.image.topic_by_id(topic.topic_id) is None:
                 break  # A concurrent request has deleted the topic.
             # The topic's end offsets have changed while the restore point was being taken, so the point may
             # lack the newest records. Request another point. This can happen when a transaction ends, or when
             # a newly elected leader has not blocked writes yet.
             if ends != previous_ends:
-                wanted.closed = b""
-                wanted = WantedPoint(wanted.action, wanted.urgent_s, wanted.until_s)
+                wanted.closed_topic_id = b""
+                wanted = RestorePointRequest(wanted.action, wanted.omit_unavailable_from_s, wanted.deadline_s)
 
         if wanted.cut is None:
             # No restore point was taken in time, and the brokers may soon accept writes to the topic again.
-            # Clear ``closed``, or a cluster snapshot that finishes late would be labelled as having all of
-            # the topic's records.
-            wanted.closed = b""
+            # Clear ``closed_topic_id``, or a cluster snapshot that finishes late would be labelled as having
+            # all of the topic's records.
+            wanted.closed_topic_id = b""
         # The topic will reject writes for a few more seconds, so any other cluster snapshot that begins in
         # that time also has all of the topic's records. Keep ``wanted`` active until then, so that such a
         # snapshot is labelled as having them.
-        wanted.until_s = clock() + CLOSED_S - _RENEWAL_S
+        wanted.deadline_s = clock() + CLOSED_S - _RENEWAL_S
         return wanted
 
     async def _close_and_wait_for_ends(self, topic: Topic, deadline_s: float) -> dict[int, int] | None:
@@ -172,7 +178,7 @@ class WantedPoints:
         clock = asyncio.get_running_loop().time
         transactions_deadline_s = min(clock() + _TRANSACTION_WAIT_S, deadline_s)
         while True:
-            ends, has_transactions = await self._close(topic)
+            ends, has_transactions = await self._block_writes(topic)
             should_wait = (ends is None and clock() < deadline_s) or (
                 has_transactions and clock() < transactions_deadline_s
             )
@@ -180,7 +186,7 @@ class WantedPoints:
                 return ends
             await asyncio.sleep(_POLL_S)
 
-    async def _close(self, topic: Topic) -> tuple[dict[int, int] | None, bool]:
+    async def _block_writes(self, topic: Topic) -> tuple[dict[int, int] | None, bool]:
         """Make the brokers reject writes to a topic for the next few seconds.
 
         Returns:

@@ -50,7 +50,7 @@ class _Files(NamedTuple):
     """The name and size of each file in an archive folder that a copy of it must have."""
 
     volumes: set[tuple[str, int]]
-    of_points: set[tuple[str, int]]
+    restore_point_files: set[tuple[str, int]]
 
 
 class Claim(NamedTuple):
@@ -178,7 +178,7 @@ class ArchiveClaim:
             new_files = await _list_files(new)
             warnings = await self._check_disks_are_current(new)
         # ``old`` is the current folder, or None if that is empty or unreachable.
-        old, warning = await self._compare(self._open_folder(current_url), new_files, new)
+        old, warning = await self._check_copy_is_complete(self._open_folder(current_url), new_files, new)
 
         if new is not None:
             await self._claim(new, now_ms, take_over=False)
@@ -253,7 +253,9 @@ class ArchiveClaim:
             f"run {self._start_command(take_over=True)}",
         )
 
-    async def _compare(self, old: Bucket, new_files: _Files, new: Bucket | None) -> tuple[Bucket | None, str]:
+    async def _check_copy_is_complete(
+        self, old: Bucket, new_files: _Files, new: Bucket | None
+    ) -> tuple[Bucket | None, str]:
         """Check that the new archive folder has all records and restore points of the old one.
 
         Only the files that the old folder still has are compared, so that a damaged archive can be moved.
@@ -276,7 +278,9 @@ class ArchiveClaim:
             lacking.append(f"{len(missing_volumes):,} volume{'s' * (len(missing_volumes) > 1)} of records")
             losses.append("the records that are not on any broker's disk")
         # A cluster that stops archiving has no use for restore points, and no copy that could be incomplete.
-        if new is not None and (missing_point_files := old_files.of_points - new_files.of_points):
+        if new is not None and (
+            missing_point_files := old_files.restore_point_files - new_files.restore_point_files
+        ):
             example, _ = min(missing_point_files)
             count = len(missing_point_files)
             lacking.append(f"{count:,} file{'s' * (count > 1)} of restore points ({example})")

@@ -202,8 +202,8 @@ class _CutCheck:
         for batch in batch_groups_by_size(self._cut_index, topics):
             await asyncio.gather(*(self._check_group(topics[group], group) for group in batch))
             if sum(part.size for part in self._groups_to_archive) >= _BYTES_PER_BATCH // 2:
-                await self._write()
-        await self._write()
+                await self._upload_repaired_groups()
+        await self._upload_repaired_groups()
 
         cut = msgspec.structs.replace(
             self._cut, ends=tuple(sorted(self._partition_end_offsets)), missing=self._loss_messages()
@@ -243,19 +243,19 @@ class _CutCheck:
             return (*messages[:_LOSS_MESSAGES_MAX], f"and {len(messages) - _LOSS_MESSAGES_MAX} more")
         return tuple(messages)
 
-    async def _write(self) -> None:
+    async def _upload_repaired_groups(self) -> None:
         parts = self._groups_to_archive
         self._groups_to_archive = []
         if parts and self._repair:
             self._cut_index.add(*await write_tail(self._bucket, parts))
 
-    def _replace(self, group: Group, contents: GroupContents) -> None:
+    def _queue_repaired_log(self, group: Group, contents: GroupContents) -> None:
         self._groups_to_archive.append(GroupToArchive(*group, *contents))
         self._is_repaired = True
 
     # -- what there is of a group ----------------------------------------------------------------------------
 
-    async def _read(self, group: Group) -> GroupContents | None:
+    async def _read_intact_log(self, group: Group) -> GroupContents | None:
         """Return the group's snapshot and entries from the archive, or None if they are damaged or
         incomplete.
         """
@@ -308,7 +308,7 @@ class _CutCheck:
         """
         # The result is None if the log is damaged. Even an intact log may lack its end, which may have been
         # in a lost file.
-        listed_log = await self._read(_METADATA)
+        listed_log = await self._read_intact_log(_METADATA)
         if listed_log is not None and _last_index(listed_log) and not self._may_lack_end(_METADATA):
             return restored_state(MetadataState, *listed_log)
 
@@ -329,7 +329,7 @@ class _CutCheck:
         # Replace the archived log if it is unusable, or if salvaging has found later entries.
         if listed_log is None or _last_index(salvaged) > _last_index(listed_log):
             salvaged = _close_log_holes(MetadataState, salvaged)
-            self._replace(_METADATA, salvaged)
+            self._queue_repaired_log(_METADATA, salvaged)
         return restored_state(MetadataState, *salvaged)
 
     def _lost_metadata_error(self) -> DamagedData:
@@ -353,7 +353,7 @@ class _CutCheck:
         return spare if is_same_lineage else None
 
     async def _check_group(self, topic: Topic, group: Group) -> None:
-        whole = await self._read(group)
+        whole = await self._read_intact_log(group)
         _, index = group
         name = f"{topic.name}[{index}]"
         is_sure = whole is not None and not self._may_lack_end(group)
@@ -365,7 +365,7 @@ class _CutCheck:
             self._report_loss(group, salvaged, name, "positions of groups" if is_groups else "transactions")
             if whole is None or _last_index(salvaged) > _last_index(whole):
                 kind = GroupsState if is_groups else TransactionsState
-                self._replace(group, _close_log_holes(kind, salvaged))
+                self._queue_repaired_log(group, _close_log_holes(kind, salvaged))
 
     def _report_loss(self, group: Group, salvaged: GroupContents, name: str, what: str) -> None:
         if has_holes(salvaged) or self._is_truncated(group, salvaged):
@@ -374,23 +374,23 @@ class _CutCheck:
             self._suspect_names.append(name)
 
     async def _check_partition(
-        self, topic: Topic, group: Group, name: str, salvaged: GroupContents, whole: GroupContents | None
+        self, topic: Topic, group: Group, name: str, salvaged: GroupContents, listed_log: GroupContents | None
     ) -> None:
         """Check one partition's files in the archive, record its end offset and its losses, and replace its
         archived log if that needs a repair.
 
-        ``whole`` is the log as the cut lists it, or None if that is damaged. ``salvaged`` is the same object
-        if the log is known to be complete, and otherwise what could be salvaged of it.
+        ``listed_log`` is the log as the cut lists it, or None if that is damaged. ``salvaged`` is the same
+        object if the log is known to be complete, and otherwise what could be salvaged of it.
         """
-        is_log_complete = salvaged is whole
+        is_log_complete = salvaged is listed_log
         is_compacted = TopicConfig.model_validate(topic.config).is_compacted
         salvage = PartitionSalvage(self._bucket, group, salvaged, is_compacted=is_compacted)
         last_stable_offset = salvage.state.last_stable_offset
         unusable_volumes = await find_unusable(self._bucket, group, salvage.state.volumes)
-        listing = await self._list(
+        listing = await self._list_partition_files(
             group, salvage.state, {volume for volume in unusable_volumes if volume.is_bundle}
         )
-        missing_volumes = await self._find_gone(listing, unusable_volumes)
+        missing_volumes = await self._find_missing_volumes(listing, unusable_volumes)
         listed = list(listing.objects())
         # If the log may be incomplete, volume files (files of older records) that it does not list may still
         # have the missing records.
@@ -410,19 +410,19 @@ class _CutCheck:
         self._report_lost_records(group, name, result, missing_volumes)
 
         # Replace the archived log if it is damaged, had to be rebuilt, or was extended by salvaging.
-        # ``result.made`` has the volume files that were built for it.
-        if whole is None or was_rebuilt or _last_index(salvaged) > _last_index(whole):
+        # ``result.new_volume_files`` has the volume files that were built for it.
+        if listed_log is None or was_rebuilt or _last_index(salvaged) > _last_index(listed_log):
             if self._repair:
-                for path, content in result.made.items():
+                for path, content in result.new_volume_files.items():
                     await self._bucket.put(path, *content)
-            self._replace(group, result.contents)
+            self._queue_repaired_log(group, result.contents)
 
     def _report_lost_records(
         self, group: Group, name: str, result: Salvaged, missing_volumes: Iterable[Volume]
     ) -> None:
         """Add a message for each range of offsets that the partition lacks, or may lack."""
         missing_ranges = [(volume.base_offset, volume.end_offset) for volume in missing_volumes]
-        for start, end in [*result.lost, *missing_ranges]:
+        for start, end in [*result.lost_ranges, *missing_ranges]:
             self._missing_data_messages.append(f"{name} lacks the records at offsets {start} to {end - 1}")
 
         if result.may_lack_end or group in self._cut.left_out or self._is_truncated(group, result.contents):
@@ -432,7 +432,9 @@ class _CutCheck:
         elif self._may_lack_end(group):
             self._suspect_names.append(f"{name} from offset {result.end} on")
 
-    async def _list(self, group: Group, state: PartitionState, opened: set[Volume]) -> VolumeListing:
+    async def _list_partition_files(
+        self, group: Group, state: PartitionState, opened: set[Volume]
+    ) -> VolumeListing:
         """List the partition's files in the archive.
 
         To save memory, the files that belong to a bundle (a group of volume files) are only counted. The
@@ -447,13 +449,15 @@ class _CutCheck:
             listing.add(listed)
         return listing
 
-    async def _find_gone(self, listing: VolumeListing, damaged: Collection[Volume]) -> list[Volume]:
+    async def _find_missing_volumes(
+        self, listing: VolumeListing, damaged: Collection[Volume]
+    ) -> list[Volume]:
         """Return the volume files that the partition needs but that are missing from the archive's
         listing.
         """
         expected = [volume for volume in listing.volumes if not volume.is_on_disk]
         gone = [volume for volume in expected if not listing.has(volume)]
-        for bundle in listing.opened:
+        for bundle in listing.opened_bundles:
             if bundle not in damaged:
                 bundled = await read_bundle(self._bucket, *listing.group, bundle)
                 gone += [

@@ -49,9 +49,9 @@ class Salvaged(NamedTuple):
     contents: GroupContents
     end: int
     """The record offset after the partition's last record."""
-    lost: list[tuple[int, int]]
+    lost_ranges: list[tuple[int, int]]
     """The offset ranges [start, end) of the records that are missing below ``end``."""
-    made: dict[str, list[Buffer]]
+    new_volume_files: dict[str, list[Buffer]]
     """The contents of the new volume files that must be written to the archive, by name."""
     may_lack_end: bool = False
     """True if the partition's newest records may have been lost. Log entries are missing after the last
@@ -150,8 +150,8 @@ class PartitionSalvage:
         return Salvaged(
             contents=GroupContents(self._snapshot(volumes, end), []),
             end=end,
-            lost=lost,
-            made=made,
+            lost_ranges=lost,
+            new_volume_files=made,
             may_lack_end=self._lacks_end(newer),
         )
 
@@ -286,7 +286,7 @@ class PartitionSalvage:
     def _with_archived_flag(self, volume: Volume) -> Volume:
         return msgspec.structs.replace(volume, is_archived=self._is_archived)
 
-    def _extend_volumes(self, volumes: list[Volume], found: deque[Volume], end: int) -> None:
+    def _extend_volumes(self, volumes: list[Volume], existing_files: deque[Volume], end: int) -> None:
         """Extend ``volumes`` up to offset ``end``, using volume files found in the archive, new ones built
         from log batches, and placeholders for lost records.
         """
@@ -297,12 +297,12 @@ class PartitionSalvage:
         while covered_end < end:
             while batches and batches[0].header.next_offset <= covered_end:
                 batches.popleft()
-            while found and found[0].end_offset <= covered_end:
-                found.popleft()
+            while existing_files and existing_files[0].end_offset <= covered_end:
+                existing_files.popleft()
 
-            gap_end = found[0].base_offset if found else end
+            gap_end = existing_files[0].base_offset if existing_files else end
             if gap_end <= covered_end:
-                volumes.append(found.popleft())
+                volumes.append(existing_files.popleft())
             elif run := list(_consecutive_batches(batches, covered_end, gap_end, is_first=not volumes)):
                 volumes.append(self._volume_from_batches(run))
             else:

@@ -149,7 +149,9 @@ async def plan_restore(bucket: Bucket, name: PointName, now_ms: int) -> RestoreP
     losses = await _find_losses(bucket, cut)
     last = await last_saved_cut(bucket) or cut
     try:
-        changes = tuple(_changes(await _read_metadata(bucket, last), await _read_metadata(bucket, cut)))
+        changes = tuple(
+            _describe_changes(await _read_metadata(bucket, last), await _read_metadata(bucket, cut))
+        )
     except DamagedData as error:
         changes = (f"the changes of topics, users and ACLs are unknown: {error.message}",)
 
@@ -175,11 +177,11 @@ async def _read_metadata(bucket: Bucket, cut: Cut) -> MetadataState:
     return survey.metadata
 
 
-def _changes(now: MetadataState, then: MetadataState) -> Iterator[str]:
+def _describe_changes(current: MetadataState, restored: MetadataState) -> Iterator[str]:
     """Yield a sentence for each topic, user, ACL and security setting that a restore would change."""
-    # ``then`` is the metadata of the restore point. What only ``then`` has returns, and what only ``now`` has
-    # is removed.
-    for has, lacks, verb in ((then, now, "returns"), (now, then, "is removed")):
+    # ``restored`` is the metadata of the restore point. What only ``restored`` has returns, and what only
+    # ``current`` has is removed.
+    for has, lacks, verb in ((restored, current, "returns"), (current, restored, "is removed")):
         for name, topic in sorted(has.topics.items()):
             if not topic.internal and name not in lacks.topics:
                 yield f"topic {name} {verb}"
@@ -188,17 +190,17 @@ def _changes(now: MetadataState, then: MetadataState) -> Iterator[str]:
         for acl in sorted(has.acls.keys() - lacks.acls.keys()):
             yield f"ACL {verb}: {_describe_acl(acl)}"
 
-    yield from _changed_passwords_and_settings(now, then)
+    yield from _changed_passwords_and_settings(current, restored)
 
 
-def _changed_passwords_and_settings(now: MetadataState, then: MetadataState) -> Iterator[str]:
-    for name in sorted(now.users.keys() & then.users.keys()):
-        if now.users[name] != then.users[name]:
+def _changed_passwords_and_settings(current: MetadataState, restored: MetadataState) -> Iterator[str]:
+    for name in sorted(current.users.keys() & restored.users.keys()):
+        if current.users[name] != restored.users[name]:
             yield f"user {name} gets the earlier password back"
-    for name in sorted(now.security.keys() | then.security.keys()):
+    for name in sorted(current.security.keys() | restored.security.keys()):
         # Report only the setting's name, because its value may be a secret.
-        if now.security.get(name) != then.security.get(name):
-            which = "earlier" if name in then.security else "default"
+        if current.security.get(name) != restored.security.get(name):
+            which = "earlier" if name in restored.security else "default"
             yield f"security setting {name} goes back to its {which} value"
 
 

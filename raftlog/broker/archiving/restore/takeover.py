@@ -10,7 +10,7 @@ import msgspec
 
 from raftlog.archive.bucket import Bucket
 from raftlog.archive.cuts import CLEAN_STOP, RUNNING, Cut, cut_name, read_cut, read_cuts
-from raftlog.archive.ownership import takeover, try_create_cut
+from raftlog.archive.ownership import build_takeover_cut, try_create_cut
 from raftlog.broker.archiving.restore.cut_check import check_cut, max_abandoned_gaps
 from raftlog.errors import ArchiveInUse, DataDirError, DataNotFound
 from raftlog.util.commands import UNKNOWN_CLUSTER, shell_command
@@ -30,7 +30,7 @@ class Takeover:
         self._bucket = bucket
         self._cluster_id = cluster_id
         self._newest_cut = newest
-        self._number = number
+        self._requested_cut_number = number
         self._verified_cut: Cut | None = None
 
     async def prepare(self, *, repair: bool = True) -> Cut:
@@ -44,7 +44,7 @@ class Takeover:
             read.
         """
         newest = self._newest_cut
-        number = self._number
+        number = self._requested_cut_number
         # The newest cut is this cluster's own record of the takeover, so an earlier restore was interrupted.
         if newest.cluster_id == self._cluster_id:
             return await self._prepare_resume()
@@ -79,7 +79,7 @@ class Takeover:
         must get exactly the same data.
         """
         newest = self._newest_cut
-        number = self._number
+        number = self._requested_cut_number
         verified = await check_cut(self._bucket, newest, repair=False)
         if verified.missing != newest.missing or number not in (None, _restored_point(newest)):
             raise DataDirError(
@@ -113,37 +113,42 @@ class Takeover:
         # If the previous cluster is still running and wins that race, ``take_over`` allows another try with
         # the following number.
         while newest.cluster_id != self._cluster_id:
-            winner = await self._create(verified, newest, now_ms)
+            winner = await self._try_to_write_takeover_cut(verified, newest, now_ms)
             is_previous_alive = winner.kind == RUNNING and winner.cluster_id == newest.cluster_id
             if winner.cluster_id != self._cluster_id and not (take_over and is_previous_alive):
                 raise ArchiveInUse(
                     f"cannot restore, because cluster {winner.cluster_id} uses the archive {self._bucket.url}"
                 )
-            if is_previous_alive and self._number is None:
+            if is_previous_alive and self._requested_cut_number is None:
                 self._newest_cut = winner
             newest = winner
 
         # The verified cut is still the right one if no newer cut has appeared, or if the user has chosen its
         # number.
-        if self._newest_cut.number in (verified.number, newest.number) or self._number is not None:
+        if (
+            self._newest_cut.number in (verified.number, newest.number)
+            or self._requested_cut_number is not None
+        ):
             return newest
         # The previous cluster was still alive, and created newer cuts (cluster snapshots) than the one that
         # was verified. It can no longer create any, so verify its last cut and restore from that instead.
         verified = await check_cut(self._bucket, self._newest_cut, repair=True)
-        last = await self._create(verified, newest, now_ms)
+        last = await self._try_to_write_takeover_cut(verified, newest, now_ms)
         if last.cluster_id != self._cluster_id:
             raise ArchiveInUse(
                 f"cannot restore, because cluster {last.cluster_id} uses the archive {self._bucket.url}"
             )
         return last
 
-    async def _create(self, verified: Cut, newest: Cut, now_ms: int) -> Cut:
+    async def _try_to_write_takeover_cut(self, verified: Cut, newest: Cut, now_ms: int) -> Cut:
         """Try to create the next cut (cluster snapshot). Return it, or the competing cut if another cluster
         got its number first.
         """
-        cut = takeover(msgspec.structs.replace(verified, number=newest.number), self._cluster_id, now_ms)
-        if self._number is not None and self._number < newest.number:
-            abandoned = (*verified.abandoned, (self._number + 1, newest.number))
+        cut = build_takeover_cut(
+            msgspec.structs.replace(verified, number=newest.number), self._cluster_id, now_ms
+        )
+        if self._requested_cut_number is not None and self._requested_cut_number < newest.number:
+            abandoned = (*verified.abandoned, (self._requested_cut_number + 1, newest.number))
             cut = msgspec.structs.replace(cut, abandoned=abandoned, abandons_stop=newest.kind == CLEAN_STOP)
         return await try_create_cut(self._bucket, cut) or cut
 

@@ -151,13 +151,13 @@ class ArchiveUpkeep:
                 await upkeep.compare(listings.pop(folder))
             await asyncio.sleep(0)
 
-        await self._note_deleted_topics(items)
+        await self._queue_deleted_topics(items)
         # Count the bytes that are kept only for older cuts. Those of deleted topics are counted by the
         # metadata leader alone, which is the only replica with a staged state.
         deleted = () if self._metadata.staged is None else self._deleted_topics.names()
         deleted_bytes = sum(sizes[name] for name in deleted)
-        self._archive.held_volume_bytes = deleted_bytes + sum(
-            upkeep.held_bytes for upkeep in upkeeps.values()
+        self._archive.volume_bytes_kept_for_old_cuts = deleted_bytes + sum(
+            upkeep.bytes_kept_for_old_cuts for upkeep in upkeeps.values()
         )
         await self._scrub_volumes()
         return requests
@@ -213,7 +213,7 @@ class ArchiveUpkeep:
         topic_id = bytes.fromhex(item.split("/")[1])
         return self._metadata.machine.topic_by_id(topic_id) is None or self._is_in_removed_partition(item)
 
-    async def _note_deleted_topics(self, items: dict[str, set[int]]) -> None:
+    async def _queue_deleted_topics(self, items: dict[str, set[int]]) -> None:
         """Find the deleted topics that still have files in the archive, and queue those files for removal.
 
         Args:
@@ -242,16 +242,20 @@ class ArchiveUpkeep:
         # Only the metadata leader removes files, and only from a list that it has made in its current term.
         # An item of that list is a whole topic, or one file of a removed partition.
         is_leader = metadata.staged is not None
-        if not is_leader or metadata.node.term != self._term or not self._deleted_topics.has_news(cuts):
+        if (
+            not is_leader
+            or metadata.node.term != self._term
+            or not self._deleted_topics.has_pending_work(cuts)
+        ):
             return
 
         # Write a marker for each item that names the first cut which does not need it. The item is due once
         # all earlier cuts have expired.
-        await self._deleted_topics.mark(cuts)
+        await self._deleted_topics.write_removal_markers(cuts)
         # Before removing a deleted partition's files from the archive, check that the partition has not been
         # recreated since the scan. A recreated partition uses the same folder, and removes the old files from
         # that folder itself.
-        due = [name for name in self._deleted_topics.due(cuts) if self._is_deleted(name)]
+        due = [name for name in self._deleted_topics.removable_names(cuts) if self._is_deleted(name)]
         await self._deleted_topics.remove(name for name in due if _PARTITION.match(name))
         for name in due:
             if not _PARTITION.match(name):

@@ -110,11 +110,14 @@ class PartitionArchiving:
         self._host = partition.host
         self._log = partition.log
         # The current backoff after a failed upload, and the time at which it ends.
-        self._pause_ms = 0
-        self._paused_until_ms = 0
+        self._backoff_ms = 0
+        self._backoff_until_ms = 0
         self._next_forget_ms = 0
         self.upkeep: Final = VolumeUpkeep(
-            partition, compaction, lambda: self._host.archive, lambda: self._host.cut_participant.kept
+            partition,
+            compaction,
+            lambda: self._host.archive,
+            lambda: self._host.cut_participant.retained_cuts,
         )
         self.archived_droppable_index = _NO_LIMIT
         """The highest log index that archiving allows this replica to delete from its disk. An entry is
@@ -124,7 +127,7 @@ class PartitionArchiving:
         """The base index and size of the active segment when :meth:`grows_fast` was last called."""
 
     @property
-    def is_wanted(self) -> bool:
+    def should_archive_segments(self) -> bool:
         """Whether this partition's new records should eventually be archived."""
         return (
             self._host.archive is not None
@@ -137,7 +140,7 @@ class PartitionArchiving:
         time of its first batch.
         """
         return (
-            self.is_wanted
+            self.should_archive_segments
             and _size(self._log.segments[-1]) >= SEGMENT_BYTES_MIN
             and first_ms < self._partition.leader_time_ago(SEGMENT_MS)
         )
@@ -196,7 +199,7 @@ class PartitionArchiving:
             self._last_queue_compacted_index(volumes),
         )
         # Allow only as much as a recent check has really found in the archive.
-        self.archived_droppable_index = self.upkeep.confirmed(droppable_index)
+        self.archived_droppable_index = self.upkeep.limit_to_confirmed_index(droppable_index)
 
     async def _last_index_past_local_retention(self, archived_index: int) -> int:
         """Return the last log index of the segments that are both archived and past the topic's local
@@ -256,24 +259,24 @@ class PartitionArchiving:
         if archive is None or not partition.is_serving or self._host.feature_level < AddVolumes.needs_level:
             return
         # Without contact to the metadata leader, this broker's copy of the topic settings may be out of date.
-        if not self._host.is_in_contact_with_metadata_leader or self._host.now_ms() < self._paused_until_ms:
+        if not self._host.is_in_contact_with_metadata_leader or self._host.now_ms() < self._backoff_until_ms:
             return
 
         # Back up the volumes that replicas keep on disk, such as the output of compaction.
         await self.upkeep.store_copies(partition.machine.volumes)
         # After a restore, discarded files can be removed from the archive only once archiving has passed
-        # their offsets (``wanted_volumes_end``). Seal the active segment so that it can.
-        if self._log.segments[-1].base_offset < self._compaction.wanted_volumes_end:
+        # their offsets (``forced_volumes_end``). Seal the active segment so that it can.
+        if self._log.segments[-1].base_offset < self._compaction.forced_volumes_end:
             partition.end_segment()
             await self._host.store.seal(self._log)
-        if self.is_wanted:
+        if self.should_archive_segments:
             await self._end_large_segment()
 
         if self._compaction.is_running:
             return  # waiting for the compaction would delay other partitions
-        if self.is_wanted:
+        if self.should_archive_segments:
             await self._upload_sealed_segments(archive)
-        if self.is_wanted:  # The topic's settings may have changed during the uploads.
+        if self.should_archive_segments:  # The topic's settings may have changed during the uploads.
             await bundle_old_volumes(partition, self._compaction, archive)
             await self._forget_aborted()
 
@@ -363,7 +366,7 @@ class PartitionArchiving:
         """Upload the next sealed segments to the archive, and return whether there were any."""
         partition = self._partition
         # The lock excludes other work that builds or replaces this partition's volume files.
-        async with self._compaction.changing:
+        async with self._compaction.volumes_lock:
             # Check leadership only, and not free disk space: archiving must continue on a full disk, because
             # it frees space.
             staged = partition.check_leading()
@@ -388,10 +391,10 @@ class PartitionArchiving:
                 for volume, data in copies:
                     await archive.store_volume(self._log.spec, volume, *data)
             except (ArchiveUnavailable, ArchiveRefused):
-                self._pause_ms = min(max(2 * self._pause_ms, PAUSE_MS), PAUSE_MS_MAX)
-                self._paused_until_ms = self._host.now_ms() + self._pause_ms
+                self._backoff_ms = min(max(2 * self._backoff_ms, PAUSE_MS), PAUSE_MS_MAX)
+                self._backoff_until_ms = self._host.now_ms() + self._backoff_ms
                 raise
-            self._pause_ms = 0
+            self._backoff_ms = 0
             self._propose_volumes([volume for volume, _ in copies], segments[-1].last_batch_ms)
             return True
 

@@ -53,7 +53,7 @@ async def bundle_old_volumes(
     if partition.host.feature_level < BUNDLES_LEVEL:
         return
 
-    async with compaction.changing:
+    async with compaction.volumes_lock:
         staged = partition.check_leading()
         term = partition.node.term
         volumes = staged.volumes

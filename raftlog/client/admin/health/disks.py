@@ -34,7 +34,7 @@ def full_or_failed_disks(survey: Survey) -> Iterator[Problem]:
 
     for broker in survey.cluster.brokers:
         if broker.storage_fault:
-            yield _unwritable_disk(broker, stuck=partitions_by_leader.get(broker.id, []))
+            yield _unwritable_disk(broker, led_partitions=partitions_by_leader.get(broker.id, []))
         elif is_nearly_full(broker.free_bytes):
             what = f"the disk of broker {broker.id} is nearly full{_free_space_remark(broker)}"
             yield Problem("room", "attention", what, FREE_SPACE_ADVICE)
@@ -45,10 +45,10 @@ def full_or_failed_disks(survey: Survey) -> Iterator[Problem]:
             yield Problem("filling", "attention", what, f"shorten a retention, {FREE_SPACE_ADVICE}")
 
 
-def _unwritable_disk(broker: BrokerDescription, stuck: list[str]) -> Problem:
-    """Describe a broker's storage fault. ``stuck`` names the partitions that the broker leads."""
-    severity: Severity = "failing" if stuck else "attention"
-    cannot = f", and {format_names(stuck)} cannot be written" if stuck else ""
+def _unwritable_disk(broker: BrokerDescription, led_partitions: list[str]) -> Problem:
+    """Describe a broker's storage fault. ``led_partitions`` names the partitions that the broker leads."""
+    severity: Severity = "failing" if led_partitions else "attention"
+    cannot = f", and {format_names(led_partitions)} cannot be written" if led_partitions else ""
     if not is_disk_full(broker.storage_fault):
         what = f"the disk of broker {broker.id} cannot be written ({broker.storage_fault}){cannot}"
         return Problem("disk", severity, what, f"check the disk, and restart the node {broker.node_id[:12]}")

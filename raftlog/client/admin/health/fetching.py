@@ -94,7 +94,9 @@ async def survey_readers(
         QueueAdmin(client).survey(cluster, timeout), count_dead_letters(client, timeout)
     )
     if _has_coordinators(cluster):
-        groups = await with_all_statuses(client, groups, queues=queues, letters=letters, timeout=timeout)
+        groups = await with_all_statuses(
+            client, groups, queues=queues, dead_letter_survey=letters, timeout=timeout
+        )
     return Readers(groups, queues, letters.counts)
 
 

@@ -17,7 +17,7 @@ from raftlog.client.admin.health.phrases import format_names, in_brackets
 from raftlog.client.admin.health.report import Problem
 from raftlog.client.admin.health.survey import Survey
 from raftlog.client.admin.reported_phrases import is_ahead_in_replay
-from raftlog.client.admin.stages import by_pipeline, describe_kept
+from raftlog.client.admin.stages import by_pipeline, describe_leftover_records
 from raftlog.record.mirror_notes import mirrored_topic
 from raftlog.record.pipeline_layout import pipeline_of, stage_of
 from raftlog.record.state_records import MOVE_PREFIX, REPLAY_EFFECTS
@@ -193,7 +193,7 @@ def scattered_keys(survey: Survey) -> Iterator[Problem]:
             )
 
 
-def _advice_if_ahead(group: GroupDescription, partition: int) -> str | None:
+def _advice_if_ahead_in_replay(group: GroupDescription, partition: int) -> str | None:
     """Return advice if the partition waits for a slower one in a replay, so its own speed does not matter."""
     time = None if group.processor is None else group.processor.event_time
     if time is None:
@@ -219,7 +219,7 @@ def backlogs(survey: Survey) -> Iterator[Problem]:
             offset.topic for offset in internal if offset.lag and stage_of(offset.topic) not in group_names
         }
         for topic in sorted(of_removed_stages):
-            yield Problem("backlog", "attention", *describe_kept(topic, survey.cluster.name))
+            yield Problem("backlog", "attention", *describe_leftover_records(topic, survey.cluster.name))
 
         if group.presence == RUNNING:
             between_stages = [offset for offset in internal if offset.topic not in of_removed_stages]
@@ -236,7 +236,7 @@ def _backlog_of_stage(
 
     backlog = sum(offset.lag for offset in offsets)
     # A stage that is ahead in a replay waits for a slower input on purpose, and gets other advice.
-    do = _advice_if_ahead(group, oldest.partition) or (
+    do = _advice_if_ahead_in_replay(group, oldest.partition) or (
         "the topic grows until the stage catches up, so add workers or make its function faster"
     )
     yield Problem(
@@ -272,7 +272,7 @@ def lagging_groups(survey: Survey) -> Iterator[Problem]:
     if mirrored_topic(worst.name):
         do = f"if the mirror is running but does not catch up with Kafka, add workers; see {inspect_command}"
     # A group that is ahead in a replay waits for a slower input on purpose, so more consumers would not help.
-    elif farthest is not None and (advice := _advice_if_ahead(worst, farthest.partition)):
+    elif farthest is not None and (advice := _advice_if_ahead_in_replay(worst, farthest.partition)):
         do = f"{advice}; see {inspect_command}"
     elif worst.uncommitted:
         # In partitions without a committed offset, the lag counts from the first record. ``doubt`` is a

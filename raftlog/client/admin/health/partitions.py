@@ -91,7 +91,7 @@ def damaged_partitions(survey: Survey) -> Iterator[Problem]:
         for partition in topic.partitions:
             if not _is_damaged(partition, survey.cluster):
                 continue
-            if _needs_unclean_election(partition) or _is_blocked(partition):
+            if _needs_unclean_election(partition) or _is_repair_blocked(partition):
                 continue  # ``power_losses`` and ``blocked_repairs`` have more specific advice.
 
             broker, fault = next(iter(partition.faults.items()))
@@ -154,10 +154,10 @@ def _blocked_repairs_of(
     if blocked.brokers_fault:
         yield _awaited_brokers(survey, topic, partition, blocked)
     # UNREADABLE means that no disk can read the records.
-    if blocked.disk_fault or _name_losses(survey, topic, partition, UNREADABLE):
+    if blocked.disk_fault or _describe_lost_offsets(survey, topic, partition, UNREADABLE):
         yield _unreadable_records(survey, topic, partition, blocked)
     # UNPROVEN records lie amid damage. They may be intact, but cannot be verified.
-    if lost_offsets := _name_losses(survey, topic, partition, UNPROVEN):
+    if lost_offsets := _describe_lost_offsets(survey, topic, partition, UNPROVEN):
         yield _unproven_records(survey, topic, partition.index, lost_offsets)
 
     if blocked.archive_fault:
@@ -168,7 +168,7 @@ def _blocked_repairs_of(
             f"a replica of {visible(topic.name)}[{partition.index}] {visible(blocked.archive_fault)}",
             f"make the archive reachable, and check the disk of {disks}",
         )
-    if lost_offsets := _name_losses(survey, topic, partition, ARCHIVE):
+    if lost_offsets := _describe_lost_offsets(survey, topic, partition, ARCHIVE):
         accept = accept_loss_command(topic.name, survey.cluster.name)
         yield Problem(
             "repair",
@@ -185,7 +185,7 @@ def _awaited_brokers(
     accept = f"{accept_loss_command(topic.name, survey.cluster.name)} gives up their copies of those records"
     if _is_internal(survey, topic):
         otherwise = _restore_advice(survey)
-    elif _name_losses(survey, topic, partition, DRAINED):
+    elif _describe_lost_offsets(survey, topic, partition, DRAINED):
         otherwise = f"if their disks are lost for good, {accept}"
     else:
         drain = survey.command("raftlog drain", *blocked.awaited_brokers)
@@ -209,7 +209,7 @@ def _unreadable_records(
     brokers = blocked.unreadable_brokers or sorted(partition.faults)
     command = accept_loss_command(topic.name, survey.cluster.name)
     otherwise = f"if the fault is permanent, {command} gives up these records"
-    if lost_offsets := _name_losses(survey, topic, partition, UNREADABLE):
+    if lost_offsets := _describe_lost_offsets(survey, topic, partition, UNREADABLE):
         what = f"no disk can read the records of {name} at {lost_offsets}"
     else:
         what = f"a replica of {name} {visible(blocked.disk_fault)}"
@@ -230,14 +230,15 @@ def _unreadable_records(
     )
 
 
-def _unproven_records(survey: Survey, topic: TopicDescription, index: int, place: str) -> Problem:
+def _unproven_records(survey: Survey, topic: TopicDescription, index: int, lost_offsets: str) -> Problem:
     skip = survey.command("raftlog consume", topic.name, skip_unreadable=True)
     accept = accept_loss_command(topic.name, survey.cluster.name)
     return Problem(
         "repair",
         "attention",
-        f"the damage in {visible(topic.name)}[{index}] at {place} surrounds records that may be intact, but "
-        "cannot be verified; consumers cannot read them, and compaction, archiving and new replicas stop "
+        f"the damage in {visible(topic.name)}[{index}] at {lost_offsets} surrounds records that may be "
+        "intact, but cannot be verified; consumers cannot read them, and compaction, archiving and new "
+        "replicas stop "
         "there",
         f"{skip} reads the remaining records; to examine the others, copy the file that a broker's log "
         f'names after "continues without some records"; {accept} then gives them up',
@@ -256,14 +257,16 @@ def _restore_advice(survey: Survey) -> str:
     )
 
 
-def _name_losses(survey: Survey, topic: TopicDescription, partition: PartitionDescription, cause: str) -> str:
+def _describe_lost_offsets(
+    survey: Survey, topic: TopicDescription, partition: PartitionDescription, cause: str
+) -> str:
     """Return a phrase that names the pending losses with this cause, or an empty string if there are none."""
     losses = [loss for loss in partition.pending_losses if loss.cause == cause]
     ranges = [(loss.start_offset, loss.end_offset or 0) for loss in losses]
     return name_ranges(ranges, is_internal=_is_internal(survey, topic)) if ranges else ""
 
 
-def _is_blocked(partition: PartitionDescription) -> bool:
+def _is_repair_blocked(partition: PartitionDescription) -> bool:
     return find_blocked_repairs(partition.faults).has_any
 
 
@@ -274,7 +277,7 @@ def missing_records(survey: Survey) -> Iterator[Problem]:
     """
     for topic in survey.all_topics:
         for partition in topic.partitions:
-            if place := _name_losses(survey, topic, partition, CORRUPT):
+            if place := _describe_lost_offsets(survey, topic, partition, CORRUPT):
                 skip = survey.command("raftlog consume", topic.name, skip_unreadable=True)
                 accept = accept_loss_command(topic.name, survey.cluster.name)
                 yield Problem(
@@ -294,7 +297,7 @@ def lagging_replicas(survey: Survey) -> Iterator[Problem]:
         for topic in survey.all_topics
         for partition in topic.partitions
         # A replica cannot catch up past records whose repair is blocked, which ``blocked_repairs`` reports.
-        if partition.leader is not None and partition.lagging and not _is_blocked(partition)
+        if partition.leader is not None and partition.lagging and not _is_repair_blocked(partition)
     }
     if behind:
         brokers = sorted({broker for partition in behind.values() for broker in partition.lagging})

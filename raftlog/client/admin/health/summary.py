@@ -35,10 +35,10 @@ def summarize(
     kind = problems[0].kind
     if kind in _UNRESPONSIVE_BROKER_KINDS:
         same = [problem for problem in problems if problem.kind in _UNRESPONSIVE_BROKER_KINDS]
-        text = str(same[0]) if len(same) == 1 else _missing_brokers(same, cluster, topics)
+        text = str(same[0]) if len(same) == 1 else _summarize_missing_brokers(same, cluster, topics)
     elif kind in ("disk", "room"):
         same = [problem for problem in problems if problem.kind == kind]
-        text = str(same[0]) if len(same) == 1 else _several_disks(same, cluster, topics)
+        text = str(same[0]) if len(same) == 1 else _summarize_several_disks(same, cluster, topics)
     else:
         same = [problems[0]]
         text = str(same[0])
@@ -47,7 +47,7 @@ def summarize(
     return f"{text}; {counted(others, 'more problem')}" if others else text
 
 
-def _missing_brokers(
+def _summarize_missing_brokers(
     problems: Sequence[Problem], cluster: ClusterDescription, topics: Sequence[TopicDescription]
 ) -> str:
     """Summarise the problems that unresponsive brokers cause: what cannot be written, or else what is
@@ -91,7 +91,7 @@ def _count_partitions(
     return counted(total - internal, "partition") + more, total - internal
 
 
-def _several_disks(
+def _summarize_several_disks(
     problems: Sequence[Problem], cluster: ClusterDescription, topics: Sequence[TopicDescription]
 ) -> str:
     """Summarise a problem that several brokers' disks have. ``problems`` begins with the most severe one."""
