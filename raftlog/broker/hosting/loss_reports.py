@@ -78,7 +78,8 @@ class LossReports:
         for replica_id in self._backoffs.keys() - self._replicas.by_id.keys():
             del self._backoffs[replica_id]
 
-        leaders = [replica for replica in self._replicas.by_partition.values() if replica.is_serving]
+        # Only a leader has a staged state. An idle broker runs this often, so it avoids ``is_serving``.
+        leaders = [replica for replica in self._replicas.by_partition.values() if replica.staged is not None]
         for replica in leaders:
             try:
                 await self._review_partition(replica)

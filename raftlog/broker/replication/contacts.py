@@ -237,7 +237,8 @@ class Contacts:
             self._unreachable_cache_key = unreachable_cache_key
             self._update_unreachable_brokers()
 
-        self._announce_address_if_isolated(now_ms, is_heard)
+        if self.leader is None:
+            self._announce_address_if_isolated(now_ms, is_heard)
 
     def _update_leader_and_hub(self, now_ms: int, is_heard: Callable[[int], bool]) -> None:
         """Update which broker leads the metadata group, and whether this one relays updates to all others."""

@@ -391,11 +391,20 @@ class BrokerLiveness:
         contacts.update(now_ms, self.is_heard, self._next_tick_by_replica)
         if contacts.revision != self._contacts_revision:
             self._contacts_changed(now_ms)
+
         self._round = (self._round + 1) % self._rounds_per_silence_timeout
         self._send_heartbeats(self._recipients_of_round(), now_ms)
         if self._round == 0:
             self._peers.close_unused()
-        self._detect_silent_brokers(now_ms)
+
+        # A broker is silent once its heartbeat is an election timeout overdue.
+        cutoff_ms = now_ms - self._silence_timeout_ms
+        for broker_id, peer in self._peer_states.items():
+            if peer.last_heartbeat_ms + peer.pause_ms <= cutoff_ms and not peer.is_silent:
+                peer.is_silent = True
+                contacts.set_requested_rate(broker_id, rpc.NEVER)
+                contacts.set_unreachable_report(broker_id, None)
+                self._wake_dependents(broker_id, now_ms)
 
     def _recipients_of_round(self) -> list[int]:
         """Return the brokers whose heartbeat is due, plus some that must soon learn who is unreachable."""
@@ -413,16 +422,6 @@ class BrokerLiveness:
             )
             del self._brokers_to_notify[:_EARLY_HEARTBEATS_PER_ROUND]
         return recipients
-
-    def _detect_silent_brokers(self, now_ms: int) -> None:
-        """Mark the brokers whose heartbeat is an election timeout overdue, and wake their dependents."""
-        cutoff_ms = now_ms - self._silence_timeout_ms
-        for broker_id, peer in self._peer_states.items():
-            if peer.last_heartbeat_ms + peer.pause_ms <= cutoff_ms and not peer.is_silent:
-                peer.is_silent = True
-                self._contacts.set_requested_rate(broker_id, rpc.NEVER)
-                self._contacts.set_unreachable_report(broker_id, None)
-                self._wake_dependents(broker_id, now_ms)
 
     def _contacts_changed(self, now_ms: int) -> None:
         """Rebuild the heartbeat schedule, which spreads the recipients over the rounds by their ids."""

@@ -177,7 +177,8 @@ class ControllerRequests:
                 replica.node.conf.is_joint or bool(replica.node.conf.learners),
             )
             for replica in broker.replicas
-            if replica is not metadata_replica and replica.is_serving
+            # Only a leader has a staged state. An idle broker runs this often, so it avoids ``is_serving``.
+            if replica is not metadata_replica and replica.staged is not None
         ]
 
     async def _measure_free_space(self) -> None:

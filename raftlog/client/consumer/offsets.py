@@ -302,7 +302,23 @@ class _Lookup:
 
     async def _query_leader(self, leader: RpcConnection, views: list[PartitionView], attempt: int) -> None:
         """Query one leader, report the final results, and retry the other partitions after a backoff."""
-        results, errors = await self._request_offsets(leader, views)
+        queries = [OffsetQuery(view.topic_id, view.index, self._timestamp_ms) for view in views]
+        request = ListOffsetsRequest(queries, self._isolation)
+        timeout_s = max(self._deadline - self._loop.time(), _TIMEOUT_MIN_S)
+
+        results: LookupResults = {}
+        errors: dict[PartitionView, RaftlogError] = {}
+        try:
+            response, _ = await self._cluster.call(leader, request, timeout=timeout_s)
+        except RaftlogError as error:
+            errors = dict.fromkeys(views, error)
+        else:
+            for view, answer in zip(views, response.answers, strict=True):
+                if answer.error is None:
+                    results[view] = answer.offset
+                    self._responses[view] = answer
+                else:
+                    errors[view] = self._cluster.error_from(answer.error)
 
         delay = BACKOFF.delay(attempt, self._cluster.runtime.random)
         is_out_of_time = not has_time_to_retry(delay, self._deadline - self._loop.time())
@@ -320,29 +336,6 @@ class _Lookup:
         if to_retry:
             await asyncio.sleep(delay)
             await self.query_leaders(to_retry, attempt + 1)
-
-    async def _request_offsets(
-        self, leader: RpcConnection, views: list[PartitionView]
-    ) -> tuple[LookupResults, dict[PartitionView, RaftlogError]]:
-        """Send one request to a leader, and return the offsets and the errors by partition."""
-        queries = [OffsetQuery(view.topic_id, view.index, self._timestamp_ms) for view in views]
-        request = ListOffsetsRequest(queries, self._isolation)
-        timeout_s = max(self._deadline - self._loop.time(), _TIMEOUT_MIN_S)
-        results: LookupResults = {}
-        errors: dict[PartitionView, RaftlogError] = {}
-
-        try:
-            response, _ = await self._cluster.call(leader, request, timeout=timeout_s)
-        except RaftlogError as error:
-            errors = dict.fromkeys(views, error)
-        else:
-            for view, answer in zip(views, response.answers, strict=True):
-                if answer.error is None:
-                    results[view] = answer.offset
-                    self._responses[view] = answer
-                else:
-                    errors[view] = self._cluster.error_from(answer.error)
-        return results, errors
 
 
 def check_timeout(given: T, name: str = "timeout") -> T:

@@ -210,7 +210,7 @@ class Calls:
         """Start as many calls as the threads, the rate limit and the failure policy allow.
 
         If a further call must wait, set a timer that calls this method again. That timer passes its due time
-        as ``now``, because it may run slightly early.
+        as ``now``, because it may run slightly early. This method runs for each call, so it is one function.
         """
         loop = asyncio.get_running_loop()
         queue = self._queue
@@ -224,7 +224,9 @@ class Calls:
             queue.clear()
             policy.drop_retries(has_running_calls=bool(self.running))
 
-        while self._can_start_call():
+        call = self._call_in_sequence if self._config.batch_size is None else self._call_as_batch
+        threads = self._config.threads
+        while (queue or policy.has_retries) and len(self.running) < threads and self.error is None:
             if rate is not None and now < rate.next_at:
                 wake_at = rate.next_at
                 break
@@ -237,23 +239,12 @@ class Calls:
                 wake_at = min(policy.pacer.wake_at, ready_at if ready_at > now else math.inf)
                 break
 
-            self._start_call(self._items_for(choice, now), now)
+            items = self._items_for(choice, now)
+            if rate is not None:
+                rate.spend(len(items), now)
+            self.running.start(partial(call, items, policy.ticket(now)))
 
-        self._set_timer(loop, wake_at)
-
-    def _can_start_call(self) -> bool:
-        """Return whether a call is waiting, a thread is free, and no error has stopped the worker."""
-        has_waiting_call = bool(self._queue) or self.policy.has_retries
-        return has_waiting_call and len(self.running) < self._config.threads and self.error is None
-
-    def _start_call(self, items: list[Item[Any]], now: float) -> None:
-        if self.rate is not None:
-            self.rate.spend(len(items), now)
-        call = self._call_in_sequence if self._config.batch_size is None else self._call_as_batch
-        self.running.start(partial(call, items, self.policy.ticket(now)))
-
-    def _set_timer(self, loop: asyncio.AbstractEventLoop, wake_at: float) -> None:
-        """Keep a single timer, which starts further calls at ``wake_at``. Infinity cancels it."""
+        # Keep a single timer, which is due at ``wake_at``. Infinity means that no call is waiting for a time.
         if self._timer is not None and self._timer_due_at != wake_at:
             self._timer.cancel()
             self._timer = None

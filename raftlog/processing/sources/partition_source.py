@@ -199,7 +199,8 @@ class PartitionSource:
         """
         now = asyncio.get_running_loop().time()
         wants_witnesses = self._calls.wants_witnesses
-        self._resume_unblocked(wants_witnesses=wants_witnesses)
+        if self._paused_behind_slow_call:
+            self._resume_unblocked(wants_witnesses=wants_witnesses)
 
         if (
             self._last_collected_partitions

@@ -476,21 +476,22 @@ class OwnedPartitions:
                 if lookup is not None:
                     quiet[source] = lookup
 
-            part.has_ended = self._has_ended(part)
+            # A run with ``until`` ends in a partition once it has nothing left to process there.
+            if self._drains_with_upstream:
+                part.has_ended = all(self._has_upstream_ended(part, source) for source in part.inputs)
+            else:
+                part.has_ended = all(
+                    self._has_stopped(source) and not source.waiting for source in part.inputs
+                )
 
             self._peers.follow_replays(part, now.wall_ms)
             part.follow_clock(now.wall_ms, quiet)
-            self._peers.align_inputs(part, now.wall_ms)
+            if len(part.inputs) > 1:
+                self._peers.align_inputs(part, now.wall_ms)
             if part.has_ended and self._work.drains:
                 part.drain()
 
         self._peers.advance_idle_partitions(now.wall_ms)
-
-    def _has_ended(self, part: PartitionState) -> bool:
-        """Return whether a run with ``until`` has nothing left to process in this partition."""
-        if self._drains_with_upstream:
-            return all(self._has_upstream_ended(part, source) for source in part.inputs)
-        return all(self._has_stopped(source) and not source.waiting for source in part.inputs)
 
     def _update_input(
         self, part: PartitionState, source: Input, now: Lookup, grace_until_ms: int

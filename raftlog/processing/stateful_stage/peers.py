@@ -153,15 +153,16 @@ class Peers:
         partition advance.
         """
         work = self._work
-        now = asyncio.get_running_loop().time()
-        if not self._aligns_inputs(part):
+        # With ``until``, the previous stages have already ended, so their topics receive nothing more.
+        if work.until_end or work.config.event_time is None or not work.regrouped:
             return
 
+        now = asyncio.get_running_loop().time()
         slowest = _slowest_regrouped_input(part, now)
-        assert slowest.last_advance is not None, "it has just been set"
+        assert slowest.last_advance is not None, "finding the slowest input records its last advance"
         lowest, advanced_at = slowest.last_advance
-        part.waits_for_input = False
 
+        is_any_far_ahead = False
         for source in part.inputs:
             if source.clock.limit <= lowest + AHEAD_MS or not self._is_replaying(source.clock.limit, now_ms):
                 # ``last_aligned_offset`` is the offset at which the input was last found not to be far ahead.
@@ -170,16 +171,12 @@ class Peers:
             # An input may lead by a batch of records, so that a few old ones are joined without delay.
             lead = max(source.end, source.offset) - source.last_aligned_offset
             if source.waiting and lead > work.config.batch_records:
-                # Wait only if the slowest input has advanced recently.
-                part.waits_for_input = now - advanced_at < ADVANCING_S
-        # A join waits for an input that has lag, so this makes the partition wait.
-        slowest.expects_more_records |= part.waits_for_input
+                is_any_far_ahead = True
 
-    def _aligns_inputs(self, part: PartitionState) -> bool:
-        work = self._work
-        # With ``until``, the previous stages have already ended, so their topics receive nothing more.
-        is_fed_by_running_stages = bool(work.regrouped) and not work.until_end
-        return len(part.inputs) != 1 and is_fed_by_running_stages and work.config.event_time is not None
+        # Waiting helps only if the slowest input has advanced recently. A join waits for every input that
+        # expects more records.
+        part.waits_for_input = is_any_far_ahead and now - advanced_at < ADVANCING_S
+        slowest.expects_more_records |= part.waits_for_input
 
     def _has_backlog(self, source: Input) -> bool:
         end = source.end if source.stop is None else source.stop
