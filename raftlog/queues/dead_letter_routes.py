@@ -109,7 +109,10 @@ class DeadLetterRoutes:
         """
         named_group = dead_letter_headers(letter).get("group")
         original = original_record(letter)
+        # This is "window" for a window whose result has failed, and None for an ordinary record.
         timer_kind = _retriable_timer_kind(letter)
+        # A processor can retry only a dead letter that names its group, and an original record in this topic.
+        # Any other is put into the topic as a task, which is impossible for a failed window.
         if original is None or original.topic != self._topic or not named_group:
             if timer_kind == "window":
                 raise UnknownTask(
@@ -121,7 +124,7 @@ class DeadLetterRoutes:
         is_of_processor = await self._is_of_processor(letter, self._topic)
         positions = await self._positions_of(self._topic, group)
         # A group has a *position* in the topic if it has offsets or a queue there. If it has none, the
-        # pipeline may have changed, and another of its stages may read the topic now.
+        # pipeline may have changed. An ordinary record then goes to the stage that reads the topic now.
         if positions == _NO_POSITION and is_of_processor and timer_kind is None:
             group = await self._successor_of(group)
             positions = await self._positions_of(self._topic, group)

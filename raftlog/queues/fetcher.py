@@ -187,7 +187,7 @@ class TaskFetcher:
                 self._ask_for_tasks(link, room, unclaimed_partitions)
             elif unclaimed_partitions or has_unwanted_request:
                 # Tell the broker which tasks are held, or cancel a request for tasks that are no longer
-                # wanted.
+                # wanted. If the worker holds tasks from this broker, the request stays open as its heartbeat.
                 wait_ms = LONG_POLL_MS if self._has_tasks_of(link) else 0
                 self._send(link, 0, wait_ms, unclaimed_partitions)
             else:

@@ -169,12 +169,13 @@ class TaskLookup:
         rows = await self._describe_queues()
         orders_by_group = {row.group_id: row.settings.order for row in rows if row.settings is not None}
 
-        # Every group gets the task, so a caller that names no group may be putting it for any of them.
         if context.config.group in orders_by_group:
             orders = {orders_by_group[context.config.group]}
         elif context.is_group_named:
+            # The named group has stored no settings yet, so the check fails.
             orders = set()
         else:
+            # The caller has named no group. Every group gets the task, so it may be meant for any of them.
             orders = set(orders_by_group.values())
 
         if "priority" not in orders:

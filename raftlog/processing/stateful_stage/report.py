@@ -136,7 +136,7 @@ class TimeReport:
                 is_ahead=index in self._waiting_on_purpose,
             )
             for index, watermark in self.watermarks.items()
-            if index < PARTITIONS_MAX
+            if index < PARTITIONS_MAX  # The brokers reject a report with a higher index.
         ]
 
         recent = [bucket for bucket in self._recent_buckets if now - bucket.number * _BUCKET_S < RECENT_S]
@@ -202,7 +202,11 @@ class TimeReport:
     # -- stalls ----------------------------------------------------------------------------------------------
 
     def check_stalls(self, parts: Collection[PartitionState], now: float) -> None:
-        """Update ``waiting_for``, and warn once of each partition that holds a watermark back."""
+        """Update ``waiting_for``, and warn once of each partition that holds a watermark back.
+
+        A *standstill* is the period for which a partition's watermark has had its current value. It matters
+        only if the watermark is *awaited*: something waits for it, and only new records can move it.
+        """
         previous = self._standstills
         self._standstills = {}
         self.waiting_for.clear()
@@ -214,9 +218,10 @@ class TimeReport:
             self._standstills[part.index] = standstill
             self._note_deliberate_wait(part, standstill, now)
 
-            # With ``early="batch"``, no result waits for the watermark.
+            # With ``early="batch"``, no result waits for the watermark, so a stall costs only memory. Ignore
+            # the stall unless records keep arriving.
             if self.updates_results and not standstill.has_steady_input(now):
-                continue  # a stall costs only memory, and only while records keep arriving
+                continue
             # After STALLED_S, the status shows what the partition waits for. A warning follows only once the
             # ``idle`` timeout has passed too, because that may still release the watermark.
             if now - standstill.since >= STALLED_S and self._is_awaited(part):

@@ -154,13 +154,17 @@ class StateSource:
         """
         calls = self._calls
         owned = self._owned
-        # ``_uncommitted_items`` holds the results of earlier steps that wait to share one commit.
+        # The results of earlier steps wait to share one commit, and a rebalance is pending. Let the loop
+        # commit them first, or the work on the partitions that leave would be wasted. The rebalance is
+        # postponed only while the transaction is within its budget of time and size.
         if self._uncommitted_items and owned.is_rebalancing and self._budget.has_room():
-            # Commit first, or the work on the partitions that leave would be wasted.
             if self._step is not None:
                 self._step.is_cut_short = True
             return
 
+        # A call has failed, and the failure policy has not yet decided what becomes of its record. Meanwhile,
+        # supply later records for *trials*: calls on a scratch copy of the state, whose success can rule out
+        # an outage.
         if not is_stopping and self._failures.is_undecided():
             await self._supply_trials()
             return
@@ -350,11 +354,12 @@ class StateSource:
         finally:
             timer.cancel()
 
-        # If a call hung and was abandoned, the step's thread cannot write the operator's cache back to the
-        # state.
+        # The step's thread normally writes the operator's cache back to the state. If that thread hangs in a
+        # call and was abandoned, do it here instead.
         if watch.abandon_reason:
             step.write_back()
         failure = watch.abandon_reason or step.failure
+        # A step may handle many records without calling the function, so the call statistics need this count.
         watch.bulk_count = step.successes
 
         if calls.rate is not None:

@@ -112,9 +112,9 @@ class TableRebuilds:
             del self._running[part]
             count = self._delete_rows(part, source, keys_to_keep=rebuild.keys.result())
 
-            # Remember how to undo the rebuild, unless an earlier one in the same transaction has done so.
-            # ``part.saved`` is the progress of the last commit, so it is the same object within a
-            # transaction.
+            # ``accept`` below moves the offset from which the reader needs tombstones past the missing ones.
+            # An abort must undo that, so remember the offset as it was before the transaction's first
+            # rebuild. ``part.saved`` is the progress of the last commit, and so identifies the transaction.
             if part not in self._applied or self._applied[part].saved is not part.saved:
                 needed_from = self._tombstone_watch.needed_from(missed.view.topic_id, missed.view.index)
                 self._applied[part] = _Applied(missed.view, needed_from, part.saved)

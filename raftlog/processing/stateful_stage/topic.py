@@ -251,19 +251,20 @@ class StateTopic:
                 problem = f"topic {view.name!r} was deleted while the pipeline was running"
                 raise self.advice.deleted(problem, view.name, is_state=view is self._view)
 
-        count = len(self._view.partitions)
+        # ``self._view`` is the state topic, whereas ``self.partitions`` counts the partitions of the sources.
+        state_partitions = len(self._view.partitions)
         has_keyed_state = self._work.config.state is not None
-        if count < self.partitions and not has_keyed_state:  # no key depends on its partition
+        if state_partitions < self.partitions and not has_keyed_state:  # no key depends on its partition
             self._check_sources()
             await Admin(self._cluster).add_partitions(
-                self.name, self.partitions - count, allow_key_reorder=True, force=True
+                self.name, self.partitions - state_partitions, allow_key_reorder=True, force=True
             )
             await self._cluster.metadata([self.name], timeout=LOOKUP_TIMEOUT_S)
-        elif count < self.partitions:
-            raise self.advice.repartitioned(self._partition_counts, count)
-        elif count > self.partitions and has_keyed_state:
+        elif state_partitions < self.partitions:
+            raise self.advice.repartitioned(self._partition_counts, state_partitions)
+        elif state_partitions > self.partitions and has_keyed_state:
             raise self.advice.start_over(
-                f"{self.name!r} has {count} partitions, but the source has {self.partitions}"
+                f"{self.name!r} has {state_partitions} partitions, but the source has {self.partitions}"
             )
 
     def _check_sources(self) -> None:
@@ -312,7 +313,9 @@ class StateTopic:
         state = PartitionState(index, self._work, self.operator, store=store, saved=saved)
         state.version = max(stored.version, self.version)
         state.is_converted_in_memory = is_converted
-        # The next transaction must write the partition unless the topic and the group are already up to date.
+        # The next transaction must write the partition if the progress in the state topic is out of date, if
+        # the group has no offset for one of the inputs, or if the progress is wrong about whether a drain has
+        # fired all timers.
         is_recorded = written == saved and stored.identity == identity
         state.is_changed = (
             not is_recorded or len(committed) < len(views) or stored.is_drained != state.is_drained

@@ -151,6 +151,8 @@ class Forwarded(msgspec.Struct, omit_defaults=True):
             ended=[*(new_index[index] for index in self.ended if index in new_index), *new.ended],
             source=new.source,
             group=new.group,
+            # If another group has taken over, remember the one that it has replaced. Should that one send
+            # watermarks again, two stages are writing to the topic.
             former_group=new.former_group or (self.former_group if self.group == new.group else self.group),
             checked=rest_of(self.checked) | new.checked,
             idle_after_ms=new.idle_after_ms,

@@ -77,6 +77,8 @@ def encode(value: Any, version: int) -> bytes:
 
     if lost_types:
         return TYPED + _encode_json(tree)
+    # Plain JSON is enough. Encode the tree's copy of the value, in which parts such as models and NumPy
+    # numbers have been converted to JSON's types.
     return _encode_json(_from_tree(tree))
 
 

@@ -113,7 +113,8 @@ def close_each(window: WindowOperator, step: Step, part: PartitionState) -> bool
 
         at, address = due
         key, slot = split_address(address)
-        # A main entry has an earlier release's format, which only the general path can convert.
+        # Only the general path can convert a main entry, which has an earlier release's format, or close a
+        # hopping window whose result must be merged from several entries.
         if slot == MAIN or not window._closes_alone(store, key, slot):
             break
         entry = store.entries[address]

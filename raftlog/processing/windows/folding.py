@@ -117,8 +117,9 @@ class Folder(ABC):
         step.write_back()
         changes = self._writable_changes(columns, run)
         if changes is None:
-            # A record of the run might fail, so these records are processed one at a time. The sets of
-            # ``agg.distinct`` only grow, so with them every later run of the batch would fail too.
+            # A record of the run might fail, so process records one at a time up to the end of the run. With
+            # ``agg.distinct`` (``cached_sets``), do so up to the end of the batch: its sets only grow, so
+            # every later run would fail too.
             last_single = columns.records[run.stop - 1 if cached_sets is None else -1]
             step.no_bulk_until_offset[part] = last_single.offset
             return False
@@ -283,9 +284,13 @@ class FixedFolder(Folder):
         """Add the time interval ``grain``, which includes the time ``at``, to each open window that contains
         it.
 
-        Return the earliest end of those windows, or FOREVER if no window that contains the interval is open.
+        Also choose the list that will collect the positions of the grain's records. If all of its windows
+        have closed, that is the shared list of late records. If only some have, its own list is noted as
+        partly late.
+
+        Return the earliest end of the open windows, or FOREVER if there is none.
         """
-        first_end = FOREVER
+        first_open_end = FOREVER
         plan = self._window.plan(at)
         for share in plan:
             for bounds in share.bounds:
@@ -294,13 +299,13 @@ class FixedFolder(Folder):
                     self._grains_by_block_and_window.setdefault(share.address_end, {}).setdefault(
                         bounds, []
                     ).append(grain)
-                    first_end = min(first_end, end)
+                    first_open_end = min(first_open_end, end)
 
-        self._positions_by_grain[grain] = self._late_positions if first_end == FOREVER else []
+        self._positions_by_grain[grain] = self._late_positions if first_open_end == FOREVER else []
         _, earliest_end = plan[0].bounds[0]
-        if earliest_end < first_end < FOREVER:  # Some of the windows have closed, but not all.
+        if earliest_end < first_open_end < FOREVER:  # Some of the windows have closed, but not all.
             self._partly_late_positions.append(self._positions_by_grain[grain])
-        return first_end
+        return first_open_end
 
     def _changes(self, columns: Columns, run: slice) -> list[SlotChanges] | None:
         """Return the new state entries for the run, or None if one of them may become too large.
@@ -310,28 +315,29 @@ class FixedFolder(Folder):
         ``_positions_by_grain`` groups those records.
         """
         changes = []
-        # Overlapping windows often receive exactly the same records, so each selection is made only once.
+        # A *selection* is the keys, times and fields of the records that a window receives. Overlapping
+        # windows often receive exactly the same records, and then share one selection.
         selections: dict[tuple[int, ...], _Selection] = {}
         # ``address_end`` identifies a block: it is what follows the key in the entry's address.
         for address_end, grains_by_window in self._grains_by_block_and_window.items():
-            added = self._select_for_windows(columns, grains_by_window, selections)
+            selection_by_window = self._select_for_windows(columns, grains_by_window, selections)
 
             # Collect the keys (element 0) of all these windows, going through each shared selection only
             # once.
-            distinct_keys = {id(selection): selection[0] for selection in added.values()}
-            keys = list(dict.fromkeys(chain.from_iterable(distinct_keys.values())))
+            keys_by_selection = {id(selection): selection[0] for selection in selection_by_window.values()}
+            keys = list(dict.fromkeys(chain.from_iterable(keys_by_selection.values())))
             addresses = [SLOT_PREFIX + key + address_end for key in keys]
             old = list(map(self._part.store.entries.get, addresses))
 
             windows = decode_windows(keys, old)
-            for bounds, selection in added.items():
+            for bounds, selection in selection_by_window.items():
                 window = windows.setdefault(bounds, {})
-                own_keys = keys if len(distinct_keys) == 1 else set(selection[0])
+                own_keys = keys if len(keys_by_selection) == 1 else set(selection[0])
                 stored = {key: window.get(key, self._aggregates.empty) for key in own_keys}
                 window.update(self._aggregates.fold(stored, *selection))
 
             new = dict(zip(addresses, encode_windows(keys, windows), strict=True))
-            if not self._has_room(columns, old, new, len(added)):
+            if not self._has_room(columns, old, new, len(selection_by_window)):
                 return None
             # If the block has a single window, all its entries have the same timer, and can be written in
             # bulk.
@@ -407,7 +413,7 @@ class SessionFolder(Folder):
         clock = part.inputs[0].clock
         time_max = self._step.time_max(part.inputs[0])
         latest: dict[bytes, _Session] = {}
-        # The watermark cannot pass ``newest``, so it need not be computed for a session that ends later.
+        # ``newest`` rises with the times of the run's records, and is an upper bound of the watermark.
         newest = part.watermark
 
         for position in range(start, stop):
@@ -426,7 +432,8 @@ class SessionFolder(Folder):
             fits_session = session.previous_end < at and session.start <= at + gap
             if not (fits_session and 0 <= at <= time_max):
                 return position
-            # End the run if the watermark has passed the session.
+            # End the run if the watermark has passed the session. The cheap comparison with the upper bound
+            # comes first, so that the watermark rarely has to be computed.
             if session.end <= newest and session.end <= max(
                 part.watermark, clock.watermark_after(newest, now_ms)
             ):

@@ -174,6 +174,7 @@ class PaneWindows(NamedFixedWindows):
         """
         merge = self.aggregates.merge
         step = self._step_ms
+        # Windows end at whole steps from this pane's end. Find the first such time after the watermark.
         next_window_end = scope.watermark + step - (scope.watermark - end) % step
         total, back = self._head(scope, next_window_end)
         split, back_end, back_form = back
@@ -191,6 +192,7 @@ class PaneWindows(NamedFixedWindows):
                 merged = merge(self._forms(scope, slot)[0], added)
                 self._put_closed(scope, _end_of(slot) - step, split, merged)
 
+        # The pane's entry covers the time up to the split, or only its own step if the pane is in the back.
         self._put_closed(scope, end - step, max(end, split), reduce(merge, [*pane_forms, added]))
         self._put_head(scope, next_window_end, merge(total, added), back)
 
@@ -247,7 +249,8 @@ class PaneWindows(NamedFixedWindows):
         if not oldest:
             return parts
 
-        # The pane that ends with this window, if there is one, enters the total and the back.
+        # The pane that ends with this window enters the total and the back. ``_forms`` returns a list with
+        # that pane's accumulators, or an empty list if the key has no such pane.
         merge = self.aggregates.merge
         step = self._step_ms
         total, (split, back_end, back_form) = self._head(scope, end)
@@ -267,14 +270,16 @@ class PaneWindows(NamedFixedWindows):
             if not oldest:
                 scope.delete(HEAD)
                 return parts
-            # Accumulators cannot be subtracted, so the total is rebuilt from the oldest remaining pane and
-            # the back. If the pane that has left was in the back, the back is out of date, and the split
-            # moves past all closed panes. If no pane remains before the split, the back alone is the total.
+            # Accumulators cannot be subtracted, so the total is rebuilt from what remains.
             if start >= split:
+                # The pane that has left was in the back, which is now out of date. Move the split past all
+                # closed panes.
                 total, back = self._move_split(scope, [oldest, *closed_panes])
             elif oldest <= _pane_slot(split):
+                # The oldest remaining pane is before the split, so it includes all others up to there.
                 total = merge(self._forms(scope, oldest)[0], back_form)
             else:
+                # No pane remains before the split.
                 total = back_form
 
         self._put_head(scope, end + step, total, back)
@@ -361,6 +366,9 @@ class PaneWindows(NamedFixedWindows):
             split = starts[0]
             end = split + step
 
+        # Divide time into *parts* as long as a window, with one boundary at the split. For each pane,
+        # ``to_end`` has its merge with the later panes of its part, and ``from_start`` its merge with the
+        # earlier ones.
         to_end, from_start = self._partial_merges(panes, split)
 
         # ``end`` is always the end of the first window that has not been yielded yet.
@@ -369,8 +377,9 @@ class PaneWindows(NamedFixedWindows):
             first_end = max(end, start + step)
             end = start + size + step
             for at in range(first_end, end, step):
-                # The window that ends at ``at`` crosses one boundary between parts. Merge its piece before
-                # that with its piece after.
+                # The window that ends at ``at`` crosses one boundary between parts. Its first pane has the
+                # merge up to that boundary in ``to_end``, and its last pane has the rest in ``from_start``.
+                # Either side may have no panes, hence the slices.
                 cuts = at - size, at - (at - split) % size, at
                 first, middle, stop = (bisect_left(starts, cut) for cut in cuts)
                 yield at, reduce(merge, to_end[first:middle][:1] + from_start[middle:stop][-1:])

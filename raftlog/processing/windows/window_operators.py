@@ -452,6 +452,8 @@ class FixedWindows(WindowOperator):
             # aggregates change. This path is most of the cost of a record, so it works on the raw entry.
             address = SLOT_PREFIX + scope.key + address_end
             entry = part.store.entries.get(address)
+            # A new block can take that path too, as an entry of empty windows, if even its first window is
+            # still open (``bounds[0][1]`` is that window's end).
             if entry is None and self._is_json and bounds[0][1] > scope.watermark:
                 entry = self._empty_block(entry_start, len(bounds))
 

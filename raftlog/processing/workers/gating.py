@@ -57,15 +57,16 @@ def join_gate(
         idle_checks = None if meter.backlog is None else meter.idle_samples
         is_mirror = mirrored_topic(work.group) in work.source
         if is_mirror:
-            # Without this count, the deployment would use the group's lag instead, which is out of date while
-            # Kafka is unreachable.
+            # A mirror always reports a count. Given None, the deployment would use the group's lag instead,
+            # which is out of date while Kafka is unreachable.
             idle_checks = meter.idle_samples
             if meter.backlog is not None:
                 # The lag can be measured, so the mirror has recovered. It must not seem broken until it
                 # copies another record, which can take long on a quiet topic.
                 failed_calls = 0
 
-        # This is a ``regroup`` stage without state, all of whose outputs go to the next stage.
+        # A ``regroup`` stage without state, all of whose outputs go to the next stage, does nothing that a
+        # rollback of the deployment would have to undo.
         only_regroups = work.group != work.pipeline and work.config.state is None and not stats.routed
         return Progress(
             succeeded=stats.succeeded,

@@ -168,6 +168,7 @@ class Supervisor:
         self._last_error: str | None = None
         """In a deployment, why no record has succeeded yet."""
         self._has_placed = False
+        """Whether Ray has found the resources for any worker, and has given it a process."""
         self._working_code: frozenset[Code] = frozenset()
         """The parts of the user's code that have succeeded in any worker, including those that have ended."""
 
@@ -616,6 +617,8 @@ class Supervisor:
             if (decision := autoscaler.decide(sample)) is not None:
                 self._resize(*decision)
             elif not phases and backlog.offsets and clock() - renewed_at >= RECOMMIT_S:
+                # The pool has scaled down to no workers, so nothing commits the group's offsets. Commit them
+                # again now and then, or they could expire.
                 renewed_at = clock()
                 await self._renew_offsets(backlog)
 
