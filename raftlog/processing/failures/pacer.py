@@ -247,6 +247,8 @@ class Pacer:
             self.wake_at = min(self.wake_at, suspect.due_at)
             if not waits_for_witness:
                 backing_off += 1
+                # When calls are in order, a suspect holds back the later ones during its backoff. With
+                # counted retries, it always does. Otherwise it does so only until it needs or has a witness.
                 if self._rules.is_ordered and (self.counts_retries or suspect.witnessed is None):
                     break  # no later record may overtake this one
 
@@ -290,8 +292,12 @@ class Pacer:
         # after the last call that put load on the failing service. Other calls do not restart the backoff, or
         # a steady flow of new records could postpone the retries for ever.
         backoff_ends_at = current.backoff_began_at + backoff_s
+        # A backoff also ends at the next deadline, which is a time from which a failure has other
+        # consequences, such as stopping the worker.
         next_round_at = min(backoff_ends_at, self._next_deadline(current.backoff_began_at))
 
+        # Other records are tried only while the round has calls left in its budget. ``idle_since`` is when
+        # the worker became free for another call, and a record must turn up within _LINGER_S of that.
         may_probe = current.probes_left > 0 and now < min(idle_since + _LINGER_S, next_round_at)
         if may_probe and self.has_new_records:
             return current.spend(Next.NEW)

@@ -219,7 +219,10 @@ class Grower:
                 return None
 
             topics = await cluster.list_topics([*stage_in_program.source, state], timeout=CALL_TIMEOUT_S)
-            # If a move has begun meanwhile, only some of these topics may have grown.
+            # Another worker may have begun a move during the listing, which then shows only some topics as
+            # grown. If that move has even finished, its only trace is that the group has offsets in
+            # partitions that the listing lacks. The next iteration returns the unfinished move, or waits for
+            # the new partitions and lists the topics again.
             row = await describe(cluster, group)
             is_outdated = any(
                 _partition_count_by_offsets(row, listed) > len(listed.partitions) for listed in topics

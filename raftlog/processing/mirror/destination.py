@@ -70,7 +70,8 @@ async def prepare_destination(cluster: ClusterClient, mirror: Mirror) -> None:
     # ``shape`` becomes the partition count and the settings for a new topic. It stays None if the topic
     # exists.
     shape = None
-    # Calling the mirror's settings creates a client for Kafka.
+    # ``mirror()`` creates a client for Kafka, which connects only when it is used. Creating it even if the
+    # topic exists reports a missing confluent-kafka package at once.
     with closing(mirror()) as kafka:
         if not await exists(cluster, mirror.topic):
             shape = await _partitions_and_config_of_source(kafka, mirror, cluster.name)

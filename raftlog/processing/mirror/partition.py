@@ -188,6 +188,12 @@ class MirroredPartition:
         self._move_to(replace(position, offset=max(position.offset, fetched.end)))
 
     def _move_to(self, position: KafkaPosition) -> None:
+        """Set the Kafka position in the progress note, and update the fields that follow from it.
+
+        Once the position reaches an end offset that was looked up earlier, everything that Kafka had at the
+        time of that lookup is copied, so that time becomes ``complete_ms``. ``stalled_ms`` is how long the
+        mirror has been behind without progress. It is reset when the position moves or the mirror catches up.
+        """
         note = self.note
         assert note is not None, "only a partition with a note has a position"
         complete_ms = note.complete_ms
@@ -245,11 +251,13 @@ class MirroredPartition:
         self.note = replace(note, position=position)
 
         if self.view.index < check.topic.partitions:
+            # Read from ``record_end``, because Kafka can check for truncation only at an offset whose leader
+            # epoch is known.
             self.cursor = Cursor(self.view.index, position.record_end, position.epoch)
         else:  # the destination has more partitions than Kafka's topic, and this one stays empty
             self.failure = None
-        # A fetch must confirm that Kafka has not truncated its log, unless there is nothing to fetch or to
-        # lose.
+        # Only a partition that Kafka lacks, and from which nothing was ever copied, is confirmed at once. For
+        # any other, a fetch must first show that Kafka has not truncated its log.
         self._is_position_confirmed = self.cursor is None and not position.offset
         return skipped
 
@@ -273,14 +281,14 @@ class MirroredPartition:
         # otherwise None.
         topic_id = check.topic.topic_id
         partitions = stored.start_partitions or check.topic.partitions
-        start_id, offset = self._where_copying_began(stored, check, log_start, partitions)
+        start_id, start_offset = self._where_copying_began(stored, check, log_start, partitions)
 
         # Continue at the furthest known position, preferring positions in Kafka's current topic.
         known = [candidate for candidate in (self.note and self.note.position, stored.last_copy) if candidate]
         position = max(
             known,
             key=lambda candidate: (candidate.topic_id == topic_id, candidate.offset),
-            default=KafkaPosition(start_id, offset, offset),
+            default=KafkaPosition(start_id, start_offset, start_offset),
         )
 
         if self.note is not None:
@@ -294,8 +302,10 @@ class MirroredPartition:
                 position.offset,
                 MIRROR_HEADER,
             )
-        offset = min(offset, position.offset)
-        return Note(self.view.topic_id.hex(), position, offset, partitions, checked_ms=check.ended_ms)
+        # The note also records where copying began, which cannot be beyond the position. It could seem so if
+        # ``start`` has just been evaluated again for a partition that already has copies.
+        start_offset = min(start_offset, position.offset)
+        return Note(self.view.topic_id.hex(), position, start_offset, partitions, checked_ms=check.ended_ms)
 
     def _where_copying_began(
         self, stored: StoredProgress, check: Check, log_start: int, partitions: int

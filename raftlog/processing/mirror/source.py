@@ -112,6 +112,7 @@ class MirrorSource:
         self._clock = loop.time
         self._active_at = loop.time()
         self._started_ms = cluster.runtime.wall_ms()
+        # Load the destination topic into the metadata cache, where other methods look for it.
         await cluster.topic(self._mirror.topic, timeout=LOOKUP_TIMEOUT_S)
 
         self._member = Membership(

@@ -73,6 +73,8 @@ def describe_work(
         until_end=until is not None,
         drains=until == "drain",
         waits_out_outages=not _counts_retries(given, config),
+        # Ray actors look for records that kill the process by default. If the user has passed
+        # ``failures_max``, that setting decides instead: a number turns the search on, and None turns it off.
         finds_crashes=actors is not None and "failures_max" not in given,
         lateness_ms=None if config.event_time is None else config.event_time.lateness_ms,
         silence_bound=_silence_bound(fn, config),

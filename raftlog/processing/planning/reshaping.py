@@ -311,9 +311,9 @@ class _Reshaper:
             GroupNotEmpty: workers of the former program are still running.
             ConfigError, StateMismatch: the change is rejected.
         """
+        # A topic is *dropped* by a stage that remains and has offsets in it, but no longer reads it. If the
+        # program still reads that topic, it has moved to another stage. The plan starts with those moves.
         dropped = self._dropped_topics(survey)
-        # A dropped topic that the program still reads (``_topics_read_by_program``) has moved to another
-        # stage.
         plan = _Plan([(group, topic) for group, topic in dropped if topic in self._topics_read_by_program])
 
         self._check_former_workers_stopped(survey, dropped)
@@ -335,6 +335,7 @@ class _Reshaper:
             else:
                 await self._plan_addition(survey, plan, stage)
 
+        # Call this only for its errors, so that a stage that cannot grow is rejected before any change.
         await self.preview_growth(survey)
         return plan
 
@@ -407,11 +408,14 @@ class _Reshaper:
         pipeline = self._work.pipeline
         problem = f"group {pipeline} cannot change its order and its stages in one step"
         advice = "first run it once with order='partition' and without regroup"
+        # The first case is a change to a task queue (any order but "partition") that also removes a stage
+        # with offsets.
         if self._work.config.order != "partition" and any(
             survey.read[stage] for stage in survey.removed_stages
         ):
             raise ConfigError(problem, hint=advice)
 
+        # The second case is the reverse: a stage is added on a topic that was read as a task queue.
         added = [stage for stage in self._stages[:-1] if stage.sink not in survey.topics]
         new_sources = [name for stage in added for name in stage.source if not self._is_internal(name)]
         for topic in new_sources:
@@ -655,6 +659,8 @@ class _Reshaper:
         # as its topic exists.
         await self._create_topics(survey)
 
+        # A removed stage's output topic is kept if it has unprocessed records or dead letters. Only its
+        # records below the planned position, which are finished, are deleted.
         kept = sorted(internal_topic_of(stage) for stage in plan.stages_with_kept_topic)
         await self._delete_former_offsets(survey, plan, kept)
         for topic in kept:

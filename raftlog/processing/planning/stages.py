@@ -383,8 +383,9 @@ class _Planner:
 
         # Warn only once for each set of numbered stages, at the first of them.
         if name.startswith(f"{base}-1of"):
-            # A chosen name gets the key's fields appended, so it cannot equal a default name that has fields.
             present = ", ".join(repr(f"{base}-{number}{suffix}") for number in range(1, total + 1))
+            # A name that the user chooses gets the key's fields appended, so it cannot equal a default name
+            # that has fields. This advice is therefore left out below if the key is a tuple of fields.
             keeping = f". To keep the present state, name them {present} from first to last, inner ones first"
             log.warning(
                 "group %s: %d regroup stages are called %s, and differ only by their position. If you "

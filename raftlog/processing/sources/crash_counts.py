@@ -101,7 +101,8 @@ class CrashCounts:
         if counts is not None:
             attempts, records_alone = map(int, counts.groups())
         if offset > 0 or counts is not None:  # the partition may have had an owner before
-            # This is the most records that such an owner can have left uncommitted.
+            # This is the most records that such an owner can have left uncommitted: the finished ones that
+            # waited for a commit, which can exceed their limit by a batch, and the batch in progress.
             self._records_at_risk[place] = DEFERRED_RECORDS_MAX + 2 * self._work.config.batch_records
 
         if records_alone:
@@ -122,6 +123,8 @@ class CrashCounts:
                 min(self._group_size, records_alone),
             )
         else:
+            # The partition is no suspect, so count this worker's attempt now. The attempts at a suspect are
+            # counted later, for each group or record.
             await self._commit_increased_count(place, offset, attempts, records_alone)
         self._records_left_alone[place] = records_alone
 

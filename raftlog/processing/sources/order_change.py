@@ -137,7 +137,12 @@ class OrderGuard:
         return {index: offset for (_, index), offset in committed.items()}
 
     async def _without_dead_lettered(self, view: PartitionView, offsets: list[int]) -> list[int]:
-        """Return ``offsets`` without the offsets of records that the group has dead-lettered."""
+        """Return ``offsets`` without the offsets of records that the group has dead-lettered.
+
+        The callers pass records that were finished under another ``order``, and reject the change of order if
+        any remain. If none remain, those records do not prevent the change, and the worker will process them
+        again, so log a warning.
+        """
         # Read the dead letters once for each topic, and cache the (partition, offset) pairs of their
         # originals.
         if offsets and view.topic not in self._dead_lettered_by_topic:
@@ -260,7 +265,12 @@ class OrderGuard:
     # -- from a queue to offsets -----------------------------------------------------------------------------
 
     async def _commit_queue_positions(self, source: str, views: Sequence[PartitionView]) -> None:
-        """Commit the queue's positions as offsets, in the partitions where the group has none yet."""
+        """Commit the queue's positions as offsets, in the partitions where the group has none yet.
+
+        The group is changing from a task queue to order="partition". Raise ConfigError if reading by offset
+        would repeat a record that has succeeded in the queue. Such a record can lie between an existing
+        offset and the queue's first unfinished task, or after that task, because tasks finish out of order.
+        """
         # The first partition is taken to show whether the group has a queue in this topic at all.
         if await self._queue_row(views[0]) is None:
             return

@@ -44,13 +44,16 @@ class _RetryQueue:
     """Receives the tasks of one retry topic."""
 
     def __init__(self, cluster: ClusterClient, work: Work, source: str, topic: RetryTopic) -> None:
-        # The retried dead letters are read as a task queue, which keeps the order of each key unless the
-        # worker needs no order. Tasks have results only if the worker reads its own source as a queue too.
+        # The retried dead letters are always read as a task queue, which keeps the order of each key unless
+        # the worker needs no order.
         config = QueueConfig(
             group=work.group,
+            # Allow at least one retry, because a lost worker may not have called the function for every task
+            # that it held.
             retries=max(work.config.retries, 1),
             dead_letters=work.config.dead_letters or dead_letter_topic_for(source),
             order="none" if work.config.order == "none" else "key",
+            # With order="partition", the worker's own source is not a queue, so it has no task results.
             results="none" if work.config.order == "partition" else "keep",
         )
 
@@ -165,6 +168,7 @@ class RetryingSource:
             return set()
 
         originals = [retried_record(retry, source) for retry in stored]
+        # With any order but "partition", the group reads the source as a task queue, and has no offset.
         if self._config.order != "partition":
             unfinished = await QueuePartition(cluster, views[index], self._work.group).unfinished(originals)
             unread = [record for record, _ in unfinished]
@@ -174,6 +178,7 @@ class RetryingSource:
                 return set()
             unread = [record for record in originals if record.offset >= position]
 
+        # An original that has been deleted from the source will not be read again, so its retry must stay.
         # Compare by identity, because several retries may have equal originals.
         rewound_ids = set(map(id, await still_in_source(cluster, unread)))
         pairs = zip(stored, originals, strict=True)

@@ -125,6 +125,8 @@ class StateRetries:
         partition = QueuePartition(self._cluster, view, self._group)
         async with aclosing(partition.pages(self._finished_below.get(cursor, 0))) as pages:
             async for page in pages:
+                # ``supplied`` maps the ``id`` of each original record to that record, and to the partition
+                # and the offset of its retry in the retry topic.
                 supplied = self._retries_owned_by(
                     place, count, view, [stored for stored, _ in page.unfinished]
                 )

@@ -252,10 +252,15 @@ class TaskSource:
                 task.done()
             await self._queue.flush()
         elif calls.is_sequential and not (calls.policy.failing or self._trials.verdicts()):
+            # The calls run one after another, so each claims its task only when it begins. If one is slow,
+            # the tasks behind it can still go to other workers. This requires a call for each task in turn,
+            # which is not certain while records are failing, or if a *trial* (an earlier test call) has
+            # already found a record bad.
             self._claim_before_each_call(chunk, items)
         else:
             # Count the whole chunk as started, so that the worker takes none of its tasks back.
             chunk.at = len(chunk.tasks)
+            # A task that has failed before may have killed a worker, so it waits until it can run alone.
             items = self._hold_back_failed(items)
 
         self._work.note_step("polled")

@@ -42,7 +42,14 @@ class Commit:
         parts: Sequence[PartitionState],
         promises: Mapping[PartitionState, Promise],
     ) -> None:
+        """Collect the offsets and the progress records to commit.
+
+        ``owned`` has the consumer's positions, and ``promises`` has the watermark that each partition
+        forwards to the next stage.
+        """
         inputs = [source for part in parts for source in part.inputs]
+        # First advance each fully processed input to the consumer's position. Otherwise the transaction
+        # markers after its last record would count as lag.
         for source in inputs:
             if not source.waiting and source.place in owned.positions:
                 position, _ = owned.positions[source.place]

@@ -156,8 +156,11 @@ class StateFailures:
 
         if record.offset != TIMER_OFFSET and self._config.event_time is not None:
             at = call.time_of(record)
+            # A record with an invalid event time is dead-lettered without a call, so it can prove nothing.
             if call.time_error(at, is_regrouped=record.topic in call.work.regrouped) is not None:
                 raise Inconclusive
+            # If the trial succeeds, this time advances the scratch watermark, so that timers can be tried
+            # too.
             if scene is not None:
                 scene.event_time = at
 

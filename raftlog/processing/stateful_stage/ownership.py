@@ -505,8 +505,9 @@ class OwnedPartitions:
         lookup = None
         new_end = self._unapplied_end_offsets.pop(source, None)
         if new_end is not None:
-            # For a mirrored topic, this sets the time back to when the mirror last had all of Kafka's
-            # records.
+            # ``lookup`` becomes the time up to which the input is known to be complete. That is normally when
+            # its end offset was requested. For a mirrored topic, it is when the mirror last had all of
+            # Kafka's records, or None if the mirror has never caught up.
             lookup = self._mirrors.apply(source, new_end.notes, new_end.lookup)
             source.end = new_end.offset
 
@@ -518,6 +519,8 @@ class OwnedPartitions:
 
         is_at_end = self._update_lag(part, source, position)
 
+        # While a join's table is being loaded, ``load_until`` is the offset that it must reach before the
+        # watermark may advance. Otherwise it is 0.
         if clock.load_until:
             self._end_table_load_if_complete(part, source, processed)
 

@@ -122,10 +122,9 @@ class Peers:
 
             if part.position > own_position + AHEAD_MS:
                 part.waits_for_partition = own_slowest
-            # The progress of other workers is outdated, so compare it with an even older position of
-            # this partition. Otherwise workers that advance equally fast would keep waiting for each
-            # other. ``_own_at_reads[0]`` has this worker's positions from up to three reads of that
-            # progress ago.
+            # The progress of other workers is outdated, so compare it with an even older position of this
+            # partition, from up to three reads of that progress ago. Otherwise workers that advance equally
+            # fast would keep waiting for each other.
             earlier = min(part.position, self._own_positions_at_reads[0].get(index, NEVER))
             if earlier > peer_position + AHEAD_MS:
                 part.waits_for_partition = peer_slowest
@@ -160,6 +159,7 @@ class Peers:
         now = asyncio.get_running_loop().time()
         slowest = _slowest_regrouped_input(part, now)
         assert slowest.last_advance is not None, "finding the slowest input records its last advance"
+        # Finding the slowest input has also stored its present limit, and the time when that last rose.
         lowest, advanced_at = slowest.last_advance
 
         is_any_far_ahead = False
@@ -173,9 +173,10 @@ class Peers:
             if source.waiting and lead > work.config.batch_records:
                 is_any_far_ahead = True
 
-        # Waiting helps only if the slowest input has advanced recently. A join waits for every input that
-        # expects more records.
+        # Waiting helps only if the slowest input has advanced recently.
         part.waits_for_input = is_any_far_ahead and now - advanced_at < ADVANCING_S
+        # This is what makes the partition wait: a join does not continue while an empty input expects more
+        # records.
         slowest.expects_more_records |= part.waits_for_input
 
     def _has_backlog(self, source: Input) -> bool:
@@ -256,6 +257,8 @@ class Peers:
                 watermarks[index] = (
                     (NEVER, False) if progress is None else (progress.watermark, progress.is_idle)
                 )
+                # Check the owner again, because this worker may have taken over the partition during the
+                # read.
                 if progress is not None and progress.has_backlog and index not in self._parts:
                     self._note_position(index, progress.position, asyncio.get_running_loop().time())
                     backlogged.add(index)
