@@ -246,6 +246,8 @@ async def _abort(session: Session, replica: PartitionReplica, identity: Identity
     if owner is None or (owner.producer_id, owner.epoch) != identity:
         hanging = HangingTransaction(replica.log.spec.topic_id, replica.log.spec.partition, *identity)
 
+    # A coordinator writes the abort marker even for a hanging transaction. If none knows the producer, the
+    # name is empty, and the request goes to the coordinator that the empty name maps to.
     coordinator_log = find_transaction_partition(session, name)
     request = AbortTransactionRequest(*coordinator_log, name, hanging)
     # No retries here, because tools retry themselves.

@@ -288,10 +288,11 @@ class Handshake:
                 "only one end of the connection uses TLS: a proxy must pass TLS through, not terminate it"
             )
 
-        # A user who logs in without naming a cluster accepts whichever one responds. Only a dialer names a
-        # user.
-        dialer = peer if ours.user is None else ours
-        accepts_any_cluster = dialer.user is not None and not dialer.cluster_id
+        # A user who logs in without naming a cluster accepts whichever one responds. Both sides run this
+        # check, so find the hello that names a user, which only a dialer's does. If neither names one, the
+        # cluster ids must match.
+        login_hello = peer if ours.user is None else ours
+        accepts_any_cluster = login_hello.user is not None and not login_hello.cluster_id
         if peer.cluster_id != ours.cluster_id and not accepts_any_cluster:
             raise AuthenticationFailed(
                 f"the peer belongs to cluster {peer.cluster_id!r}, expected {ours.cluster_id!r}"

@@ -135,6 +135,8 @@ class HeldSets:
         set counts with the size that it will have once it is written back into its entry.
         """
         if isinstance(effect, Raised):
+            # If the call's own size check has failed, replace its general error with the one below, which
+            # names ``agg.distinct`` and the remedy.
             is_too_large = isinstance(effect.error, RecordTooLarge)
         else:
             # ``_stores_with_references`` is empty while no set is cached, and the call's own size check is

@@ -130,6 +130,8 @@ class ColumnCall(BatchCall):
     def _outputs_of(self, returned: Any, passed: list[Record], *, record_count: int) -> list[list[Output]]:
         """Encode the returned rows, and return the outputs of each record that was passed to the function.
 
+        ``record_count`` is the size of the whole batch, including the records that were not passed.
+
         Raises:
             Reordered, Unpaired, RepeatedValues: it is unclear which rows belong to which record.
         """
@@ -145,8 +147,8 @@ class ColumnCall(BatchCall):
             raise InvalidReturnValue(error.message) from error
 
         if values is Unclear.REORDERED:
-            # The caller repeats the batch with its records in the same order. If the rows are reordered
-            # again, it passes the records one at a time.
+            # The error lists the order in which the batch is to be repeated, which here is its original
+            # order. If the rows are reordered again, the caller passes the records one at a time.
             raise Reordered(list(range(record_count)))
         if values is Unclear.UNPAIRED:
             raise Unpaired

@@ -134,8 +134,10 @@ class CallOutcomes:
         if isinstance(error, Reordered):
             self._call_again_reordered([items[at] for at in error.positions])
         elif isinstance(error, Unpaired):
+            # No batch of this function can be paired, so use batches of one record from now on.
             self._call_singly(items)
         elif isinstance(error, RepeatedValues):
+            # Only this batch is ambiguous, so only its own records are repeated one at a time.
             self._put_back_singly(items)
         # A single record has nothing left to halve. An invalid return value is a bug in the function, for
         # which ``conclude`` stops the worker.
@@ -147,6 +149,7 @@ class CallOutcomes:
             # The batch cannot be halved, because no record may be passed twice.
             self._fail_whole_batch(items, error, ticket)
         else:
+            # This is the usual case, in which the records return to the queue in batches of half the size.
             self._repeat_wanted_items(items, error, ticket)
 
     def _put_back_singly(self, items: list[Item[Any]]) -> None:
@@ -204,8 +207,9 @@ class CallOutcomes:
     def _call_again_reordered(self, items: list[Item[Any]]) -> None:
         """Repeat a batch whose list the function has reordered, because the results could be in either order.
 
-        A function that sorts leaves a sorted list as it is, so the two orders are then the same. For any
-        other function, the records are passed one at a time.
+        ``items`` are in the order in which the function has left its list, and are repeated in that order. A
+        function that sorts then leaves the list as it is, so its results can be paired. If the function
+        reorders the list again, the records are passed one at a time.
         """
         advice = "sort a copy, and return the results in the order in which you receive the records"
         if not self._may_repeat_calls:
@@ -261,6 +265,8 @@ class CallOutcomes:
                 failed.append((item, result.error))
 
         if succeeded:
+            # If some items have failed, the successful ones may have *overtaken* them, that is, finished out
+            # of turn. The policy tracks that, to keep the side effects of each key in order.
             self.accept(succeeded, their_outputs, ticket, has_overtaken=bool(failed))
 
         are_few = len(failed) <= max(1, _FEW_FAILED_SHARE * len(items))
@@ -404,6 +410,7 @@ class CallOutcomes:
         record = items[0].record
         self.last_postponed_record = record
         self._report.note_error(reason_of(retry_later), now)
+        # This call starts the pause. It returns False if a run with ``until`` has waited long enough.
         may_continue = self._policy.postponed(items, retry_later.delay, now)
 
         if not self._may_repeat_calls:

@@ -128,10 +128,12 @@ class Converter:
         if self._deserializer is not None and holds_several_values:
             self._deserializer = FreshValues(self._deserializer, partial(setattr, self, "_deserializer"))
 
-        # With any other ``order``, the records are the tasks of a queue.
+        # The source is read as a log if ``order`` is "partition", and otherwise as a queue of tasks.
         self.convert: Final = self.result_of if config.order == "partition" else self._result_of_task
         """Converts and checks the function's return value for one record or task."""
         self._last_readable: bytes | None = None
+        # Immediate retries serve to rule out an outage quickly. A worker that does not wait out outages has
+        # no use for that, and leaves all retries to the failure policy.
         self.immediate_retries: Final = config.retries if work.waits_out_outages else 0
         """How many times to retry a deserializer or a timestamp function immediately after it has raised."""
 
@@ -387,7 +389,8 @@ class Converter:
 
             if isinstance(element, Record):
                 unserialized = Output(element.value, element.key)
-                # Bytes that a deserializer has returned, for example by decompressing, are serialized again.
+                # A returned Record whose value is still raw bytes is forwarded without serializing it. With a
+                # deserializer, bytes are its result (decompressed data, for example), and must be serialized.
                 if self._deserializer is None and isinstance(unserialized.value, _BYTES):
                     outputs.append(_copy_of(unserialized, unserialized.value))
                     continue

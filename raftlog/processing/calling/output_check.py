@@ -171,7 +171,9 @@ class OutputCheck:
                 if is_unrelated_to_record(error) or (isinstance(error, UnknownTopic) and topic == self._sink):
                     raise
                 raise FailedResult(error) from None
-            if topic == self._sink:  # the sink was recreated
+            # The sink was loaded when the worker started, so it may have been recreated since. Refresh the
+            # route that :meth:`sink_accepts` uses.
+            if topic == self._sink:
                 self._sink_route = self._producer.route(topic)
 
 

@@ -81,6 +81,8 @@ class Sampler:
             if not self._remembers_earlier_records:  # Later, the worker remembers the earlier records itself.
                 before += await self._read(*partition, min(offsets[partition]), -count)
 
+        # A few records say little about the columns. If the worker has no earlier ones to go by, add the
+        # latest records of the topic's other partitions.
         is_too_small = len(before) + len(records) + len(after) < _OFFSETS_PER_DIRECTION // 4
         if is_too_small and not self._remembers_earlier_records:
             before = await self._read_latest(records[0].topic, except_in=offsets) + before

@@ -95,7 +95,9 @@ class StateCall:
         self.fires_runs = sink_accepts is not None
         """Whether to try ``Operator.fire_run``, whose outputs only ``sink_accepts`` checks."""
         has_record_shortcut = type(self.operator).consume_run is not Operator.consume_run
-        # A shortcut's early results are checked only by ``sink_accepts`` too, and inherit no headers.
+        # ``batches_results`` means that the operator is a window with ``early="batch"``, whose records
+        # produce *early results* before it closes. A shortcut checks those only with ``sink_accepts``, and
+        # cannot add inherited headers. Such a window may use ``consume_run`` only if that is sufficient.
         allows_early_results = self.fires_runs and converter.passes_bytes_unchanged
         self.consumes_runs = has_record_shortcut and (
             allows_early_results or not self.operator.batches_results
@@ -160,15 +162,15 @@ class StateCall:
                     # needs no time field.
                     return 0
                 error.hint = _hint_for_table_without_times()
-            # Do not pass ``is_proven=True``, which would dead-letter the record at once. The time field may
-            # be missing because the producer has renamed it, and then every later record would be
-            # dead-lettered too.
+            # Tell the failure policy which code has failed, but leave it to decide whether the record is bad.
+            # If the producer has renamed the time field, dead-lettering at once would hit every later record
+            # too.
             blame(error, "timestamp")
             raise
         except Exception as error:  # noqa: BLE001  the timestamp function is user code, and may raise anything
             at = self._retry_time_extraction(extract, record, error)
 
-        if self._last_record_with_time is None:
+        if self._last_record_with_time is None:  # This is the first record with a time.
             self._warn_if_unit_seems_wrong(at)
         self._last_record_with_time = record
         return at

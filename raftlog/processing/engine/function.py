@@ -92,7 +92,11 @@ class KeyedFunction(Operator):
         self._has_event_time = has_event_time
 
     def on_record(self, scope: Scope, record: Record) -> Any:
-        """Call the function, unless the record is late, and store the state that it leaves."""
+        """Call the function, unless the record is late, and store the state that it leaves.
+
+        The function may be a generator, so its outputs are collected before its state is read back and
+        stored.
+        """
         if self._has_event_time and _is_late(scope, record):
             return LATE
 
@@ -144,10 +148,10 @@ class KeyedFunction(Operator):
 
         if (timer := state.timer_ms) is not None:
             timer = index(timer)
-            # The function has set a new timer. If that is later than ``at``, it keeps its time even if it is
-            # already due, so that a periodic timer catches up. A drain sets the watermark to FOREVER, and
-            # such a timer would then fire endlessly. In a drain, it therefore catches up only to the time of
-            # the newest record.
+            # The function has set a new timer. Normally, that keeps its time even if it is already due, so
+            # that a periodic timer catches up. In two cases it could then fire endlessly, and is moved up to
+            # the watermark: if it is not later than ``at``, or if it is beyond the newest record during a
+            # drain, which sets the watermark to FOREVER.
             is_draining = scope.watermark == FOREVER
             catch_up_until = scope.part.newest if is_draining else FOREVER
             if timer <= at or timer > catch_up_until:

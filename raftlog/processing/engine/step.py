@@ -227,6 +227,8 @@ class Step:
                     continue
                 item = self._fire(part, *timer)
             elif has_next_record():
+                # After a drain, the watermark is FOREVER, and a new record must reach ``_consume``, which
+                # stops the worker.
                 may_run = consumes_runs and verdicts.are_all_used and part.watermark < FOREVER
                 if may_run and operator.consume_run(self, part):
                     continue
@@ -234,6 +236,8 @@ class Step:
             else:
                 return True
 
+            # There is no item if the timer or record is not finished yet, as when other timers must fire
+            # first.
             if item is not None:
                 self._current_partition_items.append(item)
                 self._remaining_capacity -= 1
@@ -332,7 +336,12 @@ class Step:
     # -- records ---------------------------------------------------------------------------------------------
 
     def _consume(self, part: PartitionState, source: Input) -> Item[Record] | None:
-        """Process an input's first record. Return None if it stays there, as when timers are due first."""
+        """Process an input's first record, and return its item. Return None if the record stays in the input,
+        as when timers are due first.
+
+        Besides ordinary records, an input may hold records that carry the previous stage's watermarks, and
+        dead letters that the user has retried.
+        """
         record = source.waiting[0]
         item = Item(record)
 
@@ -352,7 +361,8 @@ class Step:
                 InvalidRecord("a record needs a key to have state", hint="raftlog.regroup can give it one"),
             )
         elif part.watermark == FOREVER and not source.retried_count:
-            # A drain has closed every window, so this record cannot be processed any more.
+            # A drain has closed every window, so a new record cannot be processed any more. Retried dead
+            # letters are exempt.
             part.fatal_record = record
             return None
         elif self._event_time is None:
@@ -388,6 +398,8 @@ class Step:
             part.note_dropped(source)
             return True
         if not 0 <= at <= self.call.time_max:
+            # There is no error for a future time in a record from an earlier stage, whose drain emits windows
+            # that end in the future.
             error = self.call.time_error(at, is_regrouped=source.is_regrouped)
             if error is not None:
                 self._dead_letter(item, error)
@@ -396,6 +408,7 @@ class Step:
         # An *outlier* is a record whose time is far ahead of those around it. It must not advance the
         # watermark. Retried dead letters are not in time order, so none of them is an outlier.
         may_be_outlier = at > source.clock.ordinary_time_max and not source.retried_count
+        # ``is_outlier`` returns True, False, or None if it cannot decide yet.
         is_far_ahead = may_be_outlier and is_outlier(source, at, self._peek_time)
         if is_far_ahead is None:
             # Only the times of later records can show whether this one is an outlier.
@@ -601,10 +614,10 @@ class Step:
             if type(effect) is Raised:
                 if isinstance(effect.error, NeedsNewFormat):
                     raise effect.error.error from None
-                # An invalid field makes a dead letter at once if a later record has valid fields. Otherwise
-                # ``pause`` raises.
+                # A record with an invalid field is certainly at fault if a later record has valid fields.
                 if self._dead_letter_if_later_record_is_valid(part, item, effect):
                     return
+                # This raises, which ends the run and leaves the failure to the failure policy.
                 self.pause(effect)
             self.successes += effect.ran_user_code
 

@@ -93,8 +93,9 @@ class InputClock:
     def restore(self, saved: InputProgress) -> None:
         """Return to a committed state. Call this before any other method."""
         self.watermark = saved.watermark
-        # Release 1.1 does not store ``newest``, so the watermark stands in for it. It must not replace a
-        # stored value, or silence would close one more window after each restart.
+        # Release 1.1 does not store ``newest``. If it is missing, use the watermark instead, unless a drain
+        # has set that to FOREVER. If it is stored, keep it even if idleness has moved the watermark further,
+        # or silence would close one more window after each restart.
         self.newest = saved.watermark if saved.newest == NEVER and saved.watermark < FOREVER else saved.newest
         """The highest event time so far."""
         self._highest_capped_time_ms = NEVER
@@ -319,20 +320,21 @@ class InputClock:
             self.checked_ms = FOREVER
 
     def note_quiet(self, lookup: Lookup) -> bool:
-        """Note that a lookup has found no unread records, and return whether that must be committed.
+        """Note that a lookup has found no unread records. If the input has had none for the whole ``idle``
+        timeout, mark it as idle and advance its watermark.
 
-        If the input has had none for the whole ``idle`` timeout, mark it as idle and advance its watermark.
         ``lookup`` is the time at which the worker requested the input's end offset, both on the monotonic
-        clock (``steady_ms``) and on the wall clock.
+        clock (``steady_ms``) and on the wall clock. Return True if this call has set ``quiet_since_ms``, the
+        start of the silence, which must then be committed.
         """
-        # This check of the end offset replaces what was kept to resume an earlier silence. See
-        # :meth:`note_dropped`.
+        # :meth:`note_dropped` keeps these two to resume an earlier silence. This lookup makes them obsolete.
         self._interrupted_silence = self.unapplied_lookup = None
         # Without an ``idle`` timeout, silence never advances this input's watermark.
         if self._idle_after_ms is None:
+            # ``checked_ms`` is below FOREVER if the previous stage has reported idle partitions, and says
+            # when it last found them empty. A stage that has ended no longer updates that, so use the time of
+            # this lookup.
             if self.checked_ms < FOREVER and self.has_upstream_ended:
-                # The previous stage has ended, so it no longer reports that its idle partitions are still
-                # empty. Use the time of this worker's own check of the end offset instead.
                 self.checked_ms = lookup.wall_ms
             return False
 

@@ -103,7 +103,9 @@ class Forwarder:
         entries = {part.index: promise for part, promise in promises.items()}
         summaries = {}
         if feature_level >= SUMMARY_LEVEL and len(entries) > 1:
-            # To keep the message small, send one entry with the lowest values of all these partitions.
+            # To keep the message small, send one entry with the lowest values of all these partitions. The
+            # entry is listed under the index of the slowest one, and its *summary* says which partitions it
+            # stands for.
             index, lowest = _lowest_of(entries)
             summaries[index] = _summary_of(entries)
             entries = {index: lowest}

@@ -75,8 +75,10 @@ class Mirrors:
     async def _fetch(self, topic: TopicView) -> dict[int, Note] | None:
         """Return the mirror's progress note for each partition, or None if the topic has no known mirror.
 
-        A topic without a mirror is remembered as *ordinary*, and is not looked up again until it shows a
-        mirrored record.
+        A topic without a mirror is remembered as unmirrored, and is not looked up again until
+        :meth:`note_record` sees a mirrored record in it. A denied request is treated in the same way. The
+        next mirrored record would then cause another request and warning at once, so ``_denied_until`` adds a
+        pause.
         """
         name = topic.name
         now = asyncio.get_running_loop().time()
@@ -145,10 +147,11 @@ class _MirrorWatch:
         self._overdue_ms = 0
 
     def apply(self, source: Input, note: Note | None, lookup: Lookup) -> Lookup | None:
-        """Return ``lookup`` with its time set back to when the mirror last had all of Kafka's records.
+        """Return ``lookup`` with its time set back to when the mirror last had all of Kafka's records, or
+        None if the mirror has never caught up. Also report an outage if the mirror was down for too long.
 
-        Return None if the mirror has never caught up. ``lookup`` is the time at which the worker requested
-        the input's end offset, and ``note`` is the progress that the mirror has last committed.
+        ``lookup`` is the time at which the worker requested the input's end offset, and ``note`` is the
+        progress that the mirror has last committed.
         """
         if note is None:
             return None
@@ -159,18 +162,20 @@ class _MirrorWatch:
         if previous is None:
             self._next_note_due_ms = _dated_back(lookup, note.checked_ms).steady_ms + note.interval_ms
 
-        # Measure the mirror's outage: how long its note was overdue or, if a new note says that it has not
-        # reached Kafka for longer, that time.
         has_new_note = previous is not None and note.checked_ms != previous.checked_ms
         if previous is not None and has_new_note:
-            break_ms = max(self._overdue_ms, note.unobserved_ms - previous.unobserved_ms)
+            # The outage is the longer of two times: how late this note was, and how much the mirror's total
+            # time without contact to Kafka (``unobserved_ms``) has grown since the previous note.
+            outage_ms = max(self._overdue_ms, note.unobserved_ms - previous.unobserved_ms)
             self._next_note_due_ms = lookup.steady_ms + note.interval_ms
             self._overdue_ms = 0
         else:
-            break_ms = self._overdue_ms = lookup.steady_ms - self._next_note_due_ms
+            # Without a new note, the outage is the time for which one is overdue, which is negative until it
+            # is due.
+            outage_ms = self._overdue_ms = lookup.steady_ms - self._next_note_due_ms
 
-        if break_ms > self._observation.tolerated_delay_ms:
-            self._note_outage(source, lookup, break_ms, is_mirror_back=has_new_note)
+        if outage_ms > self._observation.tolerated_delay_ms:
+            self._note_outage(source, lookup, outage_ms, is_mirror_back=has_new_note)
 
         # ``complete_ms`` is when the mirror last had all of Kafka's records, or 0 if it never has.
         return _dated_back(lookup, note.complete_ms) if note.complete_ms else None

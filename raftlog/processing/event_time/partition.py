@@ -412,24 +412,27 @@ class PartitionState:
             for source in self.inputs
         }
         watermark = self.saved.watermark if event_time is None else self.watermark
-        is_rewritten = self.needs_rewrite
-        # State that was converted only in memory keeps its stored identity until it is rewritten.
-        identity = self.saved.identity if self.is_converted_in_memory and not is_rewritten else self._identity
+        # After a change of aggregates, the state is converted in memory only. The first commit that changes
+        # it rewrites all of it, and only that commit stores the new identity and format version.
+        commit_rewrites = self.needs_rewrite
+        identity = (
+            self.saved.identity if self.is_converted_in_memory and not commit_rewrites else self._identity
+        )
 
         return replace(
             self.saved,
-            version=max(self.version, CONVERTED_FORMAT) if is_rewritten else self.version,
+            version=max(self.version, CONVERTED_FORMAT) if commit_rewrites else self.version,
             watermark=watermark,
             inputs=inputs,
             identity=identity,
             seen=sorted(self._expected_events - self.unseen_events),
             # ``former`` lets the program's previous version reuse the state after a failed deploy. It is
             # dropped once the new version has succeeded here, or has rewritten the state.
-            former=UNSET if self.has_succeeded or is_rewritten else self.saved.former,
+            former=UNSET if self.has_succeeded or commit_rewrites else self.saved.former,
             is_drained=self.is_drained,
             has_timers=self.store.first_timer(FOREVER) is not None,
             is_idle=event_time is not None and event_time.forward and self.is_idle,
-            has_backlog=self.has_backlog or UNSET,
+            has_backlog=self.has_backlog or UNSET,  # UNSET leaves the field out of the stored record.
             late=self._total_late(),
         )
 

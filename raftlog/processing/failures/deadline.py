@@ -144,13 +144,16 @@ class Deadline:
     def check(self, failure: Failure, witness_deadline: float, now: float) -> Ending:
         """Return what the failure that has just happened means for the run.
 
+        A run with ``until`` waits out failures until ``due_at``. It then *gives up* and counts retries, so
+        that a record is dead-lettered once it has used up its own. Three situations suggest that the records
+        are not at fault, and stop the run instead: many records fail because of the network, the code has
+        never worked, or a field's name is misspelt. ``Ending.NONE`` means that the run continues as before.
+
         Args:
             witness_deadline: when the worker stops waiting for the success of another record to rule out an
                 outage.
         """
-        # A run with ``until`` waits out an outage until ``due_at``. It then *gives up*, and counts retries
-        # instead, so that a record is dead-lettered once it has used up its own. There is nothing to decide
-        # if retries are already being counted, or if the run has no ``until``.
+        # There is nothing to decide if retries are already being counted, or if the run has no ``until``.
         if self._pacer.counts_retries or not self._rules.has_end:
             return Ending.NONE
 
@@ -175,9 +178,9 @@ class Deadline:
         if is_misspelt:
             return Ending.MISSPELT
         if has_waited_for_network and self._history.are_few(failure.code, self._suspects.count_unwitnessed()):
-            # Only a few records are failing because of the network. Do not begin to count retries: the worker
-            # may not have tried the later records yet, and would dead-letter them one by one. If there are no
-            # later records, these few are dead-lettered for lack of a success to wait for.
+            # The network failures are too few to count as the outage above, so keep waiting. Giving up would
+            # also apply to later records that were not tried yet, and would dead-letter them one by one. The
+            # failure policy can still dead-letter these few, if no other record arrives.
             return Ending.NONE
 
         self.given_up_on = failure

@@ -299,11 +299,13 @@ class FailurePolicy:
     def failed(
         self, item: Item[Any], error: BaseException, failure: Failure, ticket: Ticket, now: float
     ) -> Ruling:
-        """Record that the call for one record has failed.
+        """Record that the call for one record has failed, and schedule its retry. Return which records to
+        dead-letter, and whether the worker must stop.
 
-        The result says which records to dead-letter, and whether the worker must stop. The failed record is a
-        *suspect*. It normally becomes a dead letter only after a *witness*, the success of another record,
-        has ruled out an outage.
+        The failed record is a *suspect*. It normally becomes a dead letter only after a *witness*, the
+        success of another record, has ruled out an outage. There are three exceptions: the record is already
+        known to be bad, the worker counts retries instead of waiting out outages, or the record is *lone*,
+        which means that only a few records are failing and no witness has arrived in time.
         """
         suspect = self._note_failure(item, error, failure, ticket, now)
         self._count_failed_try(suspect, ticket, now)
@@ -327,12 +329,12 @@ class FailurePolicy:
         if self.counts_retries:
             return self._judge_by_counting(suspect)
 
-        # The record has failed again although another one has succeeded before this try, which counts against
-        # it.
+        # A retry is *decisive* if it began well after a witness had succeeded, so that an outage cannot
+        # explain its failure. ``confirm`` notes that as evidence against the record.
         if self.pacer.is_decisive(suspect, ticket, now):
             self._witnesses.confirm(suspect, now)
-        # A verdict without a witness must wait while a new record, here or in another worker, may provide
-        # one.
+        # Do not judge lone records yet if a new record, here or in another worker, may still provide a
+        # witness.
         if ending is Ending.UNDECIDED or self.pacer.has_new_records:
             return Ruling()
         return self._rule_as_bad(self._witnesses.judge_lone(now))
