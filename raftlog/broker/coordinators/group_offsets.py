@@ -106,10 +106,11 @@ def commit(staged: GroupsState, request: OffsetCommitRequest) -> Decision[Empty]
             }
             new_offsets = _drop_superseded_offsets(new_offsets, pending_offsets.get, order, epoch)
 
+    # Kafka clients commit through ``put``, so this commit comes from raftlog's own client or admin tools.
+    # Expiry recognises such offsets by a nonzero ``order``, and may keep them longer. If the commit has no
+    # sequence number, give it the lowest one. The exception is a group of Kafka's classic protocol, which
+    # keeps Kafka's retention even if raftlog's tools reset its offsets.
     if not order and group_id not in staged.classic:
-        # This commit comes from raftlog's own client, but has no sequence number (``order`` is 0). Store it
-        # with the lowest number, 1, because ``has_native_client_offsets`` would mistake a stored 0 for a
-        # commit from a Kafka client.
         order = 1
     return Decision((PutOffsets(group_id, new_offsets, epoch, order),) if new_offsets else (), EMPTY)
 

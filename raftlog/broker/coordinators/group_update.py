@@ -295,6 +295,8 @@ class GroupUpdate:
         if is_mixed:
             return (ChangeMixedGroup(change, self.changed_classic_members, self.changed_static),)
         if self.changed_static:
+            # A request changes at most one instance id. Only the conversion of a classic group can change
+            # several, and that case has returned above.
             ((instance_id, static),) = self.changed_static.items()
             return (ChangeStaticMember(change, instance_id, static),)
         return (change,)
@@ -329,6 +331,8 @@ class GroupUpdate:
                 assignment=write_assignment(owned),
             )
 
+        # Any member can be the group leader. ``is_assigned=False`` makes the group start with a rebalance, in
+        # which all members rejoin. Until then, its generation is the last epoch that was logged.
         leader = next(iter(members))
         group = ClassicGroup(CONSUMER, common, leader, is_assigned=False, members=members)
         return BecomeClassicGroup(self.group.group_id, self.group.epoch, group)

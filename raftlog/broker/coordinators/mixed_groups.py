@@ -119,9 +119,8 @@ class MixedGroupCoordinator:
             protocols=request.protocols,
         )
 
-        # The member has to send SyncGroup next. The response names no group leader, so that no member
-        # computes an assignment. ``is_next`` replaces the deadline for JoinGroup with a new one for
-        # SyncGroup.
+        # The member has to send SyncGroup next, so its deadline for JoinGroup is replaced with a new one. The
+        # response names no group leader, so that no member computes an assignment.
         self._coordinator.start_rejoin_timeout(group_id, member_id, now_ms, replaces_deadline=True)
         joined = Joined(
             generation=decided.answer.member_epoch,

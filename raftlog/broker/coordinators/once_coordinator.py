@@ -249,9 +249,11 @@ class OnceCoordinator(TransactionCoordinator):
             next_participants=None if is_attempt else next_participants,
             topics_version=topics_version,
         )
-        # The base class has raised unless the request comes from the attempt that holds the id.
+        # ``state`` does not include the decision yet. If the attempt has no open transaction and no markers
+        # to write, the request is an abort by the attempt that holds the id, because the base class has
+        # raised for any other request. Release the id at once, instead of logging the base class's
+        # decision.
         if is_attempt and state.transaction(transactional_id).phase in (Phase.EMPTY, Phase.COMPLETE_ABORT):
-            # The attempt has aborted and no markers are outstanding, so its id can be released at once.
             return Decision(CloseOnceId(transactional_id), identity)
         return decision
 

@@ -302,11 +302,14 @@ class TransactionCoordinator:
         is_open = old.phase is Phase.ONGOING
         if (old.is_ending and not is_open) or self._may_have_lost_records(old):
             raise _concurrent_transactions_error(old)
+        # No transaction is open, but the id was opened before a forced recovery (a restart after the loss of
+        # a majority). The recovery may have lost the beginning of the producer's transaction, so the producer
+        # must continue under a new producer id. It gets one when it aborts.
         if self._predates_forced_recovery(old):
-            # This looks like the beginning of a transaction, but the recovery may have lost the real one.
             if not is_classic:
                 raise _aborted_by_recovery_error(old)
-            # A classic producer keeps its id when it aborts, and could use a transaction's number twice.
+            # A classic producer keeps its producer id and epoch when it aborts, so its next transaction could
+            # repeat the number of a lost one. Only a new producer is safe.
             raise UnknownTransactionalId(
                 f"cannot begin a transaction: transactional id {transactional_id!r} was opened before "
                 "data was lost in a forced recovery; create a new producer"
@@ -503,6 +506,8 @@ class TransactionCoordinator:
         ensure(old.phase is Phase.ONGOING, old)
         # No producer ever receives the epoch that fences the old producer, so that epoch may exceed
         # ``EPOCH_MAX`` and needs no new producer id.
+        # After a forced recovery, however, partitions may know higher epochs of this producer id than the
+        # coordinator does, so ``_next_identity`` switches to a new producer id.
         if cause is Cause.FENCED and not self._predates_forced_recovery(old):
             identity = Identity(old.identity.producer_id, old.identity.epoch + 1)
         else:

@@ -71,9 +71,10 @@ class _DeadLetterOffsets:
         }
         self._finder.unscanned.remove(0, start)
 
-        # The finder comes from task queues. The offsets that it calls tasks are those of real records, as
-        # opposed to markers and aborted records. The work for one call is limited, and the next call
-        # continues.
+        # Each iteration reads from the first unscanned offset, and ``classify`` marks what was read as
+        # scanned. The finder is shared with task queues, so it calls the real records ``tasks``, as opposed
+        # to markers and aborted records. The number of reads is limited, and the next call continues the
+        # scan.
         for _ in range(_READS_MAX):
             end = self.replica.machine.last_stable_offset
             first = self._finder.first_unscanned(start, end)

@@ -218,6 +218,8 @@ class GroupStatus:
         slots = asyncio.Semaphore(_CONCURRENT_REQUESTS_MAX)
 
         async def ask(place: _PartitionKey) -> None:
+            # A consumer group has a committed offset, and is looked up by offset. A task queue has none, and
+            # is looked up by name. The response lists the consumer groups first, and then the queues.
             consumers = [position for position in to_check[place].values() if position.committed is not None]
             queues = {
                 name: position for name, position in to_check[place].items() if position.committed is None

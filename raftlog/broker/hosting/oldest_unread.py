@@ -45,7 +45,13 @@ async def find_oldest_unread(replica: PartitionReplica, request: OldestUnreadReq
 async def _first_record(
     replica: PartitionReplica, queue: QueueState, group: str | None = None
 ) -> OldestUnread:
-    """Find the first record that ``queue`` has not finished, skipping markers and aborted records."""
+    """Return the offset and age of the first record that ``queue`` has not finished, skipping markers and
+    aborted records.
+
+    For a task queue, ``group`` is its name, which is used to skip records that are retried only for other
+    groups. For a consumer group, ``group`` is None, and ``queue`` is a stand-in that starts at the offset to
+    search from.
+    """
     finder = TaskFinder(replica, queue, group)
     offset = max(queue.start, replica.first_offset)
     for _ in range(_READS_MAX):

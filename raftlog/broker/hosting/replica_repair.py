@@ -316,7 +316,10 @@ class ReplicaRepair:
             await self._store.seal(replica.log, save_index=True)
 
     async def _repair(self, replica_id: int, postponed: dict[int, Exception | None]) -> None:
-        """Repair as much of a replica as possible.
+        """Repair as much of a replica as possible, one piece of damage at a time.
+
+        A segment that cannot be repaired now is postponed, and ``next_damage`` then leaves it out. That does
+        not work for other files, or for a replica that could not be opened, so a failure there ends the call.
 
         Args:
             postponed: Receives the base index of each segment that cannot be repaired now, with any error.
@@ -332,8 +335,9 @@ class ReplicaRepair:
             spec = self._damage.spec_of(replica_id)
             if spec is None:
                 break
-            # Keep a damaged snapshot of a stopped replica while some segments are unrepaired. If the
-            # snapshot's fault passes, the replica can start without those segments.
+            # If segments were postponed and the replica is not running, leave other damage (which is not
+            # ``BrokenLog``) alone. A damaged snapshot may become readable again, and the replica could then
+            # start from it without those segments.
             if postponed and not isinstance(damage, BrokenLog) and replica_id not in self._replicas.by_id:
                 return
 
@@ -507,7 +511,8 @@ class ReplicaRepair:
         try:
             sources = self._connected_peer_brokers(spec)
             # Peers may have conflicting entries, and the first peer to be asked wins. Try each peer as the
-            # first, until the checksums match.
+            # first, until the checksums match. Try once even without peers, because this broker may still
+            # have the entries in memory.
             for first in range(max(1, len(sources))):
                 if await self._collect_verified_entries(spec, patch, sources[first:] + sources[:first]):
                     if self._damage.spec_of(spec.replica_id) is None:
@@ -517,11 +522,12 @@ class ReplicaRepair:
         finally:
             await patch.close()
 
-        # If a peer has already deleted the entries, a replica that is not running can restart from that
-        # peer's snapshot.
+        # The entries could not be collected. If a peer has already deleted them, a replica that is not
+        # running restarts from that peer's snapshot, and a running one waits for a later attempt.
         if self._highest_peer_log_start > index and self._replicas.by_id.get(spec.replica_id) is None:
             return await self._restart_after_dropped_entries(spec, damage)
 
+        # If no peer has reported that it deleted the entries, save those that can be found and skip the rest.
         if self._highest_peer_log_start <= index and await self._salvage_or_skip(spec, damage):
             return True
         self._status_notes[spec.replica_id] = (

@@ -165,14 +165,21 @@ class _ZoneQueues:
         """
         best_place: tuple[str, int] | None = None
         best_cost: tuple[int, int, int, int, int] | None = None
-        # The (replicas in the zone, broker's load) of the best broker, once that broker is on an unused node.
-        bound: tuple[int, int] | None = None
+        # Once the best broker so far is on a node that the partition does not use yet, only a broker with the
+        # same or a lower (replicas in the zone, load) can beat it. This is that pair, which cuts the search
+        # short.
+        best_zone_count_and_load: tuple[int, int] | None = None
 
         for zone, queue in self._zones.items():
             replicas_in_zone = zones.count(zone)
+            # Only the first few brokers on unused nodes are compared in each zone, so that the search does
+            # not get slower with more brokers.
             compared = 0
             for position, (load, last_chosen, broker_id, node_id) in enumerate(queue):
-                if bound is not None and (replicas_in_zone, load) > bound:
+                if (
+                    best_zone_count_and_load is not None
+                    and (replicas_in_zone, load) > best_zone_count_and_load
+                ):
                     break  # The queue is sorted by load, so no later broker of this zone can win either.
 
                 replicas_on_node = nodes.count(node_id)
@@ -188,7 +195,7 @@ class _ZoneQueues:
                     best_cost = cost
                     best_place = zone, position
                     if replicas_on_node == 0:
-                        bound = replicas_in_zone, load
+                        best_zone_count_and_load = replicas_in_zone, load
 
                 if replicas_on_node == 0:
                     compared += 1
