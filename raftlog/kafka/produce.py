@@ -264,7 +264,7 @@ class PendingProduce:
 
         batch.uses_log_append_time = replica.uses_log_append_time
         done = partial(self._resolve, batch)
-        # The records were validated above. ``counted`` and ``keyed`` tell the replica that it need not verify
+        # The records were validated above. The two flags tell the replica that it need not verify
         # their count and their keys again.
         try:
             if header.attributes & TRANSACTIONAL:

@@ -183,7 +183,7 @@ class Connections:
     def dial(self, broker_id: int) -> None:
         """Start connecting to a broker, unless it is connected or an attempt is in flight.
 
-        The ``changed`` callback is called on success. A failure is not reported, so the caller has to dial
+        The ``on_change`` callback is called on success. A failure is not reported, so the caller has to dial
         again if it still needs the connection.
         """
         link = self.links.get(broker_id)
@@ -409,8 +409,8 @@ class Connections:
     def _on_dial_finished(self, address: Address, task: asyncio.Task[RpcConnection]) -> None:
         """Forget a finished connection attempt.
 
-        A failure does not call the ``changed`` callback. The cluster client would react to it by reconnecting
-        immediately, without backoff.
+        A failure does not call the ``on_change`` callback. The cluster client would react to it by
+        reconnecting immediately, without backoff.
         """
         self._dials.pop(address, None)
         if not task.cancelled() and (error := task.exception()) is not None:
