@@ -55,7 +55,7 @@ class VolumeListing:
         opened: The bundles (groups of volume files) whose files are listed individually, not just counted.
 
     Attributes:
-        opened: As above, plus the bundle that retention has deleted in part, if there is one.
+        opened_bundles: Those in ``opened``, plus the bundle that retention has deleted in part, if any.
         expired_bytes: The size of all objects that precede the first listed volume.
         range_markers: The (offset, cut number, object name) of each marker for all volumes below an offset.
     """
@@ -70,8 +70,9 @@ class VolumeListing:
         self.group = group
         self.volumes = volumes
         self.log_start = log_start
-        # A bundle is a group of volume files. To save memory, its files are only counted, unless the caller
-        # has opened it or retention has deleted some of them.
+        # A bundle is a group of volume files. The listing remembers each file of an *opened* bundle by name.
+        # To save memory, it only counts the files of the other bundles. A bundle is opened at the caller's
+        # request, or if retention has deleted some of its files, because its count could then not match.
         self.opened_bundles: list[Volume] = []
         self._counted_bundles: list[Volume] = []
         for bundle in volumes:
@@ -98,6 +99,8 @@ class VolumeListing:
         # Expired objects from this offset on are not remembered. It is lowered if there are too many.
         self._ignored_from = self._first_offset
         self.expired_bytes = 0
+        # The (offset, cut number, object name) of each marker that declares all files below an offset
+        # unneeded.
         self.range_markers: list[tuple[int, int, str]] = []
 
     def add(self, listed: ListedObject) -> None:

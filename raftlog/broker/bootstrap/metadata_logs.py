@@ -125,6 +125,7 @@ async def _summarise_replica(disk: Disk, identity: Identity, replica: RecoveredR
 
     image, previous_archive = await _read_image_and_previous_archive(disk, replica)
 
+    # ``image.removed`` maps the id of each removed broker to the id of its replica (``member``).
     hosts |= {member: broker_id for broker_id, member in image.removed.items()}
     hosts |= {broker.metadata_replica: broker.broker_id for broker in image.brokers.values()}
 
@@ -137,7 +138,7 @@ async def _summarise_replica(disk: Disk, identity: Identity, replica: RecoveredR
     if recovered.terms:
         _, last_term = recovered.terms[-1]
     # A removed broker has left only once its replica is out of the Raft configuration too.
-    removed_brokers = tuple(
+    departed_brokers = tuple(
         broker_id for broker_id, member in image.removed.items() if member not in confs.current.members
     )
 
@@ -149,7 +150,7 @@ async def _summarise_replica(disk: Disk, identity: Identity, replica: RecoveredR
         campaigns=may_vote and any(is_voter(conf, replica_id) for conf in possible_confs),
         votes=may_vote,
         hosts=hosts,
-        left=removed_brokers,
+        left=departed_brokers,
         level=image.feature_level,
         archive=image.archive,
         archive_flush_topics=image.archive_flush_topics(),

@@ -333,6 +333,9 @@ class _AssignmentBuilder:
     def _negative_cycle(self, move_costs: list[dict[int, int]], scale: int) -> list[tuple[int, int]] | None:
         """Return the (from, to) edges of a cycle with negative cost, or None if there is none.
 
+        The cost of an assignment is the sum of the squares of the members' loads (partition counts) times
+        ``scale``, plus the number of moved partitions. A cycle with negative cost is a way to lower it.
+
         This is Bellman-Ford with all nodes as sources. One extra node, numbered after the last member, turns
         paths into cycles: shifting one partition's load from member u to member v is the cycle extra, u, …,
         v, extra.

@@ -254,6 +254,7 @@ class GroupCoordinator:
         if static_holder is not None and instance_id is not None:
             if request.member_epoch == LEAVE_STATIC_EPOCH:
                 return self._leave_temporarily(update, instance_id, now_ms)
+            # A static member that is away can come back only by joining again.
             if static_holder.is_away and request.member_epoch != JOIN_EPOCH:
                 raise stale_member_error(
                     request.group_id, request.member_id, group.members[static_holder.member_id]
@@ -270,6 +271,7 @@ class GroupCoordinator:
             update.set_classic_member(request.member_id, protocols)
         if instance_id is not None:
             update.set_static(instance_id, StaticMember(request.member_id))
+        # A static member has restarted under a new member id, and takes over its former partitions.
         if static_holder is not None and member is None:
             member = _resume_static_member(update, static_holder, request, host)
 
@@ -280,6 +282,7 @@ class GroupCoordinator:
         else:
             raise stale_member_error(request.group_id, request.member_id, None)
 
+        # This heartbeat has converted a classic group, whose members have no current sessions here.
         if update.was_classic:
             self._restart_converted_sessions(update, now_ms)
         self.renew_session(group.group_id, member, now_ms, connection)
@@ -362,7 +365,12 @@ class GroupCoordinator:
     def _decide_response(
         self, update: GroupUpdate, member: Member, request: GroupHeartbeatRequest
     ) -> Decision[GroupHeartbeatResponse]:
-        """Build the response to a heartbeat, and decide whether it has news for the member."""
+        """Build the response to a heartbeat, and decide whether it has news for the member.
+
+        A member that reads up to a fixed end (a bounded read) must know that the owners of the other
+        partitions are alive. It asks with a *roll call*, and the response lists the *silent* owners, which
+        have sent no heartbeat since the roll call began.
+        """
         # The revision is the version of the member's assignment.
         has_new_assignment = (member.epoch, member.revision) != (request.member_epoch, request.revision)
         interval_ms = max(1, member.session_timeout_ms // 3)
@@ -377,8 +385,9 @@ class GroupCoordinator:
         has_update = has_new_assignment or (session.is_waiting_for_owners and not is_waiting_for_owners)
         session.is_waiting_for_owners = is_waiting_for_owners
 
-        # Clients up to release 1.6 begin no roll call, and end a bounded read as soon as an empty assignment
-        # is final. They would then leave the records of a dead owner unread.
+        # An empty assignment is not reported as final while an owner is silent. Clients up to release 1.6
+        # begin no roll call, and end a bounded read as soon as an empty assignment is final. They would leave
+        # the records of a dead owner unread.
         is_assignment_final = is_assignment_final and (bool(member.assigned) or not is_waiting_for_owners)
         # Make a member that is waiting for other members heartbeat more often. An UNREVOKED member is not
         # waiting: it has to give up partitions itself, and heartbeats as soon as it has.

@@ -446,11 +446,14 @@ class CutMaker:
         wall_ms = self._host.wall_ms()
         self._select_points_to_serve(began_s)
 
-        # A mark is the log position of a Raft group that the cut includes. ``pieces`` says which parts of
-        # each log are in the archive, and becomes the content of the new cut.
+        # For each Raft group, ``leaders`` has the leader's broker id and its *mark*: the log position up to
+        # which the cut includes the group.
         leaders, all_groups, left_out = await self._mark_log_positions(brokers, term)
         marks = {group: mark for group, (_, mark) in leaders.items()}
+        # ``pieces`` says which parts of each log are in the archive, and becomes the content of the new cut.
+        # ``_upload_changes`` adds to it. It is a copy, so that a failed attempt leaves ``_cut_index`` intact.
         pieces = self._cut_index.copy()
+
         # If no log has grown since the previous cut, that cut is still current, and the brokers are told so.
         # An idle cluster creates a new cut only now and then, or when a caller is waiting for one.
         is_idle = marks == self._positions_in_newest_cut
@@ -470,6 +473,7 @@ class CutMaker:
         self._cut_index = pieces
         self._positions_in_newest_cut = marks
         self._last_cut_s = began_s
+        # This cut has replaced the lost tails, so stop reporting them as missing.
         archive.losses.written([tail.name for tail in self._tails_to_rewrite])
         self._tails_to_rewrite.clear()
         await self._notify(brokers, self._build_archived_request(newest, len(left_out)))
@@ -517,6 +521,8 @@ class CutMaker:
         archived_tails = set(pieces.tails)
         self._unmerged_tails = [tail for tail in self._unmerged_tails if tail in archived_tails]
         tails_to_merge = self._unmerged_tails if len(self._unmerged_tails) >= MERGE_AFTER_TAILS else []
+        # A broker may still lead a partition of a deleted topic. Only the groups in the metadata
+        # (``all_groups``) are uploaded.
         uploads_by_broker = self._plan_uploads(
             pieces, {group: leaders[group] for group in leaders.keys() & all_groups}, tails_to_merge
         )
@@ -526,6 +532,8 @@ class CutMaker:
 
         for tail, tail_pieces in written:
             pieces.add(tail, tail_pieces)
+        # After a merge, the tails that this cut has written are its result, so the count starts again without
+        # them.
         if tails_to_merge:
             self._unmerged_tails = []
         else:
@@ -601,7 +609,13 @@ class CutMaker:
         return cut
 
     def _build_next_cut(self, pieces: CutIndex, left_out: tuple[Group, ...], wall_ms: int) -> Cut:
-        """Build the record of the next cut (cluster snapshot), without writing it."""
+        """Build the record of the next cut (cluster snapshot), without writing it.
+
+        Besides the archived log files, the record says why the cut matters as a restore point. ``precedes``
+        names the destructive requests, such as deleting a topic, that are still waiting for a cut. ``era``
+        identifies a series of consecutive cuts, of which the archive keeps the last. ``origins`` lists the
+        earlier cuts from which topics were restored, which are needed to translate those topics' old offsets.
+        """
         host = self._host
         previous_cut = self._newest_cut
         number = 1 if previous_cut is None else previous_cut.number + 1
@@ -863,8 +877,10 @@ class CutMaker:
             archived = pieces_without_merged if group in rewritten else pieces
             last_index, last_crc = (0, 0) if group in from_scratch else archived.end(*group)
             previous_mark = self._positions_in_newest_cut.get(group)
-            # Skip a group only if the archive already reaches its mark (the log position for this cut), and
-            # the group's term is the same as at the previous cut.
+            # Request a piece if the archived log does not end at the mark (the log position for this cut).
+            # Also request one if the group's term has changed since the previous cut, or that term is
+            # unknown. The archive may then have another entry at the same index, which the leader detects
+            # from ``last_crc``.
             if last_index != mark.index or previous_mark is None or previous_mark.term != mark.term:
                 piece = WantedPiece(*group, last_index, last_crc, archived.snapshot_index(*group))
                 uploads_by_broker.setdefault(broker_id, []).append(piece)

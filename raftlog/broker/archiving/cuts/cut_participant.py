@@ -94,12 +94,12 @@ class CutParticipant:
         is_held: True while coordinators and the metadata leader are paused and apply no entries.
         saved_s: The event loop time up to which this broker's logs are known to be in the archive, or None if
             that is unknown.
-        claimed_s: The event loop time at which the positions in the newest cut were recorded. An idle cluster
-            skips cuts, so this can be earlier than ``saved_s``.
-        kept: What this broker knows about the cuts that the archive retains.
-        held_s: How long the coordinators were paused the last time.
-        left_out: The number of partitions whose newest records are missing from the newest cut.
-        is_wanted: Set on the metadata leader when a client is waiting for a cut.
+        newest_cut_taken_s: The event loop time at which the positions in the newest cut were recorded. An
+            idle cluster skips cuts, so this can be earlier than ``saved_s``.
+        retained_cuts: What this broker knows about the cuts that the archive retains.
+        last_pause_s: How long the coordinators were paused the last time.
+        omitted_partition_count: The number of partitions whose newest records the newest cut lacks.
+        cut_requested: Set on the metadata leader when a client is waiting for a cut.
     """
 
     def __init__(self, host: CutHost, replicas: ReplicaTable) -> None:
@@ -118,13 +118,18 @@ class CutParticipant:
         """Identifies the newest attempt at a cut (cluster snapshot) that this broker knows of, as (metadata
         leader's term, attempt number). Requests from older attempts are rejected.
         """
+        # The log position (mark) of each group that this broker leads, and when the current attempt recorded
+        # them.
         self._marks: dict[Group, _RecordedPosition] = {}
         self._positions_recorded_s = 0.0
+        # When this broker began to use the archive. The archive's lag counts from here until a cut is known.
         self._opened_s = self._loop.time()
         self._request_task: asyncio.Task[None] | None = None
         self._coordinators_resumed = asyncio.Event()
         self._has_cut = asyncio.Event()
         """Set when an archive cut has completed since this broker last requested one."""
+        # When the coordinators were last paused, and the timer that resumes them if the attempt takes too
+        # long.
         self._began_s = 0.0
         self._resume_timer: asyncio.TimerHandle | None = None
 

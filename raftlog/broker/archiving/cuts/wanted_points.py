@@ -76,6 +76,8 @@ class WantedPoints:
                 wanted = await self._share_with_other_partitions(wanted)
             await maker.take_point(wanted, now_s + wait_s)
 
+        # ``take_point`` does not raise on a timeout. It sets ``wanted.cut`` only if the point was saved in
+        # time.
         if wanted.cut is None:
             # No new restore point was saved, so keep the newest existing one as a fallback.
             maker.keep_newest_cut()
@@ -83,6 +85,8 @@ class WantedPoints:
         if topic is None:
             return
 
+        # The point exists, but protects the topic only if it has all of the topic's records. It may lack some
+        # if it has left out a partition, or if the topic was not known to reject writes when it was taken.
         for topic_id, index in wanted.cut.left_out:
             if topic_id == topic.topic_id:
                 raise NoRestorePoint(f"partition {index} of topic {topic.name!r} is unavailable")
@@ -135,7 +139,12 @@ class WantedPoints:
     async def _save_with_writes_blocked(
         self, maker: CutMaker, wanted: RestorePointRequest, topic: Topic
     ) -> RestorePointRequest:
-        """Block writes to a topic, and take a restore point that has all its records."""
+        """Block writes to a topic, and take a restore point that has all its records.
+
+        The topic's end offsets are read before and after the point is taken, and the point counts only if
+        they are the same. They are None while some partition has not reported a final end offset. The result
+        is ``wanted``, or the request that has replaced it. Its ``cut`` is None if no point was saved in time.
+        """
         clock = asyncio.get_running_loop().time
         ends = await self._close_and_wait_for_ends(topic, wanted.omit_unavailable_from_s)
 
@@ -154,6 +163,7 @@ class WantedPoints:
             # lack the newest records. Request another point. This can happen when a transaction ends, or when
             # a newly elected leader has not blocked writes yet.
             if ends != previous_ends:
+                # ``maker`` keeps the old request until its deadline, and would label later cuts from it too.
                 wanted.closed_topic_id = b""
                 wanted = RestorePointRequest(wanted.action, wanted.omit_unavailable_from_s, wanted.deadline_s)
 

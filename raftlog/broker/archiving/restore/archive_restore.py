@@ -97,9 +97,13 @@ async def restore_broker(
     is_copy = archive not in (None, metadata.archive)
     metadata.archive = archive or metadata.archive
 
+    # Unless the cut is from a clean stop, the records that were written after it are lost. Each log then
+    # begins a new *timeline*: it continues at a much higher term, and skips a range of offsets (a *gap*) so
+    # that none is reused. ``timelines`` is the number of such jumps. ``cut.gaps`` counts the earlier gaps in
+    # the data that the restore discards, which must be skipped as well.
     timelines = await _count_new_timelines(bucket, cut, plan.cluster_id, is_copy=is_copy)
-    # The lost cluster may have added partitions that the archive does not know of. ``gaps`` makes each
-    # partition that is added later skip ahead too, so that it reuses none of their offsets.
+    # The lost cluster may have added partitions that the archive does not know of. ``metadata.gaps`` makes
+    # each partition that is added later skip the same gaps, so that it reuses none of their offsets.
     if timelines and metadata.feature_level >= GAPS_LEVEL:
         metadata.gaps = {
             topic.topic_id: cut.gaps + timelines for topic in metadata.topics.values() if not topic.internal
@@ -169,7 +173,8 @@ async def _restore_partitions(
     """Fill the empty logs with their snapshots and entries from the archive, and download their volumes.
 
     If the restore may lose records, ``timelines`` is not 0. Each log then continues at a much higher term
-    and offset, so that clients can detect the loss. See :func:`_begin_timeline`.
+    and offset, so that clients can detect the loss. ``gaps`` is the number of offset ranges that the
+    discarded data had already skipped, and that are skipped again. See :func:`_begin_timeline`.
     """
 
     async def restore(log: ReplicaLog) -> None:
@@ -177,6 +182,7 @@ async def _restore_partitions(
         contents = GroupContents(None, [])
         if pieces.has(spec.topic_id, spec.partition):
             contents = await pieces.contents(spec.topic_id, spec.partition)
+        # Replay the log to learn the partition's end offset and volume files. An internal group has neither.
         state = None
         if not spec.internal:
             state = restored_state(PartitionState, contents.snapshot, contents.entries)

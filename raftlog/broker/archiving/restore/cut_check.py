@@ -171,6 +171,10 @@ class _CutCheck:
             elif not (cut.kind == CLEAN_STOP or cut.follows_stop):
                 self._tails_after_loss.clear()
         self._damaged_file_names = {tail.name for tail in self._lost_tails}
+
+        # The next three are read once, under ``_read_lock``, when the first log has to be salvaged: all cuts
+        # in the archive by number, the time at which the store received this cut, and the reader of earlier
+        # cuts' logs.
         self._cuts: dict[int, Cut | None] = {}
         self._created_ms = 0
         self._salvager: LogSalvager | None = None
@@ -179,6 +183,10 @@ class _CutCheck:
         """Maps each partition's folder in the archive to the objects in that folder. The value is None if the
         archive has too many objects to hold the list in memory.
         """
+
+        # The results of the check. ``_groups_to_archive`` has the repaired logs that are not uploaded yet.
+        # ``_suspect_names`` names the groups that show no sign of a loss, but that a lost file may have
+        # continued.
         self._groups_to_archive: list[GroupToArchive] = []
         self._is_repaired = False
         self._partition_end_offsets: list[tuple[bytes, int, int]] = []
@@ -320,8 +328,9 @@ class _CutCheck:
             raise self._lost_metadata_error()
 
         what = "changes of topics, users and permissions"
-        # The archive's backup copy of the metadata is refreshed only while the cluster runs, and not at a
-        # clean stop.
+        # A running cluster rewrites the spare after each cut that changes the metadata, so the spare makes up
+        # for a lost end of the log. The spare is not rewritten at a clean stop. Without a current spare, or
+        # if entries are known to be missing, check for a loss and report it.
         has_current_spare = spare is not None and self._cut.kind == RUNNING
         if not has_current_spare or has_holes(salvaged) or self._is_truncated(_METADATA, salvaged):
             self._report_loss(_METADATA, salvaged, "the metadata", what)
@@ -386,16 +395,20 @@ class _CutCheck:
         is_compacted = TopicConfig.model_validate(topic.config).is_compacted
         salvage = PartitionSalvage(self._bucket, group, salvaged, is_compacted=is_compacted)
         last_stable_offset = salvage.state.last_stable_offset
+
+        # Volume files hold the older records. Those that a restore copies to the brokers' disks are read and
+        # verified now, and salvaging replaces the unusable ones. The others stay in the archive, so they are
+        # only looked up in a listing, and the missing ones are reported as lost.
         unusable_volumes = await find_unusable(self._bucket, group, salvage.state.volumes)
         listing = await self._list_partition_files(
             group, salvage.state, {volume for volume in unusable_volumes if volume.is_bundle}
         )
         missing_volumes = await self._find_missing_volumes(listing, unusable_volumes)
-        listed = list(listing.objects())
+        folder_objects = list(listing.objects())
         # If the log may be incomplete, volume files (files of older records) that it does not list may still
         # have the missing records.
         result = await salvage.run(
-            unusable_volumes, listed, [] if is_log_complete else self._volumes_at_cut(listed)
+            unusable_volumes, folder_objects, [] if is_log_complete else self._volumes_at_cut(folder_objects)
         )
 
         # A bundle is an index of many volume files. It is suspect if the archive has the wrong number or

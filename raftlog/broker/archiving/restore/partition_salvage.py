@@ -133,8 +133,9 @@ class PartitionSalvage:
         contents = self._contents
         volumes = await self._replace_damaged(damaged, listed)
 
-        # Search for newer files after the listed ones. For a compacted topic, search from offset 0, because
-        # compaction replaces older volumes.
+        # If the partition's volumes stay in the archive (``_is_archived``), newer files can only follow the
+        # listed ones. Otherwise they are the output of compaction, which replaces older volumes, so the
+        # search starts at offset 0.
         newer = await self._find_volumes(candidates, _end_offset(volumes) if self._is_archived else 0)
         end = max([state.next_offset, *(volume.end_offset for volume in newer)])
         # No file is damaged, the log lacks no entries, and the archive has no newer records. The contents can

@@ -123,8 +123,9 @@ class Takeover:
                 self._newest_cut = winner
             newest = winner
 
-        # The verified cut is still the right one if no newer cut has appeared, or if the user has chosen its
-        # number.
+        # The takeover record restores the right data in three cases: the previous cluster has created no cut
+        # after the verified one; the record already existed, because an interrupted restore is being resumed;
+        # or the user has chosen the cut by its number.
         if (
             self._newest_cut.number in (verified.number, newest.number)
             or self._requested_cut_number is not None

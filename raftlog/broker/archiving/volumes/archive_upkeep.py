@@ -252,11 +252,12 @@ class ArchiveUpkeep:
         # Write a marker for each item that names the first cut which does not need it. The item is due once
         # all earlier cuts have expired.
         await self._deleted_topics.write_removal_markers(cuts)
-        # Before removing a deleted partition's files from the archive, check that the partition has not been
-        # recreated since the scan. A recreated partition uses the same folder, and removes the old files from
-        # that folder itself.
+        # Check again that each item is deleted, because a partition may have been recreated since the scan. A
+        # recreated partition uses the same folder, and removes the old files from that folder itself.
         due = [name for name in self._deleted_topics.removable_names(cuts) if self._is_deleted(name)]
+        # An item whose name lies in a partition's folder is a single file, so all such items go in one call.
         await self._deleted_topics.remove(name for name in due if _PARTITION.match(name))
+        # Each other item stands for a whole topic, whose files have to be listed first.
         for name in due:
             if not _PARTITION.match(name):
                 await self._deleted_topics.remove([name], await self._list_topic_objects(name))
