@@ -52,13 +52,14 @@ class VolumeRetention:
         """
         partition = self._partition
         age_ms = retention.ms
-        old_ms = None if age_ms is None else partition.leader_time_ago(age_ms)
+        expired_before_ms = None if age_ms is None else partition.leader_time_ago(age_ms)
 
-        # The first pass treats each bundle (a group of volume files) as one unit. If the oldest record to
-        # keep turns out to be inside a bundle, a second pass examines that bundle's files individually.
+        # ``_describe_stored`` treats each bundle (a group of volume files) as one unit, except for
+        # ``_bundle_with_oldest_record``. If the oldest record to keep turns out to be in another bundle,
+        # update that attribute, so that a second pass examines the bundle's files individually.
         for _ in range(2):
             volumes = await self._describe_stored()
-            start = retention.start_offset(self._log.segments, old_ms, volumes) or 0
+            start = retention.start_offset(self._log.segments, expired_before_ms, volumes) or 0
             oldest_kept = entry_at(self._volumes.listed, max(start, partition.machine.log_start))
             if (
                 oldest_kept is None
@@ -68,10 +69,18 @@ class VolumeRetention:
                 break
             self._bundle_with_oldest_record = oldest_kept
 
-        # The first volume that stays may still begin with expired records.
-        if age_ms is not None and old_ms is not None and volumes and start < volumes[-1].end_offset:
-            due_ms = partition.leader_time_ago(age_ms + age_ms // _LOG_START_ADVANCES_PER_RETENTION)
-            start = max(start, await self._find_expired(old_ms, due_ms))
+        # The first volume that stays may still begin with expired records. Finding them requires a search of
+        # the file, so wait until the oldest has been expired for a fraction of the retention time.
+        if (
+            age_ms is not None
+            and expired_before_ms is not None
+            and volumes
+            and start < volumes[-1].end_offset
+        ):
+            search_if_older_than_ms = partition.leader_time_ago(
+                age_ms + age_ms // _LOG_START_ADVANCES_PER_RETENTION
+            )
+            start = max(start, await self._find_expired(expired_before_ms, search_if_older_than_ms))
         return start
 
     async def _describe_stored(self) -> list[StoredVolume]:
@@ -171,7 +180,8 @@ class VolumeRetention:
         first = self._volumes.listed[0]
         expired_gaps = 0
         # Find the file that contains the log start offset. The files of a bundle that precede it count in
-        # full.
+        # full. Files that reach into the local log (from ``self._log.start_offset`` on) are left out, because
+        # the caller counts those offsets in the segments.
         volume = None if first.is_bundle else first
         if first.is_bundle and first.base_offset < min(log_start, self._log.start_offset):
             bundled = await self._volumes.unbundle(first)
@@ -180,6 +190,8 @@ class VolumeRetention:
             expired_gaps = sum(
                 volume.end_offset - volume.base_offset - volume.record_count for volume in expired_volumes
             )
+        # There is nothing more to count if the log start offset is not strictly inside the file, or if the
+        # file reaches into the local log.
         if volume is None or not volume.base_offset < log_start < volume.end_offset <= self._log.start_offset:
             return expired_gaps
 

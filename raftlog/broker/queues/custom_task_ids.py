@@ -120,12 +120,14 @@ class TaskIdKeeper:
         if next(reversed(producers)) != self._newest_producer_id:
             self._ids_left_to_keep = len(producers)
 
-        near_eviction = len(producers) + _EVICTION_LOOKAHEAD - state.PRODUCERS_MAX
-        near_eviction = max(min(near_eviction, self._ids_left_to_keep), 0)
-        to_refresh = _unfinished_among_oldest(state, near_eviction)
+        # Count the oldest producers that would be evicted if ``_EVICTION_LOOKAHEAD`` new ones arrived, and
+        # examine as many of them as the budget allows.
+        near_eviction_count = len(producers) + _EVICTION_LOOKAHEAD - state.PRODUCERS_MAX
+        near_eviction_count = max(min(near_eviction_count, self._ids_left_to_keep), 0)
+        to_refresh = _unfinished_among_oldest(state, near_eviction_count)
 
         if before_ms is not None:
-            for producer_id, producer in islice(producers.items(), near_eviction, None):
+            for producer_id, producer in islice(producers.items(), near_eviction_count, None):
                 if producer.last_time_ms >= before_ms:
                     break  # The table is ordered by last use, so no later producer has expired either.
                 if _is_unfinished_task(state, producer) or _has_ended_after(state, producer, ended_after_ms):
@@ -136,6 +138,8 @@ class TaskIdKeeper:
             self._newest_producer_id = to_refresh[-1]
             self._ids_left_to_keep -= len(to_refresh)
         else:
+            # Nothing needs to be kept, and only a new producer can cause an eviction. Empty the budget, so
+            # that the oldest producers are not examined again until one arrives.
             self._newest_producer_id = next(reversed(producers))
             self._ids_left_to_keep = 0
         return tuple(to_refresh)

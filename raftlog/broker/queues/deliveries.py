@@ -242,16 +242,16 @@ class Deliveries:
         if ordering == previous:
             return
 
-        # These delays were computed for the former rate. A task that is still too early gets a new delay when
-        # it is about to be delivered.
-        # Every time is before ``OFFSET_MAX``, so this takes all tasks that are waiting for their key's rate
-        # limit.
+        # Cancel all delays that were computed for the former per-key rate (every time is before
+        # ``OFFSET_MAX``). A task that is still too early gets a new delay when it is about to be delivered.
         throttled = self._key_rate_times.take_overdue(OFFSET_MAX)
+        # If a rate limit has merely changed its value, the keys that were scanned so far remain valid.
         only_rate_differs = ordering == previous._replace(key_rate=ordering.key_rate)
         if only_rate_differs and ordering.key_rate and previous.key_rate:
             self._assign_state(throttled)
             return
 
+        # Otherwise the scan starts again, to read the keys and priorities that the new order needs.
         has_keys = ordering.by_key or ordering.key_rate > 0
         self.keys = KeyOrder(is_ordered=ordering.by_key) if has_keys else None
         self.priorities = Priorities() if ordering.by_priority else None
@@ -262,7 +262,7 @@ class Deliveries:
         # are needed too.
         self._finder.unscanned.update(self._finishing)
 
-        # The scan starts again, to read the keys and priorities that the new order needs.
+        # The new scan gives every waiting task its state again, including the ``throttled`` ones.
         for state in (TaskState.FREE, TaskState.DELAYED, TaskState.BEHIND):
             self._table.move(self._table[state].copy(), TaskState.UNSEEN)
 

@@ -54,7 +54,7 @@ class KeyOrder:
         is_ordered: whether a task must wait until the previous task with its key has finished.
 
     Attributes:
-        behind: the tasks that are waiting for another task with the same key.
+        waiting_for_key: the tasks that are waiting for another task with the same key.
     """
 
     __slots__ = (
@@ -137,10 +137,11 @@ class KeyOrder:
             key, _ = name
             last_ms = self._last_delivery_ms.get(key) if interval_ms else None
             if last_ms is not None and last_ms + interval_ms > now_ms:
-                # It is too early for this key. If another task is ahead in the key's queue, this one waits
-                # behind it, and gets its start time when it moves up. Otherwise it waits for the end of the
-                # interval.
+                # It is too early for this key. The task waits behind another one in the key's queue or, if it
+                # is the first, for the end of the interval.
                 if self._join_key_queue(name, offset):
+                    # Listing the task keeps the caller from delivering it, and ``now_ms`` sets no timer. The
+                    # task gets its real start time when it moves up.
                     start_times[offset] = now_ms
                     self.waiting_for_key.add(offset, offset + 1)
                 else:

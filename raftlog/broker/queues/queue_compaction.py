@@ -179,6 +179,10 @@ class QueueCompaction:
         """Choose the files to rewrite without their finished tasks. Return the planned rewrite and the tasks
         that it removes, or None if no rewrite is due.
 
+        Most tasks that hold back retention finish soon, and need no rewrite. A rewrite therefore takes two
+        checks, at least ``GRACE_MS`` apart: the first notes which records have expired, and the second plans
+        the rewrite if an unfinished task still keeps some of them from being deleted.
+
         Args:
             volumes: all of the partition's volume files.
             segments: the segments after them that may be converted to volumes. Only those that end by

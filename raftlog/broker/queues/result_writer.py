@@ -273,6 +273,8 @@ class ResultWriter:
         # Wake the callers that are waiting now, and leave the event clear for later ones.
         self._write_finished.set()
         self._write_finished.clear()
+        # There is no backlog, so let new results accumulate. Each write needs a disk sync, which delays new
+        # tasks.
         if self._sent_count >= end:
             await asyncio.sleep(_WRITE_INTERVAL_S)
 

@@ -256,7 +256,8 @@ class Settler:
             command = command_type(self._group, command.done, returned, tuple(settlement.results.items()))
 
         try:
-            # A timestamp entry now and then shows later roughly when each task ended.
+            # Append a timestamp entry first if the last one is too old, so that the approximate end time of
+            # each task can be looked up later.
             self._begin_period_if_due()
             self._replica.queue_command(command, partial(self._on_settle_result, settlement))
         except RaftlogError as error:

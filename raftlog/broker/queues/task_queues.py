@@ -247,7 +247,9 @@ class TaskQueue:
         session.settings = settings
 
         is_storable = may_store and self._host.feature_level >= QUEUE_SETTINGS_LEVEL
-        # Unchanged settings can be new too, if the worker started before the cluster reached feature level 8.
+        # A worker may have sent these settings before the cluster's feature level allowed storing them.
+        # Unchanged settings are therefore stored too, if they would take precedence over the queue's current
+        # ones.
         if (
             settings is not None
             and is_storable
@@ -315,7 +317,7 @@ class TaskQueue:
 
     def configure(self, settings: StoredSettings, *, replaces: bool) -> StoredSettings | None:
         """Store settings in the partitions that this broker leads, as ``AlterQueueRequest.settings``
-        describes. Return the previous settings if they differed.
+        describes. Return the previous settings if these have replaced them and differ, and otherwise None.
         """
         self._load_settings()
         previous = self.settings
@@ -332,6 +334,8 @@ class TaskQueue:
                 topic = next((replica.log.spec.topic for replica in self._partitions.values()), "")
                 logger.warning("a worker has changed queue %s of topic %s: %s", self._group, topic, changes)
 
+        # ``_adopt`` sets ``self.settings`` only if these settings are newer. Either way, every partition then
+        # gets the newest ones.
         self._adopt(settings)
         for replica in list(self._partitions.values()):
             with suppress(RaftlogError):  # leadership is ending, and workers will tell the next leader
@@ -498,17 +502,17 @@ class TaskQueue:
         asyncio.get_running_loop().call_later(delay_ms / 1000, self._check_unstarted, session, due_ms)
 
     def _check_unstarted(self, session: Session, due_ms: int) -> None:
-        """Take back the tasks that a worker has received but has not started in time.
+        """Take back the tasks that a worker has received but has not started in time. Also finish those that
+        it has marked as done but has not acknowledged.
 
-        The worker needs no notification: after such a delay, it asks the leader whether it still holds a task
-        before starting it.
+        This is a timer callback, scheduled for ``due_ms``. The worker is not told which tasks were taken
+        back: after such a delay, it asks the leader whether it still holds a task before starting it.
         """
-        # ``has_start_check_scheduled`` is True while this check is scheduled.
         session.has_start_check_scheduled = False
         now_ms = self._host.now_ms()
         if self._sessions.get(session.worker) is not session:
             return
-        # Marks are the worker's buffered notices that it has started or finished tasks.
+        # Update ``session.unstarted`` and ``session.done`` from the worker's buffered notices.
         self._process_task_notices(session)
         if not (session.unstarted or session.done):
             return
@@ -929,7 +933,9 @@ class TaskQueue:
             self._send_poll_response(poll, rows=[], frames=[])
             return
 
-        # A request that was replaced or timed out during the read has had no response, because it was busy.
+        # During the read, a newer request may have replaced this one, or its timeout may have fired, which
+        # clears ``poll.timer``. Neither sends a response while tasks are being read, so send it now, even if
+        # it is empty.
         has_ended = poll is not session.poll or poll.timer is None
         if rows or session.has_notifications or self._has_outdated_settings(session) or has_ended:
             has_more_tasks = (

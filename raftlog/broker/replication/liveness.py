@@ -472,8 +472,10 @@ class BrokerLiveness:
 
         for broker_id in broker_ids:
             peer = self._peer_states.get(broker_id)
-            # Release 1.5 does not know ``reluctance``, and hands no leadership to a broker that is "full". A
-            # reluctant broker therefore calls itself full, except to a peer that needs a successor.
+            # A reluctant broker has an unreliable or damaged disk, and should lead only if no better broker
+            # can. Release 1.5 does not know ``reluctance``, but hands no leadership to a broker that is
+            # "full", so a reluctant broker calls itself full. The exception is a peer whose own disk is full,
+            # because that peer has to hand its leaderships to some broker.
             declines_leadership = reluctance > 0 and not (peer is not None and peer.is_disk_full)
             answered_ms = 0
             if peer is not None:
