@@ -240,10 +240,13 @@ def restore(
     try:
         running_id = _find_minority_cluster_id(ctx, cluster)
     except AlreadyRunning:
+        # A working cluster cannot be restored. If the user has named a point, show what restoring it would
+        # do, and ask for a shutdown. With --yes, that ends in an error.
         if point is None:
             raise
         _explain_shutdown_needed(ctx, cluster, archive, point, yes=yes)
         return
+
     # An earlier command was interrupted, but its restore continues in the metadata actor.
     if point is not None and running_id is None and (earlier := session(ctx).restoring(cluster)):
         _await_earlier_restore(ctx, earlier, point, take_over=take_over)
@@ -270,6 +273,7 @@ def restore(
         say("Nothing was changed. Pass --yes to proceed.")
         return
 
+    # Only a cluster that runs without a majority has brokers left to stop.
     if running_id:
         _stop_remaining_brokers(ctx, cluster)
     session(ctx).start(replace(options, archive=url, take_over=take_over, cut=cut, restores=True)).close()

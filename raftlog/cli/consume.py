@@ -225,9 +225,10 @@ def _consume_in_group(
     """Consume as a group member, and print the records of the assigned partitions.
 
     Records are committed only after they have been printed, so none are skipped if the command is
-    interrupted.
+    interrupted. A record moves from ``unprinted`` to ``output.last`` when it is printed, and from there to
+    ``offsets_being_committed`` until the commit has finished.
     """
-    # ``output.last`` holds the records that were printed, but not passed to ``commit`` yet.
+    # ``_read_to_end`` collects records in this list before it yields them for printing.
     unprinted: list[Record] = []
     offsets_being_committed: dict[tuple[str, int], int] = {}
     is_write_interrupted = False

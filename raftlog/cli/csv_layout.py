@@ -353,7 +353,8 @@ def _check_first_row_is_header(reading: _Reading) -> None:
             hint=f"add a header; {confirm}",
         )
 
-    # pandas writes its index as an unnamed first column. Any other gap suggests a title.
+    # A column without a name suggests a title. The exception is the first column, in which pandas writes its
+    # index, provided that at least two names follow: a single cell could still be a title.
     if "" in names[1:] or (names[0] == "" and len(names) < 3):
         raise BadLine(
             f"line {line} has no name for column {names.index('') + 1}, so it may be a title",
@@ -363,7 +364,8 @@ def _check_first_row_is_header(reading: _Reading) -> None:
     # A title is often set apart by an empty row, whereas the rows of the table below it are not.
     is_set_apart = [row.follows_empty_row for row in reading.data[:2]] == [True, False]
     if is_set_apart:
-        # Try the next row as the header. If that is plausible too, let the user decide.
+        # Try the next row as the header. Let the user decide if its names are plausible, and there is one
+        # more sign: the first row is as short as a title, or the next row names a column of numbers.
         below = reading.with_header_at(0)
         if below.has_plausible_names and (len(names) <= 2 or below.has_name_above_numbers):
             raise _ambiguous_header(reading, below)

@@ -136,10 +136,15 @@ class AdminRequests:
         staged = self._broker.metadata.replica.check_serving()
         # An internal topic has no settings for users, except ``unclean_leader_election``
         # (``_UNCLEAN_LEADER_ELECTION``), with which they accept a loss.
-        is_consent = request.config.keys() == {_UNCLEAN_LEADER_ELECTION} and not request.replace
-        check_reserved(request.name, internal=is_consent and request.name in COORDINATOR_TOPICS)
+        changes_only_unclean_election = (
+            request.config.keys() == {_UNCLEAN_LEADER_ELECTION} and not request.replace
+        )
+        check_reserved(
+            request.name, internal=changes_only_unclean_election and request.name in COORDINATOR_TOPICS
+        )
 
         topic = staged.topics.get(request.name)
+        # The setting may be spelled as in Python or as in Kafka. ``names_of`` gives the Python spelling.
         sets_unclean_election = any(
             value is not None and _UNCLEAN_LEADER_ELECTION in TopicConfig.names_of([name])
             for name, value in request.config.items()
@@ -158,11 +163,15 @@ class AdminRequests:
     def _change_settings(
         self, request: ConfigureTopicRequest, lasting: list[KnownLoss], reply: Reply
     ) -> None:
-        """Change a topic's settings, and accept the ``lasting`` faults if ``_UNCLEAN_LEADER_ELECTION`` is
-        then true.
+        """Change a topic's settings, and respond with the resulting settings.
+
+        ``lasting`` lists the ranges of the topic that have long been unreadable. If
+        ``unclean_leader_election`` is true after the change, the user's consent to losing these ranges is
+        stored too.
         """
         replica = self._broker.metadata.replica
         staged = replica.check_serving()
+        # ``decide`` fills in the topic's resulting settings, so that ``done`` can report them.
         config: dict[str, Any] = {}
 
         def decide() -> list[Command]:
@@ -206,6 +215,8 @@ class AdminRequests:
                 await store_skipped_tasks(replica.host, replica.check_leading().queues, start)
                 replica.delete_records(start, done)
 
+        # ``delete_records`` rejects an offset beyond the committed records, so report lost tasks only for an
+        # offset within them.
         if replica.check_leading().queues and start <= replica.committed_offset:
             self._broker.spawn(store_losses_and_delete())
         else:

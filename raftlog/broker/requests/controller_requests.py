@@ -93,8 +93,10 @@ class ControllerRequests:
 
         ``request.known`` is the metadata index that the caller already has, and ``request.term`` the term in
         which it got that.
+
+        The deployment supervisor sends this request too. Unlike :meth:`_get_report`, it therefore does not
+        count as a sign that the controller is alive.
         """
-        # This does not count as a poll by the controller, because the deployment supervisor sends it too.
         broker = self._broker
         replica = broker.metadata.replica
         image = broker.image

@@ -420,7 +420,10 @@ class RequestDispatcher:
         archive = self._broker.archive
 
         replica.check_readable(request.start)
-        # A leader reads from its new volumes before they are committed, and a new leader may lack some.
+        # ``log.volumes`` has the files that this replica reads from, and ``machine.volumes`` the committed
+        # ones. Either list can be ahead: a leader uses its new files before they are committed, and a new
+        # leader may lack committed ones. Report the later end, because the client uses it to tell how far
+        # compaction may have got.
         end = replica.log.volumes.end_offset
         if replica.machine.volumes:
             end = max(end, replica.machine.volumes[-1].end_offset)
@@ -466,6 +469,7 @@ class RequestDispatcher:
 
         # ``state`` identifies the content of the response, which depends on both the metadata and the
         # partitions' leaders. Both counters only grow, so the sum changes whenever either of them does.
+        # Adding 1 keeps it above 0, which a client sends as ``seen`` if it has seen nothing yet.
         state = image.applied_index + broker.leaders.revision + 1
         topics: list[Topic] = []
         unknown: list[str] = []
@@ -702,7 +706,10 @@ class RequestDispatcher:
     def _with_archive_status(
         self, status: rpc.BrokerStatusResponse, archive: Archive | None
     ) -> rpc.BrokerStatusResponse:
-        """Fill in the fields about the archive and its cuts (cluster snapshots). -1 means unknown."""
+        """Fill in the fields about the archive and its cuts (cluster snapshots). -1 means unknown.
+
+        A cluster claims its archive by writing cuts, so the age of its claim is that of its newest cut.
+        """
         newest_cut_s = self._broker.cut_participant.newest_cut_taken_s
         newest_cut_age_s = (
             -1 if newest_cut_s is None else int(asyncio.get_running_loop().time() - newest_cut_s)

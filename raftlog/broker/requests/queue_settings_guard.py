@@ -54,8 +54,9 @@ class SettingsGuard:
     ) -> bool:
         """Return whether this broker may accept these settings from this user.
 
-        If it may not, the settings can still be the stored ones. The caller serves the request without
-        storing them, and calls :meth:`fetch` or :meth:`refresh`.
+        A user needs permissions for each new topic to which the settings make workers write. False means that
+        the user lacks them, but may only be repeating settings that are stored on another broker. The caller
+        then serves the request without storing them, and calls :meth:`fetch` or :meth:`refresh`.
 
         Raises:
             PermissionDenied: the settings are a change that the user may not make.
@@ -76,9 +77,9 @@ class SettingsGuard:
                 if name not in current_outputs:
                     rights.check_may_name(name, exists=name in existing)
         except PermissionDenied as error:
-            # A revision above the provisional one means that another broker has stored these settings, and
-            # the worker has merely adopted them. It must keep working until a worker with the permissions has
-            # brought them here.
+            # Settings get a revision above PROVISIONAL_REVISION only when a broker stores them, so this
+            # worker has merely adopted them from another broker. It must keep working until a worker with the
+            # permissions has brought them here.
             if settings.revision > PROVISIONAL_REVISION:
                 return False
             raise PermissionDenied(

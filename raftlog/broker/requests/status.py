@@ -229,8 +229,9 @@ def _record_figures(replica: PartitionReplica) -> _RecordFigures:
 
     start = replica.first_offset
     # A client counts a partition's records by subtracting ``markers`` (offsets without a record) and
-    # ``missing`` (lost records) from the range of offsets. Records that were lost from volume files
-    # appear in both counts. Remove them from ``markers``, so that they are not subtracted twice.
+    # ``missing`` (lost records) from the range of offsets. Records that were lost from volume files, which
+    # hold the offsets below ``log.start_offset``, appear in both counts. Remove them from ``markers``, so
+    # that they are not subtracted twice.
     lost_from_volumes = sum(
         end - first for first, end in log.missing_ranges(start) if first < log.start_offset
     )
