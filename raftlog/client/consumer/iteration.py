@@ -107,15 +107,17 @@ class Iteration:
             arrivals_before = core.arrival_count
             assignment.begin_reading(self._weak_self, self._stop_offsets)
             # With ``enable_auto_commit``, records are committed before they are returned. No other consumer
-            # will read those, so return them before any rebalance.
+            # will read those, so release them to the iterator before any rebalance.
             if core.has_committed_ahead:
                 core.release_current()
                 return True
 
             if core.needs_update:
+                # In a bounded read (``until="end"``), the update looks up where the read ends in newly
+                # assigned partitions. That lookup may wait for an open transaction.
                 has_new_ends = yield from self._update_assignment()
                 if has_new_ends:
-                    # The wait for an open transaction may have used up the timeout, and the records behind it
+                    # That wait may have used up the timeout, and the records behind the transaction
                     # have yet to be fetched.
                     deadline = core.deadline(self._idle_timeout)
 

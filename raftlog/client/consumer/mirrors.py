@@ -81,6 +81,8 @@ async def find_mirror_progress(cluster: ClusterClient, name: str) -> MirrorProgr
         if not exists:
             return no_mirror
 
+    # The mirror commits an offset for each partition, with a note as its metadata. Passing the topic's id
+    # leaves out the notes that a restored topic has inherited from the original one.
     topic = await cluster.topic(name, timeout=LOOKUP_TIMEOUT_S)
     try:
         commits = await _fetch_commits(cluster, topic, topic.topic_id)
@@ -91,8 +93,7 @@ async def find_mirror_progress(cluster: ClusterClient, name: str) -> MirrorProgr
 
     # Count Kafka's partitions, because the mirror may still have to add some of them to this topic.
     partition_count = max((note.start_partitions for _, note in commits.values()), default=1)
-    # A note is the metadata of the mirror's commit. ``complete_ms`` is set once the partition has caught up
-    # with Kafka.
+    # ``complete_ms`` is set once the partition has caught up with Kafka.
     complete = {index for index, (_, note) in commits.items() if note.complete_ms}
     ends = {TopicPartition(name, index): offset for index, (offset, _) in commits.items()}
     return MirrorProgress(ends, incomplete=set(range(partition_count)) - complete)

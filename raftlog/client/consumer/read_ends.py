@@ -111,11 +111,13 @@ class ReadEnds:
         deadline = clock() + min(timeout, WAIT_AGE_S)
         ends, held_back = await self._wait_for_stable_offsets(views, deadline)
 
-        # A transaction that has committed during the wait may have records in other partitions, so look up
-        # all ends once more.
+        # ``_latest_responses`` still holds the ends from before the wait. If one has moved, a transaction may
+        # have committed meanwhile, and may have records in other partitions too. Look up all ends once more:
+        # ``find_stable`` stores them in ``_latest_responses``, where the second wait reads them.
         has_any_end_moved = any(end != self._latest_responses[view].offset for view, end in ends.items())
         if has_any_end_moved:
-            # If a leader is lost now, the read keeps the first ends, which include all that it must return.
+            # The second lookup gets a little time even if the deadline has passed. If a leader is lost now,
+            # the read keeps the first ends, which include all that it must return.
             with suppress(TimeoutError):
                 async with asyncio.timeout_at(max(deadline, clock()) + 2 * _POLL_S_MAX):
                     await self.find_stable(views)

@@ -157,6 +157,8 @@ class StopWatcher:
 
         error = self.closing_error()
         is_caused_by_signal = closer.is_in_signal_handler
+        # A successful ``sys.exit()`` is not a failure, unless it has ended the ``with`` block, where every
+        # exception counts. The exit still interrupts the work if a signal handler has called it.
         if isinstance(error, SystemExit) and error.code in (0, None) and not has_block_failed:
             is_caused_by_signal |= self._is_under_signal_handler(_raising_frame(error))
             # The exit may hide a failure, as in ``except KeyboardInterrupt: sys.exit()``.

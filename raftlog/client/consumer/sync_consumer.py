@@ -516,13 +516,16 @@ class Consumer(Handle, Generic[ValueT]):
             restore_after_interrupt(assignment, is_reentrant=is_reentrant)
             self._perform_one(Rebalance(rebalance, rebalance.revoke_all()))
         except ConcurrentUse:
+            # Another thread has just entered the consumer, or is iterating over it. Between two records, an
+            # iterator is not inside a call, so the check above misses it.
             pass
         finally:
             if not is_reentrant and use.user == thread:
                 use.user = None
 
-        # If another thread is iterating, ``revoke_all`` has not run. This call stands outside the ``except``
-        # block, because an active exception would prevent the commit.
+        # The assignment is still open if ``revoke_all`` could not run. This call stands outside the
+        # ``except`` block, because ``commit_finished`` takes an active exception for a failure of the
+        # program, and then commits nothing.
         if not assignment.closed:
             self._perform(rebalance.commit_finished())
 

@@ -135,7 +135,11 @@ class TableFollower:
             self._progress_waiters.wake()
 
     async def _read(self) -> None:
-        """Read the topic from its beginning, until it is deleted."""
+        """Read the topic from its beginning, until it is deleted.
+
+        The records are first loaded into new rows, which users cannot see. Once the load has reached
+        ``ends``, those rows are published, and the same loop keeps them up to date.
+        """
         loop = asyncio.get_running_loop()
         core = ConsumerCore(
             self._cluster, _CONFIG, (self._topic,), loop=loop, call_soon=loop.call_soon, clock=loop.time
@@ -146,7 +150,8 @@ class TableFollower:
         try:
             await _start_at_beginning(core)
 
-            # Only the first load is a bounded read. After a reload, catch_up() finds its own end.
+            # A reload only has to reach what is readable now, because catch_up() finds its own end. The first
+            # load also waits for committed records that an open transaction holds back.
             if self.is_loaded:
                 ends = await core.assignment.stable_offsets()
             else:

@@ -286,9 +286,10 @@ class Accumulator:
             queue.dirty = False
         self._in_turn = False
 
+        # One pass takes at most ARRIVALS_MAX items. Request another pass if this one has left some behind, or
+        # if more than that have arrived meanwhile. Items that were left behind have used up their wakeup, and
+        # would otherwise stay in the inbox until the next ``send``.
         if max(backlog, len(inbox.arrivals)) > ARRIVALS_MAX:
-            # The items that were left over have already woken the loop once, and would otherwise stay in the
-            # inbox until the next ``send``.
             inbox.wake_loop()
         return arrived, changed
 
@@ -457,7 +458,9 @@ class Accumulator:
             except IndexError:  # a function called below may have drained the inbox re-entrantly
                 break
 
-            # Besides records, the inbox holds whole batches and functions to call.
+            # This is the slow path, for whole batches, functions to call, and records that are rejected
+            # because their gate has closed. Handling these may read the byte counts or close the open batch,
+            # so update the counts and forget the cached batch first.
             if type(arrival) is not _Arrival or arrival.gate is not accepted_gate:
                 self._count_taken(taken_bytes)
                 taken_bytes = 0
@@ -555,10 +558,12 @@ class Accumulator:
         """
         record = timestamp_ms, key, value, headers
         queue = where if isinstance(where, PartitionQueue) else where.next_queue()
-        # The record may have waited in the inbox already, which counts towards the new batch's linger time.
-        waited = queue.open is None
+        # If the partition has no open batch, the time that the record may have spent in the inbox counts
+        # towards the new batch's linger time. A batch that follows a full one gets its whole linger time.
+        may_have_waited = queue.open is None
 
-        # A record that may go to any partition tries the open batch of one more partition.
+        # Try the open batch, and close it if it is full. A record that may go to any partition then gets a
+        # second and last try, in the next partition. Leaving the loop means that ``queue`` needs a new batch.
         has_free_choice = not isinstance(where, PartitionQueue)
         for may_move in (has_free_choice, False):
             batch = queue.open
@@ -578,7 +583,7 @@ class Accumulator:
         index = builder.append(*record)
         ensure(index == 0, "an empty batch must accept its first record regardless of size")
         batch = self._open(queue, builder)
-        batch.may_have_waited_in_inbox = waited
+        batch.may_have_waited_in_inbox = may_have_waited
         return batch, 0
 
     def _refuse_record(self, arrival: _Arrival) -> None:

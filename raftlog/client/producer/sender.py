@@ -365,8 +365,8 @@ class Sender:
                 self._end_idle_window(queue)
             queue.used_at = now
 
-            # A window is *broken* if a failed batch has left a gap in its sequence numbers. It then needs a
-            # new producer epoch.
+            # A window needs a producer id and epoch before its first batch, and a new epoch after a failed
+            # batch has left a gap in its sequence numbers.
             may_need_identity = window.has_sequence_gap or window.identity is None
             if may_need_identity and window.needs_identity() and not self._begin_window(queue):
                 return

@@ -99,7 +99,8 @@ class Run(IoHandle[RunCore], Generic[ValueT]):
             _reject_awaitable(name, result)
             stored = core.encode(name, result, arguments)
             self._check_open()
-            # ``keep=True`` lets the commit continue even if this thread is interrupted.
+            # The result may have taken long to compute, so its commit continues if this thread is
+            # interrupted.
             self._io.call(core.store_result(name, stored), survives_interrupt=True)
         except BaseException:  # re-raised below
             core.note_step_failed(name)
