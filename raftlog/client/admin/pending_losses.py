@@ -76,15 +76,18 @@ def find_pending_losses(topic: TopicRow, index: int, rows: Mapping[int, ReplicaR
     if may_await_consent and _awaits_consent_after_power_loss(partition.replicas, rows, drained):
         losses.append(_power_failure_loss(topic, index, rows))
 
+    # These are the ranges whose repair a consent would unblock. Each key has the cause, and the drained
+    # brokers that may still have the records. That tuple is empty unless the cause is DRAINED.
     blocked = _blocked_ranges(rows.values(), drained)
-    for (cause, brokers), ranges in blocked.items():
+    for (cause, drained_holders), ranges in blocked.items():
         # Giving up the copies of drained brokers needs a consent of its own, even for an accepted range.
-        spans = list(ranges) if brokers else _not_covered(ranges, accepted)
-        losses += [loss(cause, start, end, brokers) for start, end in spans]
+        spans = list(ranges) if drained_holders else _not_covered(ranges, accepted)
+        losses += [loss(cause, start, end, drained_holders) for start, end in spans]
 
     losses += [loss(ARCHIVE, start, end) for start, end in _ranges_lost_in_archive(leaders, accepted)]
 
     if not gives_up_automatically:
+        # The leader's report says which records no replica has. Without a leader, all reports are combined.
         corrupt = _corrupt_ranges(leaders or rows.values(), accepted, blocked)
         losses += [loss(CORRUPT, start, end) for start, end in corrupt]
     return losses

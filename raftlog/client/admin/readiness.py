@@ -62,8 +62,9 @@ def why_not_ready(
         if broker.id in brokers_on_disk and broker.state == "lost":
             return f"broker {broker.id}, whose data is on this machine, is not running or does not answer"
 
-    # A lost broker's address may since have been given to this machine. If the disk shows which brokers
-    # belong here, a lost broker is not among them, or it would have been reported above.
+    # Find the local brokers by their addresses. A lost broker may match only because this machine has taken
+    # over its address. If there is data on disk, lost brokers are therefore left out: the loop above has
+    # shown that none of them has its data here.
     local_brokers = {
         broker.id: broker
         for broker in cluster.brokers

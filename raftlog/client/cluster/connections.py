@@ -325,8 +325,8 @@ class Connections:
 
         Args:
             addresses: The addresses to try, each at least once.
-            servers: One of these is added to every batch. After all brokers have moved, a name that the user
-                gave is then not kept waiting by the timeouts of many former addresses.
+            servers: The addresses that the user passed as ``servers``. One is dialled with every batch, so
+                that after all brokers have moved, the client need not wait for every old address to time out.
         """
         last_error: RaftlogError = ConnectionLost(f"no address of cluster {self._bootstrap.name!r} is known")
         handshake_error: IncompatibleVersion | UntrustedCertificate | None = None
@@ -386,8 +386,10 @@ class Connections:
     async def _open(self, address: Address) -> RpcConnection:
         """Open a connection, and reopen it if the process forked in the meantime.
 
-        A child that is forked during the attempt would keep the socket open. The number of attempts is
-        limited, which is acceptable because the children of a process that forks constantly are short-lived.
+        Brokers notice that a client has died when its socket closes, so a forked child must not keep the
+        socket open. ``keep_from_children`` ensures that only for later forks, and a child that was forked
+        during the dial already holds the socket. The last attempt is used in any case, which is acceptable
+        because the children of a process that forks constantly are short-lived.
         """
         for tries_left in reversed(range(_DIAL_ATTEMPTS_DURING_FORKS_MAX)):
             forks_before = forks.count

@@ -98,6 +98,8 @@ class IoThread:
             if acquire_within(running.ended, timeout):
                 return running.result()
         except BaseException:  # such as Ctrl-C; re-raised below
+            # If the interrupt came before ``start`` was scheduled, the coroutine will never run. It is then
+            # closed, even with ``survives_interrupt``.
             self.call_soon(running.discard_if_not_started if survives_interrupt else running.cancel)
             raise
 

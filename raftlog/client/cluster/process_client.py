@@ -226,7 +226,8 @@ def refresh_through_ray(bootstrap: Bootstrap) -> Callable[[], Awaitable[Bootstra
     cluster, or if the name now belongs to a different cluster.
     """
 
-    # A command that has connected without Ray sets ``attach``, so that it can attach once that is needed.
+    # A CLI command that has connected without Ray sets the global ``attach`` to a function that connects this
+    # process to Ray. That function is called only when the addresses have to be refreshed.
     attach_late = attach  # capture the global now, because it may be reset while this client lives
 
     def find() -> Bootstrap:
@@ -246,6 +247,7 @@ def refresh_through_ray(bootstrap: Bootstrap) -> Callable[[], Awaitable[Bootstra
         if bootstrap.credentials is not None:
             # Keep the user's credentials, and take only the addresses.
             return msgspec.structs.replace(bootstrap, addresses=current.addresses)
+        # The transport is this client's own choice, so keep it, and take everything else from Ray.
         return msgspec.structs.replace(current, transport=bootstrap.transport)
 
     async def refresh() -> Bootstrap:

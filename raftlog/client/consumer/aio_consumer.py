@@ -132,6 +132,7 @@ class Consumer(Handle, Generic[ValueT]):
         core = self._core
         assignment = self._assignment
         deadline = core.deadline(check_timeout(timeout))
+        # A new poll implies that the user has processed the earlier records, so they may be committed.
         if core.config.auto_commit:
             await self._perform(core.commit_processed())
 
@@ -139,6 +140,7 @@ class Consumer(Handle, Generic[ValueT]):
             # Read the counter before taking records, so that the wait below notices any that arrive in
             # between.
             arrivals_before = core.arrival_count
+            # Only an iterator passes itself as ``reader``. A poll passes None.
             assignment.begin_reading(reader=None, stop_offsets=core.poll_stop_offsets)
             if core.needs_update:
                 await self._perform(core.update_assignment())
@@ -155,6 +157,7 @@ class Consumer(Handle, Generic[ValueT]):
             if deadline.over():
                 await asyncio.sleep(0)  # a task that polls in a loop must let other tasks run
                 return records
+            # Automatic commits happen only every few seconds, so one may fall due while this poll is waiting.
             if core.config.auto_commit:
                 await self._perform(core.commit_processed())
             await wait_until(partial(core.when_arrived, arrivals_before), core.wait_s(deadline))

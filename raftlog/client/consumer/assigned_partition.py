@@ -182,8 +182,8 @@ class AssignedPartition:
         completes.
         """
         self.has_committed = False
-        """True once this consumer has sent a commit, after which a lookup of the end at which the group
-        starts (LATEST_AND_COMMIT) must not commit its offset.
+        """True once this consumer has sent a commit. A group that starts at the end (LATEST_AND_COMMIT)
+        looks up that offset and commits it, but must not overwrite a commit that was sent in the meantime.
         """
         self.jump(None, reset)
 

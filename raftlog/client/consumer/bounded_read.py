@@ -56,13 +56,16 @@ class BoundedRead:
 
         # The other partitions are left to their owners, which may be dead. The coordinator lists each owner
         # as silent until it has sent a heartbeat since this read began (the "roll call"). None means that the
-        # coordinator has not responded yet. The event loop writes the owners last, so the assignment that is
-        # read below is at least as new.
+        # coordinator has not responded yet.
         owners = member.silent_owners(self._roll_call)
         if owners is None:
             return False
+
         awaited = [owner for owner in owners if not owner.is_away]
         self._log_wait(awaited)
+        # Also wait while a rebalance is incomplete or not yet applied, because it may bring this consumer
+        # more partitions. The event loop writes the owners last, so these two flags are at least as new as
+        # ``owners``.
         if awaited or not member.has_full_assignment or member.has_change:
             return False
 

@@ -292,15 +292,16 @@ class ConsumerCore:
     def _take_round_robin(
         self, records_max: int, decode: Decoder, hand_out: HandOut, join: Joiner | None = None
     ) -> None:
-        """Pass up to ``records_max`` buffered records to ``hand_out``, visiting each partition at most
-        once.
+        """Pass up to ``records_max`` buffered records to ``hand_out``, until that returns False. Visit each
+        partition at most once.
         """
         assignment = self.assignment
         if assignment.closed:
             raise Closed("the consumer is closed")
 
-        # ``fill`` records each partition's position in this dict before records are taken, so that an
-        # interrupted call can be undone. ``hand_out`` returns False to stop.
+        # ``fill`` records each partition's position in this dict before records are taken. Both attributes
+        # share the dict: the first serves to undo an interrupted call, and the second to leave this poll's
+        # records uncommitted if the user fails to process them.
         assignment.positions_before_take = assignment.positions_before_last_poll = {}
         assignment.enqueue_updated_partitions()
 
@@ -414,9 +415,10 @@ class ConsumerCore:
     # -- record by record ------------------------------------------------------------------------------------
 
     def decode_current(self) -> bool:
-        """Decode records of the next partition in round-robin order, and make it ``assignment.current``.
+        """Make ``assignment.current`` a partition that has decoded records, for an iterator to return.
 
-        No record is returned to the user yet.
+        The current partition is kept while it has decoded records left. Otherwise the others are tried in
+        round-robin order. No record is returned to the user yet.
 
         Returns:
             False if no partition has a record.
@@ -626,7 +628,8 @@ class ConsumerCore:
         assignment.add(views)
         assignment.fetch()
 
-        # A read with ``until="end"`` needs to know where the new partitions end.
+        # A read with ``until="end"`` still has the deleted topic's stop offsets under the same partition
+        # names, so replace them. Additional partitions of the new topic get theirs in ``update_assignment``.
         if assignment.stop_offsets is not None:
             names = [
                 partition.name for partition in old_partitions if partition.name in assignment.partitions

@@ -266,6 +266,9 @@ class Fetcher:
         if buffer.error is not None or buffer.backoff_until > now:
             return False
 
+        # After read permission was denied, the partition has a second backoff. That one is kept outside the
+        # buffer, because raising the error to the user replaces the buffer. Apply what is left of it to this
+        # buffer.
         if partition in self._retry_denied_at:
             backoff_left_s = self._retry_denied_at[partition] - now
             if backoff_left_s > 0:

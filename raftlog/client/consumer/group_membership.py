@@ -295,9 +295,9 @@ class Membership:
                 # it at once.
                 if response is None:
                     continue
-                # This heartbeat has joined the group. ``log.process`` makes a check of its own before the
-                # member gets any partition, and the check may call ``_leave_until_next_heartbeat`` to leave
-                # the group again.
+                # The response is not applied yet, so JOIN_EPOCH means that this was the heartbeat that joined
+                # the group. ``log.process`` makes a check of its own before the member gets any partition,
+                # and the check may call ``_leave_until_next_heartbeat`` to leave the group again.
                 if self._epoch == JOIN_EPOCH and self.after_joining is not None:
                     await self.after_joining(self._leave_until_next_heartbeat)
             except StaleMember as error:
@@ -386,7 +386,9 @@ class Membership:
         request = self._build_heartbeat(topics, roll_call, is_long_poll=is_long_poll)
 
         try:
-            # This timeout never expires by itself. A new roll call reschedules it to end the wait early.
+            # This timeout never expires by itself. A new roll call ends the wait early by rescheduling
+            # ``_long_poll``. A heartbeat that joins the group is exempt, because the member needs the epoch
+            # in its response.
             async with asyncio.timeout(None) as long_poll:
                 self._long_poll = long_poll if is_long_poll and self._epoch != JOIN_EPOCH else None
                 response, _ = await self._cluster.call_leader(
@@ -550,6 +552,8 @@ class Membership:
             self.group,
             error.message,
         )
+        # The coordinator may have rejected only the member's epoch, and still list the old id. Leaving frees
+        # its partitions without waiting for its session to time out.
         self._spawn(self._send_leave(member_id))
 
         self._note_given_up(self._owned)

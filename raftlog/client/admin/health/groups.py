@@ -250,7 +250,11 @@ def _backlog_of_stage(
 
 
 def lagging_groups(survey: Survey) -> Iterator[Problem]:
-    """Report the consumer groups that are too far behind, as one problem that names the worst of them."""
+    """Report the consumer groups that are too far behind, as one problem that names the worst of them.
+
+    A processor that reads through a task queue is also listed as a group, with its waiting and running tasks
+    as the lag. Such groups are left out here. Queues have their own rules, in ``health.queues``.
+    """
     lag_max = survey.lag_max
     far_behind = [
         group for group in survey.groups if group.lag > lag_max and group.protocol != QUEUE_PROTOCOL

@@ -73,6 +73,9 @@ def _power_loss_advice(survey: Survey, stuck: dict[str, TopicDescription]) -> st
     accept = accept_loss_command(only_topic, survey.cluster.name)
     do = f"{accept} lets {'it' if len(stuck) == 1 else 'them'} continue with the remaining records"
 
+    # A broker that is down may still have the records that the others have lost, so the loss can be accepted
+    # only once that broker is back or drained. The advice names the lost brokers of all partitions of the
+    # affected topics, because ``stuck`` identifies only the topics.
     lost = {broker.id for broker in survey.cluster.brokers if broker.state == "lost"}
     holders = {
         broker for topic in stuck.values() for partition in topic.partitions for broker in partition.replicas
@@ -149,7 +152,12 @@ def blocked_repairs(survey: Survey) -> Iterator[Problem]:
 def _blocked_repairs_of(
     survey: Survey, topic: TopicDescription, partition: PartitionDescription
 ) -> Iterator[Problem]:
-    """Yield a problem for each thing that keeps the damaged records of one partition from being repaired."""
+    """Yield a problem for each thing that keeps the damaged records of one partition from being repaired.
+
+    There are two sources. ``blocked`` has the faults of replicas whose repair waits for brokers that are
+    down, for a disk, or for the archive. ``_describe_lost_offsets`` names the offsets that a user could give
+    up for a given cause. Both give an empty string if there is nothing to report.
+    """
     blocked = find_blocked_repairs(partition.faults)
     if blocked.brokers_fault:
         yield _awaited_brokers(survey, topic, partition, blocked)
@@ -160,6 +168,7 @@ def _blocked_repairs_of(
     if lost_offsets := _describe_lost_offsets(survey, topic, partition, UNPROVEN):
         yield _unproven_records(survey, topic, partition.index, lost_offsets)
 
+    # A replica's repair waits for the archive, which may only be unreachable.
     if blocked.archive_fault:
         disks = brokers_phrase(sorted(partition.faults))
         yield Problem(
@@ -168,6 +177,7 @@ def _blocked_repairs_of(
             f"a replica of {visible(topic.name)}[{partition.index}] {visible(blocked.archive_fault)}",
             f"make the archive reachable, and check the disk of {disks}",
         )
+    # The archive has the only copy of some records, and that copy is itself missing or damaged.
     if lost_offsets := _describe_lost_offsets(survey, topic, partition, ARCHIVE):
         accept = accept_loss_command(topic.name, survey.cluster.name)
         yield Problem(
@@ -213,7 +223,8 @@ def _unreadable_records(
         what = f"no disk can read the records of {name} at {lost_offsets}"
     else:
         what = f"a replica of {name} {visible(blocked.disk_fault)}"
-        # A replicated internal topic never skips entries, so accepting the loss is not an option there.
+        # A replicated internal topic never skips entries, so it has no offsets to give up, and always takes
+        # this branch. A replica that is leaving also counts as a copy, and is listed only in ``faults``.
         if _is_internal(survey, topic) and len({*partition.replicas, *partition.faults}) > 1:
             otherwise = _restore_advice(survey)
 

@@ -24,6 +24,7 @@ def broker_certificates(survey: Survey) -> Iterator[Problem]:
         if broker.certificate_expires_ms is not None:
             by_expiry.setdefault(broker.certificate_expires_ms, []).append(broker.id)
 
+    # Read the clock only if there are certificates. Simulated clusters have none, and no wall clock either.
     now_ms = time.time() * 1000 if by_expiry else 0.0
     for expires_ms, brokers in sorted(by_expiry.items()):
         if expires_ms - now_ms > CERTIFICATE_MIN_MS:
