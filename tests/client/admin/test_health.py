@@ -145,6 +145,15 @@ def powerless(topic_name: str, *faulty: int, **config: Any) -> TopicDescription:
     return TopicDescription(topic_name, "t", {"flush": "interval"} | config, [stuck])
 
 
+def test_the_advice_after_a_power_failure_names_only_brokers_of_the_stuck_partitions() -> None:
+    stuck = msgspec.structs.replace(powerless("orders", 0, 1).partitions[0], replicas=[0, 1])
+    orders = TopicDescription("orders", "t", {"flush": "interval"}, [stuck, partition(1, lagging=(2,))])
+    health = judge(cluster(b2={"state": "lost"}), [orders])
+    (problem,) = [problem for problem in health.problems if problem.kind == "power"]
+    assert "accept-loss" in str(problem)
+    assert "drain" not in str(problem)
+
+
 def test_partitions_that_lost_power_need_a_consent() -> None:
     health = judge(cluster(), [powerless("orders", 0, 1, 2)])
     assert (health.state, kinds(health)) == ("failing", ["power"])

@@ -74,11 +74,15 @@ def _power_loss_advice(survey: Survey, stuck: dict[str, TopicDescription]) -> st
     do = f"{accept} lets {'it' if len(stuck) == 1 else 'them'} continue with the remaining records"
 
     # A broker that is down may still have the records that the others have lost, so the loss can be accepted
-    # only once that broker is back or drained. The advice names the lost brokers of all partitions of the
-    # affected topics, because ``stuck`` identifies only the topics.
+    # only once that broker is back or drained.
     lost = {broker.id for broker in survey.cluster.brokers if broker.state == "lost"}
+    topics = {topic.name: topic for topic in stuck.values()}
     holders = {
-        broker for topic in stuck.values() for partition in topic.partitions for broker in partition.replicas
+        broker
+        for topic in topics.values()
+        for partition in topic.partitions
+        if _needs_unclean_election(partition)
+        for broker in partition.replicas
     }
     if down := sorted(lost & holders):
         drain = survey.command("raftlog drain", *down)
