@@ -43,14 +43,16 @@ def describe_flow(shown_group: GroupDescription, sample: Sample) -> dict[str, An
     """Return what the picture on a group's page shows, or None if no processor or mirror is connected.
 
     The picture is a graph whose nodes are groups and queues, linked by the topics that they read and write.
-    ``sample`` is the console's latest snapshot of the cluster.
+    Its centre is the *pipeline* of ``shown_group``: all stages of the same processor, each of which is a
+    group, or otherwise that group alone. ``sample`` is the console's latest snapshot of the cluster.
     """
     groups = sample.groups | {shown_group.name: shown_group}
     nodes = [_node_of_group(group, sample) for group in groups.values()]
     pipeline = pipeline_of_stage(shown_group.name) or shown_group.name
     pipeline_nodes = [node for node in nodes if node.pipeline == pipeline]
-    queue_groups = {group.name for group in groups.values() if group.protocol == QUEUE_PROTOCOL}
-    nodes += [_node_of_queue(queue, sample) for queue in sample.queues if queue.group not in queue_groups]
+    # A queue that is also listed among the groups has a node already. Add nodes for the other queues.
+    queues_with_node = {group.name for group in groups.values() if group.protocol == QUEUE_PROTOCOL}
+    nodes += [_node_of_queue(queue, sample) for queue in sample.queues if queue.group not in queues_with_node]
 
     # Include everything that shares a topic with the pipeline, directly or not, in either direction.
     connected = _reachable(pipeline_nodes, nodes, exits=_all_topics, entrances=_all_topics)

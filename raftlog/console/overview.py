@@ -66,7 +66,9 @@ async def overview(request: web.Request) -> web.Response:
             "size_bytes": sum(partition.size_bytes for partition in partitions),
             "groups": len(sample.pipelines),
             "dead": sum(dead.values()) if dead else None,
-            # This decides whether the count links to the list of queues or to that of groups.
+            # The count links to the list of queues if this is true, and otherwise to the list of groups. It
+            # links to the groups only if they have dead letters (``sample.dead_letters``) and no queue has
+            # any.
             "dead_in_queues": not sample.dead_letters or any(queue.dead for queue in sample.queues),
             "traffic": {name: series.points() for name, series in site.sampler.traffic.items()},
         }

@@ -308,8 +308,10 @@ class Scan:
     async def _read_backward(self, cursor: _PartitionCursor, rows_max: int, prefetch: bool) -> None:
         """Read a range of offsets that ends at the cursor's position, and buffer its newest matches.
 
-        Fetches only go forwards, so the range is read from ``first`` up to ``end``. The cursor then moves
-        down to ``first``, but never below its limit, which is the partition's first offset.
+        Fetches only go forwards, so the range is read from ``first`` up to ``end``, and ``at`` is the next
+        offset to fetch. The cursor then moves down to ``first``, but never below its ``stop_offset``, which
+        is the partition's first offset. The range's length is ``cursor.offsets_per_fetch``, an estimate of
+        what fits into one fetch, which this call adjusts for the next one.
         """
         end = cursor.position
         first = self._start_of_backward_range(cursor, rows_max)
@@ -317,34 +319,38 @@ class Scan:
         rows: deque[Row] = deque(maxlen=rows_max)
         at = first
         fetches = 0
-        size = 0
+        fetched_bytes = 0
         while at < end:
             if fetches == _FETCHES_MAX:  # The offset range holds more data than estimated, so halve it.
                 # Keep the upper half, which is nearer to the cursor. A later call reads the rest.
                 first = at = (at + end) // 2
-                fetches = size = 0
+                fetches = fetched_bytes = 0
                 rows.clear()
 
             fetched = await self._fetch(cursor, at)
             frames, _ = fetched
             fetches += 1
-            size += len(frames)
+            fetched_bytes += len(frames)
 
             fetched_end = _end_offset(frames)
             is_first_fetch = at == first
-            begin = end if fetched_end is None else _first_offset(frames)
-            # Compaction has removed the remaining records of this offset range.
-            if fetched_end is None or begin >= end:
+            fetched_start = end if fetched_end is None else _first_offset(frames)
+            # The fetch returned no batch, or only batches beyond the range: compaction has removed the
+            # range's remaining records. If the whole range was empty, make the next one much longer, to cross
+            # the gap in few calls.
+            if fetched_end is None or fetched_start >= end:
                 if is_first_fetch:
                     cursor.offsets_per_fetch *= _STEP_GROWTH_IN_GAP
                 break
 
             # A fetch returns whole batches, so the data may begin before the requested offset.
             if is_first_fetch:
-                at = first = max(min(first, begin), cursor.stop_offset)
+                at = first = max(min(first, fetched_start), cursor.stop_offset)
             # This fetch completes the range. Estimate the next range from its size, and start fetching that.
             if fetched_end >= end:
-                cursor.offsets_per_fetch = _next_step(cursor.offsets_per_fetch, size, fetched_end - first)
+                cursor.offsets_per_fetch = _next_step(
+                    cursor.offsets_per_fetch, fetched_bytes, fetched_end - first
+                )
                 if prefetch and first > cursor.stop_offset:
                     self._start_prefetch(cursor, max(first - cursor.offsets_per_fetch, cursor.stop_offset))
 
