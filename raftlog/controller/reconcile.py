@@ -387,9 +387,11 @@ def _brokers_to_join(
     states: Mapping[int, BrokerState],
     work: Work,
 ) -> Iterator[JoinBroker]:
-    """Yield the nodes on which a new broker should join, each at most once."""
-    # ``machines`` has one Ray node for each machine that stays in the cluster. ``usable``, below, also leaves
-    # out those that the autoscaler has added only temporarily.
+    """Yield the nodes on which a new broker should join, if fewer brokers stay than the cluster should have.
+
+    A node gets at most one new broker per reconcile pass, and none is added while another is still joining.
+    """
+    # This has one Ray node for each machine that stays in the cluster.
     machines = _usable_nodes(image, observed, policy)
     if not machines:
         return
@@ -402,19 +404,23 @@ def _brokers_to_join(
     brokers_on_node = Counter(
         next_node.get(broker_id, image.brokers[broker_id].node_id) for broker_id in staying
     )
+
+    # Leave out the machines that the autoscaler has added only temporarily, unless they are needed to hold
+    # the number of brokers that the user has fixed (``policy.brokers``, which is otherwise None).
     nodes_needed = ceil((policy.brokers or 0) / policy.brokers_per_node)
-    usable = eligible_nodes(machines, brokers_on_node.keys(), at_least=nodes_needed)
+    eligible = eligible_nodes(machines, brokers_on_node.keys(), at_least=nodes_needed)
 
     wanted = policy.brokers
     if wanted is None:
-        wanted = _automatic_broker_count(image, observed, policy, states, work, usable, len(staying))
+        wanted = _automatic_broker_count(image, observed, policy, states, work, eligible, len(staying))
     if len(staying) >= wanted or observed.is_joining:
         return
 
     # A node may get more than ``brokers_per_node`` if the wanted brokers do not fit otherwise.
-    per_node_max = max(policy.brokers_per_node, ceil(wanted / len(usable)))
+    per_node_max = max(policy.brokers_per_node, ceil(wanted / len(eligible)))
     count = min(wanted - len(staying), _CONCURRENT_JOINS_MAX)
-    chosen = islice(choose_nodes(usable, brokers_on_node, policy.brokers_per_node), count)
+    # ``choose_nodes`` never ends, so it also repeats nodes and yields full ones. Skip both.
+    chosen = islice(choose_nodes(eligible, brokers_on_node, policy.brokers_per_node), count)
     for node_id in dict.fromkeys(chosen):
         if brokers_on_node[node_id] < per_node_max:
             yield JoinBroker(node_id)
@@ -819,8 +825,8 @@ def _assignments(
     """Yield the most urgent assignment changes that fit within the policy's limits."""
     copies, leader_changes_left = _remaining_budgets(observed, policy, states, work)
 
-    # While leaderships have to leave a draining broker, only the copies that replace lost replicas start.
-    leaders_first = any(_moves_leader_first(move, states) for move in work.moves)
+    # If any leadership still has to leave a draining or restarting broker, that takes priority over copying.
+    has_pending_handovers = any(_moves_leader_first(move, states) for move in work.moves)
     for move in work.moves:
         partition = image.partition(move.current.topic_id, move.current.index)
         # The preferred leader is draining or restarting. Hand the leadership to a live replica before
@@ -837,9 +843,11 @@ def _assignments(
             if move.reason is Reason.LOST:  # redirect the move, which is stuck on a lost broker
                 yield _assign(image, move, move.brokers)
         elif (row := leader_row(partition, observed.led)) and (
-            move.reason is Reason.LOST or not leaders_first
+            move.reason is Reason.LOST or not has_pending_handovers
         ):
-            # The leader's broker sends the data, so the copy counts against its limits too.
+            # The move copies data to new replicas. Only a copy that replaces a lost replica starts while
+            # handovers are pending. The leader (``row`` is its report) sends the data, so the copy counts
+            # against the limits of its broker too.
             copy = partition.hosts[row.replica_id], move.added, move.current.size
             if copies.has_room(*copy, is_urgent=move.reason in _URGENT_REASONS):
                 copies.add(*copy)
