@@ -131,11 +131,20 @@ class CellEncoder:
         return [texts[at] for at in range(len(cells))]
 
     def _encode_cells_of_one_kind(self, cells: list[Any], input_type: pa.DataType) -> list[msgspec.Raw]:
-        """Encode cells for which :func:`_kind_of` is equal."""
+        """Return each cell as JSON. All cells have the same type (see :func:`_kind_of`), so the first one
+        decides how they are encoded.
+
+        Simple values are encoded directly or by Arrow. Dicts and other lists are taken apart, and their
+        contents are encoded recursively. ``input_type`` is the type that the cells had in the input of the
+        user's function.
+        """
         first = cells[0]
         kind = type(first)
+        # This is None unless the cells are lists whose items all have one type.
         item_type = _item_type(first)
 
+        # These need no conversion by Arrow, which would also limit integers to 64 bits and drop the zone of a
+        # time of day.
         is_time_with_zone = kind is time and first.tzinfo
         if first is None or kind in (bool, int) or item_type in (bool, int) or is_time_with_zone:
             return [_raw(cell) for cell in cells]
@@ -149,6 +158,7 @@ class CellEncoder:
                 self._encode_cells([item for cell in cells for item in cell], type_at(input_type, (None,)))
             )
             return [_raw(list(islice(texts, len(cell)))) for cell in cells]
+        # Any other type, such as a tensor or a dataclass, is converted to a simpler one and then encoded.
         return self._encode_cells([_simpler(cell) for cell in cells], input_type)
 
     def _objects(self, cells: list[Mapping[Any, Any]], input_type: pa.DataType) -> list[msgspec.Raw]:

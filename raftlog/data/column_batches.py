@@ -206,18 +206,19 @@ class ColumnBatches:
         """Whether any record has matched the schema in this worker."""
         if schema is None:
             return
-        # The result is None for schema="json". The columns are then inferred from the records, starting with
-        # an empty summary of the objects seen so far.
-        given = schema_of(schema, topics[0])
-        # The record's attributes get plain column names by default, and a leading underscore (``marked``) if
-        # the user has passed record_columns=. NumPy turns nulls into NaN, so for that format the real NaNs
-        # are marked.
+
+        # With schema="json", ``declared_schema`` is None. The columns are then inferred from the records,
+        # starting from an empty ``Objects()``, which summarizes the JSON objects seen so far.
+        declared_schema = schema_of(schema, topics[0])
+        # By default, the record's attributes get plain column names, such as ``offset``. With
+        # record_columns=, only the listed attributes get columns, with a leading underscore (``marked``).
+        # NumPy turns nulls into NaN, so ``marks_nans`` keeps real NaNs distinguishable in that format.
         self._typed = TypedValues(
-            given or schema_for(Objects()),
+            declared_schema or schema_for(Objects()),
             PLAIN_COLUMNS if record_columns is None else None,
             "column",
             marked=check_record_columns(record_columns or ()),
-            seen={} if given else {"value": Objects()},
+            seen={} if declared_schema else {"value": Objects()},
             marks_nans=batch_format == "numpy",
         )
 
@@ -433,11 +434,12 @@ class ColumnBatches:
             if name in batch.naming.record and name != TOMBSTONE_COLUMN
         }
 
-        # A result may equal the input column by chance, as when the function predicts the name of the source
-        # topic. It still counts as a result if it is the only one of these columns that is not the array that
-        # the function was given. That test is skipped if the function got NumPy arrays and returned a
-        # DataFrame (which has ``frame_index``), because all of its columns are then new arrays.
+        # Comparing values, as the loop below does, misses a result that equals the input by chance, as when
+        # the function predicts the name of the source topic. For ``ambiguous_names``, therefore, also check
+        # whether the function has replaced this array and kept the other own columns.
         ambiguous_names = (
+            # A DataFrame (``frame_index``) built from NumPy input (``arrays``) has only new arrays, so the
+            # check would say nothing.
             () if batch.arrays and part.frame_index is not None else ("topic", "partition", "offset")
         )
         results = [name for name in ambiguous_names if name in own and batch.has_replaced_only(name, own)]

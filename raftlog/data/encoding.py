@@ -136,13 +136,20 @@ def _rows(table: pa.Table, layout: Layout) -> ArrowRows:
 
 
 def _values(table: pa.Table, layout: Layout) -> pa.LargeBinaryArray:
-    """Return the record value of each row, which is null for a tombstone."""
+    """Return the record value of each row, which is null for a tombstone.
+
+    The value is the column ``layout.value`` if the user has named one, and is otherwise encoded from the
+    row's fields. A row is a tombstone if it is marked in the column ``_tombstone``. A row whose fields are
+    all null may be inferred to be one too, but not if that column comes from a read, which marks every real
+    tombstone.
+    """
     # Drivers of older releases send layouts without ``origin``.
     origin: Origin | None = getattr(layout, "origin", None)
     # If the rows were read with a schema, this maps each column that describes the input record, such as
     # ``_offset``, to that attribute's name.
     record_columns = {} if origin is None or origin.naming is None else origin.naming.record
     is_mark_from_read = TOMBSTONE_COLUMN in record_columns
+    # This is a mask of the rows, or None if no column marks tombstones.
     is_tombstone = _tombstone_marks(table, layout, is_mark_from_read)
 
     if layout.value is not None:
@@ -157,9 +164,9 @@ def _values(table: pa.Table, layout: Layout) -> pa.LargeBinaryArray:
         return values_of(table, layout.schema, non_field_columns)
     if is_tombstone.all():  # These rows need none of the schema's columns.
         return pa.nulls(len(is_tombstone), pa.large_binary())
-    # A read marks every tombstone, so an unmarked row is not one even if all of its fields are null.
     if not is_tombstone.any():
         return values_of(table, layout.schema, non_field_columns, infers_tombstones=not is_mark_from_read)
+    # Encode only the live rows, and then put nulls in the places of the tombstones.
     values = values_of(
         table.filter(~is_tombstone), layout.schema, non_field_columns, infers_tombstones=not is_mark_from_read
     )

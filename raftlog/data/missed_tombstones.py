@@ -85,7 +85,8 @@ class TombstoneCheck:
             row = fetched.row
             assert row is not None, "a fetch from a broker has its response"
             # The broker sets ``row.tombstones`` only if the read starts in the compacted part of the log,
-            # where compaction may remove further tombstones while the read runs.
+            # where compaction may remove further tombstones while the read runs. A new read, or one from the
+            # start of the log, is not at risk, because it has not yet seen the values that they delete.
             if row.tombstones is not None and name in resumed and start > row.log_start:
                 self._starts_at_risk[name] = start
             if missed := self.watch.check(view, start, row, is_new_read=name not in resumed):

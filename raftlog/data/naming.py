@@ -134,17 +134,24 @@ class Naming:
     def _new_names(
         self, attribute_columns: dict[str, str], clashing_fields: dict[str, str], table: Collection[str]
     ) -> dict[str, str]:
-        """Return the table's name for each column that holds a record attribute, or a field named like
-        one.
-        """
-        plain_attributes = self._plain_attributes_in(table, attribute_columns.values())
+        """Return the name in the output table of each column that holds a record attribute, or a field named
+        like one.
 
-        prefixed = self._fields_needing_prefix(clashing_fields.values(), table, plain_attributes)
+        An attribute and a field can compete for a plain name such as ``timestamp``. Either the field keeps it
+        and the attribute becomes ``_timestamp``, or the attribute keeps it and the field becomes
+        ``value_timestamp``. The table's existing column names (``table``) show which convention it follows.
+        The other two arguments map each column to the attribute or field that it holds.
+        """
+        # Name the fields first. One gets the prefix if the table uses its plain name for the attribute, or
+        # already has the prefixed column.
+        plain_in_table = self._plain_attributes_in(table, attribute_columns.values())
+
+        prefixed_fields = self._fields_needing_prefix(clashing_fields.values(), table, plain_in_table)
         names = {
-            column: PREFIX + field if field in prefixed else field
+            column: PREFIX + field if field in prefixed_fields else field
             for column, field in clashing_fields.items()
         }
-        taken_by_fields = {*clashing_fields.values()} - prefixed
+        taken_by_fields = {*clashing_fields.values()} - prefixed_fields
 
         has_underscore_names = self._has_underscore_names(table, attribute_columns.values())
         # Name the attributes. One gets an underscore if a field has its plain name, or if the table already
@@ -154,9 +161,9 @@ class Naming:
             if name in taken_by_fields or (has_underscore_names and f"_{name}" in table):
                 is_plain = False
             elif name in table:
-                # The table has a column with the plain name. Use it if the read has plain names too, or if
-                # there is a sign that the table stores attributes under such names.
-                is_plain = self.is_plain or bool(plain_attributes or prefixed)
+                # The table's column with the plain name may hold the attribute or something else. Use it if
+                # the read has plain names too, or if the table's other columns follow that convention.
+                is_plain = self.is_plain or bool(plain_in_table or prefixed_fields)
             else:
                 is_plain = self.is_plain and not taken_by_fields and not has_underscore_names
             names[column] = name if is_plain else f"_{name}"

@@ -141,8 +141,11 @@ def _evidence_against_positions(
     """Return a reason to doubt that returned row i belongs to input row i, or None if there is none.
 
     ``parts`` are the batches that the user's function has returned, with as many rows in total as its input
-    ``input_rows``. The evidence is a DataFrame's index (``labels``), and the columns that the function has
-    kept.
+    ``input_rows``. The function may still have reordered the rows, or repeated some and dropped others. The
+    evidence is a DataFrame's index, and the columns that the function has kept.
+
+    Reordering, or repetition in the record's own key or offset, decides at once. Other repetition may be
+    chance, so it counts only if no unchanged column confirms the pairing.
     """
     index_evidence = _evidence_in_index(parts, len(input_rows))
     if index_evidence is Unclear.REORDERED:
@@ -164,7 +167,8 @@ def _evidence_against_positions(
                 return Unclear.REORDERED
             elif is_unique or name.removeprefix("_") in ("key", "partition", "offset"):
                 # The column has changed. If it has only input values, some rows may have been repeated and
-                # others dropped.
+                # others dropped. Columns that had duplicates to begin with are not tested, except for the
+                # three named above.
                 is_repeated = pc.all(pc.is_in(after, before.combine_chunks())).as_py()
                 if is_repeated and _identifies_record(name, before.type):
                     return Unclear.UNPAIRED

@@ -74,6 +74,8 @@ def _candidates(
     The caller stops at the first record that fits, so the neighbours are read only if the whole batch has
     failed. In each partition, they are the records just before the batch, and the newest ones after it.
     """
+    # This has the batch's span in each partition that has a record with a value. It is used only after the
+    # loop, when all of those records have failed.
     failing = {}
     for span in spans:
         for table in _with_values(log, span, isolation, columns):
@@ -90,7 +92,8 @@ def _candidates(
         # A partition without failing records gets an empty range at its end, so only its newest records are
         # tried.
         span = failing.get(whole.name, whole.between(whole.end, whole.end))
-        # The newest records are the way past a run of bad ones that is longer than a batch.
+        # Take the last records of two ranges: before the batch, and after it. The second range gives the
+        # partition's newest records, so a good record is found even behind a long run of bad ones.
         for start, end in ((whole.start, span.start), (span.end, whole.end)):
             # Read more offsets than records are wanted, because transaction markers and aborted records have
             # offsets too.

@@ -229,7 +229,8 @@ async def resolve(
     names = [(view.topic, view.index) for view in views]
     requested_starts = [committed.get(name, _position_in(start, name, "earliest")) for name in names]
     requested_ends = [_position_in(end, name, "latest") for name in names]
-    # As a starting position, "latest" does not move past the transactions that the read waits for.
+    # ``log_ends`` may advance below, while the read waits for open transactions. Fix a start of "latest" at
+    # the present end now, so that the read includes the records that it waits for.
     requested_starts = [
         last if begin == "latest" else begin for begin, last in zip(requested_starts, log_ends, strict=True)
     ]

@@ -320,8 +320,9 @@ class DatasetStream(Iterator[ray.data.Dataset]):
             else:
                 self._wait_for_record(spans)
 
-            # Tell the deployment that the stream is waiting for records, unless it still expects a first
-            # batch from these rows.
+            # Under `raftlog deploy`, report the stream as idle, so that waiting does not count as a stall. It
+            # is idle if there are no rows. Waiting for a batch to fill counts as idle too, but only after a
+            # first batch has succeeded, because the deploy is waiting for that one.
             if self._gate is not None and (not rows or self._gate.has_succeeded):
                 self._gate.note_idle()
         return None
