@@ -103,7 +103,8 @@ def _encode_versions(version: int, *, has_queues: bool) -> bytes:
         finalized_features.append({"name": _SHARE_FEATURE, "min_version_level": 1, "max_version_level": 1})
     values = {
         "api_keys": _advertised_versions(),
-        # The supported ranges begin at 0, which older Java clients cannot handle (KAFKA-17492).
+        # The supported ranges begin at 0, on which older Java clients fail (KAFKA-17492). Older versions of
+        # the response therefore list none.
         "supported_features": _SUPPORTED_FEATURES if version >= _FEATURES_FROM_ZERO_VERSION else [],
         "finalized_features_epoch": 0,
         "finalized_features": finalized_features,

@@ -129,8 +129,9 @@ class FetchedBatches:
         # Remember the aborted transactions that overlap these batches, so that the client can skip their
         # records.
         if aborted:
-            # If the read has skipped lost records, the marker of an earlier transaction may have been among
-            # them.
+            # If the read has skipped lost records, these batches begin after the requested offset. A
+            # transaction whose marker lies before ``start`` is left out, because the client would never see
+            # that marker.
             start = BatchHeader.parse(next(batches_in(frames))).base_offset
             for transaction in aborted:
                 producer_id, first_offset, marker_offset = transaction

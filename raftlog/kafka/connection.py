@@ -491,6 +491,8 @@ class KafkaConnection(asyncio.BufferedProtocol):
         if is_timed:
             session.begin_step()
 
+        # Take the raw bytes out of the call, which lives until its response is sent, so that they can be
+        # freed. Decoding copies the batches.
         body = call.body
         call.body = _NO_BYTES
         try:
@@ -625,6 +627,8 @@ class KafkaConnection(asyncio.BufferedProtocol):
 
         assert self._transport is not None
         if self._closed or self._transport.is_closing():
+            # The timer for Produce deadlines outlives the connection, so that the remaining requests can time
+            # out and release their memory. Cancel it once the last one has ended.
             if not started:
                 self._cancel_timer()
             return

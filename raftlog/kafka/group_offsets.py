@@ -69,7 +69,8 @@ async def offset_commit(session: Session, request: Any) -> Any:
 async def txn_offset_commit(session: Session, request: Any) -> Any:
     """Add offsets to a transaction. They take effect when the transaction commits."""
     version = request.__version__
-    # Old versions have no generation. The default of -1 means that the client does not claim to be a member.
+    # Old versions have no generation. As in Kafka, -1 (the value of LEAVE_EPOCH) means that the client does
+    # not claim to be a member.
     generation = getattr(request, "generation_id", LEAVE_EPOCH)
     # Before KIP-890, the producer adds the group to the transaction itself, which the second argument says.
     transaction = KafkaTransaction(request.transactional_id, version < _IMPLICIT_ADD_OFFSETS_VERSION)

@@ -146,14 +146,14 @@ def _struct_lines(entity: Any, names: dict[str, Any], depth: int) -> Iterator[st
     """
     is_flexible = entity.__flexible__
     indent = "    " * depth
-    tags: dict[int, Step] = {}
+    skippers_by_tag: dict[int, Step] = {}
     # Consecutive fields of fixed size are skipped with one addition.
     fixed_bytes = 0
     for field in fields(entity):
         kind = field.type
         kafka_type = field.metadata.get("kafka_type")
         if "tag" in field.metadata:
-            tags[field.metadata["tag"]] = _tag_skipper(kind, kafka_type)
+            skippers_by_tag[field.metadata["tag"]] = _tag_skipper(kind, kafka_type)
         elif kafka_type in _SIZES and not _is_array(kind):
             fixed_bytes += _SIZES[kafka_type]
         else:
@@ -166,8 +166,10 @@ def _struct_lines(entity: Any, names: dict[str, Any], depth: int) -> Iterator[st
 
     # A flexible structure ends with its number of tagged fields, which is almost always 0.
     if is_flexible:
+        # The generated code finds this structure's tag table in a global. ``names`` only grows, so its size
+        # makes the global's name unique.
         name = f"tags{len(names)}"
-        names[name] = tags
+        names[name] = skippers_by_tag
         yield f"{indent}if d[p]: p = skip_tags({name}, d, p, end, unknown)"
         yield f"{indent}else: p += 1"
 
@@ -247,7 +249,8 @@ def skip_tags(
     """Skip a section of tagged fields in a Kafka request, and return the position after the section.
 
     The section begins at ``position`` with the number of fields. ``tags`` maps each known tag to the function
-    that skips its field. Fields with other tags are added to ``unknown``.
+    that skips its field. Fields with other tags are added to ``unknown``, so that the caller can remove them
+    from the request. If ``unknown`` is None, such a field is an error.
 
     Raises:
         IndexError: a field is invalid or truncated, or there are too many.
@@ -260,16 +263,15 @@ def skip_tags(
 
     for _ in range(count):
         begin = position
-        # ``read_length`` subtracts one, but a tag and a size are plain varints, so the one is added again
-        # below.
-        tag, position = read_length(data, position)
-        size, position = read_length(data, position)
-        field_end = position + size + 1
+        # The tag and the size are plain varints, but ``read_length`` subtracts one from what it reads.
+        tag_minus_one, position = read_length(data, position)
+        size_minus_one, position = read_length(data, position)
+        field_end = position + size_minus_one + 1
         if field_end > end:
             raise IndexError
-        step = tags.get(tag + 1)
+        step = tags.get(tag_minus_one + 1)
         if step is not None:
-            # An unknown tag nested in this field is an error, because removing it would invalidate this
+            # Pass None to reject unknown tags nested in this field, because removing one would invalidate the
             # field's size.
             if step(data, position, end, None) > field_end:
                 raise IndexError

@@ -149,6 +149,7 @@ async def _find_requested_topics(
             topics_by_name[topic.name] = topic
 
     if may_create:
+        # This moves each topic that it creates from ``missing_errors`` to ``topics_by_name``.
         await _create_missing_topics(session, image, missing_errors, topics_by_name)
 
     rejected += [_Rejected(error, name) for name, error in missing_errors.items()]
@@ -219,7 +220,8 @@ class _Writer:
         wants_cluster = getattr(request, "include_cluster_authorized_operations", False)
         software_name = session.software.partition(" ")[0]
         # Some clients fail when they contact a dead broker, whereas librdkafka hangs if its coordinator is no
-        # longer listed.
+        # longer listed. Each program that embeds librdkafka may report a different name, so dead brokers are
+        # listed unless the client reports no name, or one that is known to fail.
         self._lists_dead_brokers = (
             software_name != "" and software_name not in _CLIENTS_SHOWN_ONLY_LIVE_BROKERS
         )

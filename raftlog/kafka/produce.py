@@ -253,7 +253,8 @@ class PendingProduce:
                 # check is too lenient for Kafka clients: after a topic's size limit is lowered, the replica
                 # still accepts the old size for a while, for the sake of raftlog's own producers.
                 check_batch(records, replica.batch_bytes_max)
-            # The topic's settings may change while a large batch is being decoded.
+            # Remember whether the validation below requires a key in every record, which ``has_keys`` vouches
+            # for afterwards. The topic's settings may change while a large batch is validated in a thread.
             batch.has_keys = replica.needs_keys
             # Decompressing a large batch would block the event loop. The caller runs ``_slow_check`` in a
             # thread, and then tries again.
@@ -264,8 +265,8 @@ class PendingProduce:
 
         batch.uses_log_append_time = replica.uses_log_append_time
         done = partial(self._resolve, batch)
-        # The records were validated above. The two flags tell the replica that it need not verify
-        # their count and their keys again.
+        # The replica need not verify the record count again, which ``produce_in_transaction`` always assumes.
+        # It verifies the keys only if the topic needs them and ``has_keys`` is False.
         try:
             if header.attributes & TRANSACTIONAL:
                 replica.produce_in_transaction(batch.checked, done, _transaction_of(request), batch.has_keys)
@@ -425,8 +426,9 @@ def _code_of(session: Session, error: RaftlogError, version: int, batch: Produce
         return ErrorCode.corrupt_message if is_damaged else ErrorCode.invalid_record
     if isinstance(error, ConcurrentTransactions):
         return ErrorCode.not_enough_replicas  # This code makes clients retry the batch.
-    # An idempotent producer that the partition has forgotten may continue, but only after it has retried its
-    # earliest rejected batch.
+    # A partition rejects the batches of an idempotent producer that it has forgotten. The producer may
+    # continue once it has retried its earliest rejected batch, which may also be one that was rejected as
+    # Busy. Record the rejection, and return a code that makes the client retry.
     if isinstance(error, UnknownProducer | Busy):
         header = BatchHeader.parse(batch.records)
         with contextlib.suppress(RaftlogError):  # The replica may have been removed in the meantime.

@@ -128,7 +128,7 @@ def decode_produce(version: int, body: memoryview) -> ProduceRequest:
             at += size
         acks, timeout_ms = _read_acks_and_timeout(body, at)
 
-        # Read the number of topics.
+        # Step over the acks (2 bytes) and the timeout (4 bytes), and read the number of topics.
         begin = at = at + 6
         count, at = (body[at] - 1, at + 1) if is_flexible else (_read_int32(body, at)[0], at + 4)
         if count > 126 and is_flexible:

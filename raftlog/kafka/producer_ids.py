@@ -73,9 +73,11 @@ def should_retry_rejected_batch(
 
     # This is the first recent rejection, or one of an earlier batch, so remember it as the lowest.
     if now_ms - rejected_at_ms >= _RETRY_WINDOW_MS or batch.base_sequence < lowest_sequence:
+        # Limit the table's memory. A dropped producer is recorded again at its next rejection.
         if len(rejections) >= _PRODUCERS_MAX:
             rejections.clear()
         rejections[batch.producer_id] = batch.base_sequence, now_ms
+    # The earliest batch has arrived again. If it was rejected only as Busy, there is nothing to resume.
     elif batch.base_sequence == lowest_sequence and isinstance(error, UnknownProducer):
         try:
             replica.resume_producer(batch.producer_id, batch.producer_epoch, lowest_sequence)

@@ -132,8 +132,8 @@ async def create_acls(session: Session, request: Any) -> Any:
 
     # An empty row stands for a valid ACL, whose outcome is that of the change as a whole.
     if acls:
-        # Without any ACLs, everything is allowed. Reject first ACLs that would keep this client from changing
-        # them again.
+        # A cluster without ACLs allows everything, so its first ACLs take permissions away. Reject them if
+        # this client could no longer change ACLs afterwards.
         if _would_lock_out(session, acls):
             rows = [row or _LOCKED_OUT for row in rows]
             return response_to(request, results=rows)

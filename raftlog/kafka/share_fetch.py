@@ -176,7 +176,11 @@ class _Acquisition:
         self.wake()
 
     async def take(self) -> dict[PartitionKey, _Row]:
-        """Wait for records and acquire them. Errors in some partitions do not end the wait for the others."""
+        """Wait for records and acquire them. Errors in some partitions do not end the wait for the others.
+
+        The result has a row for each partition that has delivered records or has failed, and none for the
+        others.
+        """
         if self._records_left <= 0 or self._bytes_left <= 0:
             return dict(self._find_errors())
 
@@ -186,18 +190,18 @@ class _Acquisition:
             while not self._share.is_closed:
                 self._wake_future = self._loop.create_future()
                 must_respond = interrupted.done() or self._loop.time() >= self._deadline
-                # Scan at first, after a partition has moved, and when one of the queues may have records to
-                # deliver.
+                # ``_must_scan`` is True at first, and :meth:`moved` sets it when a partition has a new leader
+                # or its queue was reset.
                 if must_respond or self._must_scan or any(queue.may_have_tasks for queue in self._queues):
                     self._must_scan = False
                     rows = await self._scan(must_respond=must_respond)
                     has_records = any(row.acquired for row in rows.values())
-                    # A row without records is an error.
+                    # If no row has records, every row is an error.
                     have_all_failed = not has_records and len(rows) == len(self._share.partitions)
                     if must_respond or has_records or have_all_failed:
                         return rows
-                    # Back off after errors. A failed read releases its records, which wakes all waiters, so
-                    # this loop would otherwise spin.
+                    # Some partitions have failed, so back off. A failed read releases its records, which
+                    # wakes all waiters, so this loop would otherwise spin.
                     if rows:
                         await asyncio.wait([interrupted], timeout=_ERROR_BACKOFF_S)
 
@@ -229,6 +233,10 @@ class _Acquisition:
     async def _scan(self, *, must_respond: bool) -> dict[PartitionKey, _Row]:
         """Acquire the available records if they reach ``min_bytes``, or if the wait is over. Return the
         partitions that have records or errors.
+
+        ``opened`` lists the group's queue (a ``Deliveries``) in each partition, and ``rows`` begins with the
+        errors of the partitions that could not be opened. A fair share is computed once per topic, from the
+        topic-wide queue (``self._share.queue``) and the queues in its partitions.
         """
         opened, rows = await self._open_queues()
 
@@ -241,10 +249,10 @@ class _Acquisition:
 
         # A member gets only its share of each topic's available records, so that other members get some too.
         fair_shares: dict[bytes, FairShare] = {}
-        for place, replica, queue in opened:
+        for partition_key, replica, queue in opened:
             if self._records_left <= 0 or self._bytes_left <= 0:
                 break
-            topic_id, _ = place
+            topic_id, _ = partition_key
             if topic_id not in fair_shares:
                 fair_shares[topic_id] = await FairShare.find(
                     self._share.member_id,
@@ -259,11 +267,11 @@ class _Acquisition:
                 row = _Row(_reading_error(error))
             if row is None:
                 continue
-            rows[place] = row
+            rows[partition_key] = row
             # Move this partition to the end, so that the others go first next time.
-            if place in self._share.partitions:
-                del self._share.partitions[place]
-                self._share.partitions[place] = None
+            if partition_key in self._share.partitions:
+                del self._share.partitions[partition_key]
+                self._share.partitions[partition_key] = None
         return rows
 
     async def _open_queues(
@@ -289,17 +297,19 @@ class _Acquisition:
         group_id = self._share.group_id
         session = self._session
         topic_id, _ = partition_key
-        queue = self._share.queue(topic_id, self._session.client_id)
-        # Register this request with the queue, so that it is woken when records become available.
-        self._queues.add(queue)
-        queue.waiting_share_fetches[self] = None
+        topic_queue = self._share.queue(topic_id, self._session.client_id)
+        # ``topic_queue`` spans all partitions of the topic that this broker leads. Register this request with
+        # it, so that the request is woken when records become available.
+        self._queues.add(topic_queue)
+        topic_queue.waiting_share_fetches[self] = None
 
         if group_id not in replica.machine.queues.by_group:
             start = await self._find_start(replica)
             opened: asyncio.Future[object] = self._loop.create_future()
             # Raise ConfigError if this user may not create another queue in the partition.
             QueueRights(session.access, session.client).check_room(replica)
-            # With these flags, ``OpenQueue`` creates a missing queue and leaves an existing one unchanged.
+            # Another request may have created the queue meanwhile, and ``moves=False`` leaves its position
+            # alone. With ``keeps=False``, the command does not protect unfinished records from retention.
             command = OpenQueue(group_id, start, keeps=False, moves=False)
             refusal = replica.check_leading().check_command(command)
             if refusal is not None:

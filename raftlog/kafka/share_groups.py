@@ -262,10 +262,10 @@ async def alter_share_group_offsets(session: Session, request: Any) -> Any:
                     f"partition {index} does not exist"
                 )
 
-            # Move the start of the group's queue in this partition, after taking a restore point if possible.
-            # If that creates the queue, a user with limited permissions may not use the partition's last few
-            # places for queues. With ``keeps=False``, the request does not protect unfinished records from
-            # retention.
+            # MOVE restarts the group's queue in this partition at ``start``, and creates the queue if it is
+            # missing. A partition holds a limited number of queues, and ``spares_reserved_slots`` keeps a
+            # user with limited permissions from taking the last few slots. ``keeps=False`` adds no protection
+            # from retention, and ``point`` asks for a restore point first.
             change = AlterQueueRequest(
                 known_topic.topic_id,
                 index,

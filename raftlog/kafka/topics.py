@@ -179,10 +179,11 @@ async def delete_topics(session: Session, request: Any) -> Any:
 
         # The permission on the cluster covers every topic.
         refusal = None if may_delete_all else topic_denial(session, Operation.DELETE, topic)
+        # ``name`` is None for an unknown topic id, which is reported as unknown below.
         name = name_of(session, topic)
         if refusal is not None and name is not None:
-            # If the topic does not exist and the client may describe it, fall through so that the client gets
-            # "unknown topic" instead of a permission error.
+            # Raise the permission error if the topic exists, or if the client may not learn whether it does.
+            # Otherwise, the client gets "unknown topic" below.
             may_see = session.allows(Operation.DESCRIBE, Resource.TOPIC, name)
             if name in session.image.topics or not may_see:
                 raise refusal
