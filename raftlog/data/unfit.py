@@ -136,12 +136,14 @@ def dead_letter_newly_invalid_records(source: TopicDatasource, rejected: Mapping
     Raises:
         The same errors as :func:`raftlog.write_topic`.
     """
-    done = source.declared
+    # The stream has already written dead letters for the records that do not match ``declared``, the types
+    # that the user's program reads with. ``typed`` has those types after their adaptation to the table.
+    declared = source.declared
     typed = source.typed
     bootstrap, spans, isolation = source.place
-    if done is None or typed is None or typed.on_error != "dead-letters":
+    if declared is None or typed is None or typed.on_error != "dead-letters":
         return
-    if rejected or _types_of(typed) != _types_of(done):
+    if rejected or _types_of(typed) != _types_of(declared):
         assert bootstrap is not None, "only streams have dead letters"
         assert source.group is not None, "only streams have dead letters"
         write_dead_letters(
@@ -150,7 +152,7 @@ def dead_letter_newly_invalid_records(source: TopicDatasource, rejected: Mapping
             isolation,
             typed,
             source.group,
-            earlier_decoder=done,
+            earlier_decoder=declared,
             rejected=rejected,
         )
 

@@ -114,6 +114,7 @@ class SchemaResolver:
             )
 
         self._schema_arguments = {"value": schema} | ({} if key_schema is None else {"key": key_schema})
+        # Schemas are resolved for the first topic, so the list must not be empty.
         self._topics = list(topics) or [""]
         self._columns = None if columns is None else tuple(columns)
         self._marked = tuple(marked)
@@ -132,6 +133,8 @@ class SchemaResolver:
         """The offsets of the records that have already been scanned for JSON fields, by topic id and
         partition.
         """
+        # The decoder is discarded. Building it now reports problems with the column names before any record
+        # is read.
         self._build_decoder()
 
     def of(

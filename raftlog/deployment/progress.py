@@ -154,6 +154,8 @@ class Watcher:
             self._discard_progress_of_earlier_deploy(rollout.first_attempt)
 
         live_jobs = [job for job_id in job_ids if (job := jobs.get(job_id)) is not None and job.is_live]
+        # No record is processed while a pipeline moves its state to more partitions. ``state_move`` describes
+        # how far such a move has got, and each change of it restarts the timers that detect a stall.
         state_move = _state_move_in(live_jobs)
         if self._must_restart_timers(working_version, state_move, now):
             self._watch_began_at = now
@@ -167,8 +169,8 @@ class Watcher:
         reports = _reports_by_group(expected, live_jobs)
 
         watched_s = now - self._watch_began_at
-        # A group that is new to this watch starts with a clean record, unless a deploy is waiting for its
-        # first progress.
+        # A group without any progress so far is timed from when it is first seen (``watched_s``). While a
+        # deploy waits for the first progress, it is timed from the start of the watch (0.0) instead.
         groups = self._update_groups(
             reports, live_jobs, lags, watched_s=watched_s, new_group_at_s=0.0 if is_confirming else watched_s
         )

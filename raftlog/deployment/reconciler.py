@@ -159,7 +159,8 @@ class Reconciler:
                         waiter.set_result(None)
 
                 # Always rest in proportion to the time that Ray took to list the jobs, even if a wakeup is
-                # pending, so that a slow head node is not overloaded.
+                # pending, so that a slow head node is not overloaded. The rest is capped at a few seconds
+                # (FIRST_REPORT_S), however slow the listing was.
                 rest_s = max(_REST_FACTOR * listing_s, _REST_S_MIN)
                 await asyncio.sleep(min(rest_s, decide.FIRST_REPORT_S))
                 with suppress(TimeoutError):

@@ -88,8 +88,11 @@ def warn_of_extra_columns(name: str, added: pa.Schema, table: pa.Schema, read: C
 
 
 def _warn_of_extra_column(name: str, path: tuple[str, ...]) -> None:
-    """Warn that the table ``name`` gets a sibling or an alias at ``path``."""
-    # Only a sibling has a base column, so this is an alias.
+    """Warn that the table ``name`` gets an extra column at ``path``.
+
+    The column is either an *alias*, which replaces a field name that the table cannot have, or a *sibling*,
+    such as ``price__text``, which takes the values that do not fit its base column ``price``.
+    """
     if (base := base_of(path[-1])) is None:
         logger.warning(
             "%s cannot have the name of a new field, which is empty or too similar to the name of "
@@ -233,8 +236,10 @@ def _aliases(
         names.add(name, kind)
 
     aliases = {}
-    kept_first = sorted(new, key=lambda name: name not in key_columns)
-    for name in kept_first:
+    # Key columns must keep their names, so they go first. A field whose name collides with one of them then
+    # gets the alias.
+    keys_first = sorted(new, key=lambda name: name not in key_columns)
+    for name in keys_first:
         is_unavailable = names.is_unavailable(name, fields[name])
         # A field that the table already stores under its alias must keep going there.
         has_alias = alias_of(name) in table_types
@@ -294,16 +299,17 @@ def _with_fitting_column(
         return rows
 
     family = [other for other in rows.column_names if name in (other, base_of(other))]
-    # The table's own column may be able to hold the values that the stream has put into a sibling.
+    # The stream may have put values into a sibling that the table lacks, although the table's own column can
+    # hold them. A string column needs no siblings, because it holds any value as text.
     has_new_sibling = column.type != pa.string() and _has_sibling_missing_in_table(rows, family, table_types)
 
     # A cast to integers would turn NaN into null.
-    keeps_nan = _has_real_nan(column, origin) and kinds.is_integer(table_types[name])
+    would_lose_nan = _has_real_nan(column, origin) and kinds.is_integer(table_types[name])
 
     # Try a plain cast first, unless it would succeed with a wrong result, or the values of a new sibling have
     # to be placed too. The fallback turns the column and its siblings back into JSON, and decodes that with
     # the table's types.
-    if not (keeps_nan or has_new_sibling or _needs_decoding(column.type, table_types[name], rules)):
+    if not (would_lose_nan or has_new_sibling or _needs_decoding(column.type, table_types[name], rules)):
         try:
             fitted = fit(given, extended(pa.schema({name: table_types[name]}), given.schema))
             return rows.set_column(rows.column_names.index(name), name, fitted.column(name))

@@ -125,7 +125,7 @@ class Keyed:
         return ("key",) if RECORD_KEY in self.key else ()
 
     def split(self, block: Block, added: Sequence[str], target: pa.Schema) -> Block:
-        """Return the rows to store, with the deletes among them marked.
+        """Return the block's rows as they will be stored, with a mask of the deletes among them.
 
         Args:
             block: One block of the Dataset.
@@ -138,9 +138,12 @@ class Keyed:
         """
         rows = block.rows
         if self.is_debezium:
+            # Each row is a change event, from which the changed row is extracted. The last argument says
+            # whether the table already exists with the key columns.
             _reject_invalid_records(rows)
             block = changed_rows(block, self.key, set(self.key) <= set(target.names))
         else:
+            # Each row is the changed row itself, and a boolean column may mark it as a delete.
             block = self._with_valid_flags(block)
             rows = block.rows
             deletes = self._deletes(rows)
@@ -266,27 +269,31 @@ class Keyed:
         return deletes
 
     def _with_keys_of_records(self, rows: pa.Table, deletes: np.ndarray, target: pa.Schema) -> pa.Table:
-        """Fill in null key columns from the record's key, because a tombstone has no value fields."""
+        """Fill in the nulls in the table's key columns from the key of each row's record.
+
+        A tombstone has no value fields, so only the record's key says which row it deletes. A record key that
+        is a struct supplies its fields, for any row. A plain record key, such as a string, supplies the
+        table's only key column, and only for deletes.
+        """
         if RECORD_KEY not in rows.column_names or RECORD_KEY in self.key:
             return rows
         keys = rows.column(RECORD_KEY)
         has_struct_keys = kinds.is_struct(keys.type)
-        parts = self._key_columns_in(keys, deletes)
-        if parts is None:
+        supplied = self._key_columns_in(keys, deletes)
+        if supplied is None:
             return rows
 
-        for name in parts.keys() & set(self.key):
+        for name in supplied.keys() & set(self.key):
             if name not in rows.column_names:
-                # If rows with a value lack the key column, leave it missing, so that the caller reports it.
+                # A plain key cannot fill the rows that are not deletes. Leave the column missing, so that the
+                # caller reports it.
                 if not has_struct_keys and not deletes.all():
                     continue
                 rows = rows.append_column(name, pa.nulls(len(rows)))
 
             column = _with_type_for_filling(rows.column(name), name, target)
             if column.null_count:
-                # A plain record key fills in only deletes, whereas the field of a struct key fills in any
-                # row.
-                column = _fill_from_record_keys(column, parts[name], name, where=deletes | has_struct_keys)
+                column = _fill_from_record_keys(column, supplied[name], name, where=deletes | has_struct_keys)
                 rows = rows.set_column(rows.column_names.index(name), name, column)
         return rows
 
@@ -377,7 +384,8 @@ def _with_valid_key(block: Block, name: str, is_in_table: bool) -> Block:
     letter if the block knows the records of its rows (``places``), and otherwise raises InvalidRecord.
     """
     rows = block.rows
-    # If the table has the column, key= is right, and the records of this block lack the field.
+    # A missing column usually means that key= is wrong. But if the table has the column, only the records of
+    # this block lack the field. If they can become dead letters, they are rejected below, like nulls.
     if name not in rows.column_names and not (is_in_table and block.places is not None):
         raise ConfigError(
             f"key= names the column {name!r}, but the rows only have the columns "

@@ -66,11 +66,13 @@ def changed_rows(events: Block, key: Sequence[str], has_table: bool) -> Block:
         )
     block = replace(events, rows=pa.table(after), deletes=deletes, updates=_is_one_of(operations, "u"))
 
-    # A logical decoding message ("m") changes no row. Neither does a record without an operation, such as a
-    # heartbeat, but that becomes a dead letter if possible.
+    # Reject the records that should be events, but are neither a change nor a logical decoding message ("m").
+    # The other records that change no row are dropped silently.
     if events.places is None:
+        # A rejection would fail the write, so tolerate records without an operation, such as heartbeats.
         must_be_event = operations.is_valid().to_numpy()
     else:
+        # A rejected record only becomes a dead letter, so tolerate nothing but tombstones.
         must_be_event = ~record_columns["_tombstone"].to_numpy()
     is_unknown = must_be_event & ~is_change & ~_is_one_of(operations, "m")
     error = InvalidRecord("the record is not a Debezium event: its 'op' must be 'c', 'r', 'u', 'd' or 'm'")

@@ -530,26 +530,29 @@ def _commit(
 def _merge(
     table: DeltaTable, changes: Changes, properties: CommitProperties, hooks: PostCommitHookProperties | None
 ) -> None:
-    """Apply upserts and deletes to the table in one Delta merge. Each source row has an extra column that
-    says what to do with it.
+    """Apply upserts and deletes to the table in one Delta merge.
+
+    Each source row gets an extra column with its action: _UPSERT, _DELETE or _INSERT. The last is for a key
+    of which earlier appends have left several rows in the table. An upsert would update all of those rows and
+    keep the duplicates. Such a key therefore gets two source rows: a _DELETE that removes the old rows, and
+    an _INSERT that never matches, so that the new row is inserted once.
     """
     columns = pa.schema([field.with_nullable(True) for field in arrow_schema(table)])
     key = changes.deleted.column_names
     same_key = " AND ".join(f"old.{name} = new.{name}" for name in map(_quote_identifier, key))
 
-    doubled = _doubled_keys(table, changes.rows.select(key))
-    # A merge would update each of the rows that an earlier append left for one key. Such keys are therefore
-    # deleted, and their new rows are kept from matching, so that they are inserted.
-    is_replaced = np.ones(len(changes.rows), bool)
-    is_replaced[rows_without_keys(changes.rows, doubled).to_numpy()] = False
-    deleted = pa.concat_tables([changes.deleted, doubled.cast(changes.deleted.schema)])
+    duplicated_keys = _doubled_keys(table, changes.rows.select(key))
+    # ``rows_without_keys`` returns the indices of the rows whose key is not duplicated.
+    has_duplicates = np.ones(len(changes.rows), bool)
+    has_duplicates[rows_without_keys(changes.rows, duplicated_keys).to_numpy()] = False
+    deleted = pa.concat_tables([changes.deleted, duplicated_keys.cast(changes.deleted.schema)])
 
     parts = []
-    actions = (np.where(is_replaced, _INSERT, _UPSERT), np.full(len(deleted), _DELETE))
+    actions = (np.where(has_duplicates, _INSERT, _UPSERT), np.full(len(deleted), _DELETE))
     for rows, action in zip((changes.rows, deleted), actions, strict=True):
         whole = with_columns(rows, columns, columns.names).select(columns.names).cast(columns)
         parts.append(whole.append_column(_ACTION, pa.array(action, pa.int8())))
-    if len(doubled):
+    if len(duplicated_keys):
         same_key += f" AND new.{_ACTION} != {_INSERT}"
 
     names = [_quote_identifier(name) for name in columns.names]

@@ -94,6 +94,8 @@ def _cast(given: pa.ChunkedArray, wanted: Kind) -> pa.ChunkedArray:
     if kinds.is_float64(given.type) and _is_text(wanted):
         is_whole = pc.and_(pc.equal(pc.floor(given), given), pc.less_equal(pc.abs(given), float(EXACT_MAX)))
         integers = pc.if_else(is_whole, given, 0.0).cast(pa.int64())
+        # ``integers`` is 0 where the value is zero or is not an exact integer. Those values are cast
+        # directly, which also keeps the sign of -0.0.
         return pc.if_else(pc.not_equal(integers, 0), integers.cast(wanted), given.cast(wanted))
 
     # Decimals that become floats go through strings, because a direct cast does not always give the nearest

@@ -424,7 +424,7 @@ class IcebergTable:
                 assert self._creation is not None
                 _create(self._catalog, self.name, self._creation.columns(schema), self._creation.partition_by)
                 table = self._load()
-            # The result has the columns to add or to widen. ``integers=True`` also widens integer columns.
+            # The result has the columns to add or to widen. Iceberg can widen integer columns too.
             if fields := additional_fields(schema, table.schema().as_arrow(), widens_integers=True):
                 with table.transaction() as txn:
                     try:

@@ -63,14 +63,15 @@ class RestoreCheck:
             StaleOffsets: An offset is invalid, and the user has not reset the group yet.
         """
         log_starts_of_abandoned = self._find_abandoned(stored)
-        # A reset erases the list of tables from the group's offset. The user has therefore not reset a
-        # partition if the group still lists this table (``_table_ranges_in_group``), or has no offset at all.
-        # The values are the offsets that the hint suggests.
+        # Find the partitions that the user has not reset yet. A reset erases the list of tables from the
+        # group's offset, so these are the ones in which the group still lists this table, or has no offset at
+        # all. Map each to the offset that the hint suggests: the table's position as the group has recorded
+        # it, if any, but at least the earliest offset that the partition still has.
         undecided = {
-            name: max(self._table_ranges_in_group[name].position, first)
+            name: max(self._table_ranges_in_group[name].position, log_start)
             if name in self._table_ranges_in_group
-            else first
-            for name, first in log_starts_of_abandoned.items()
+            else log_start
+            for name, log_start in log_starts_of_abandoned.items()
             if name in self._table_ranges_in_group or name not in self._progress
         }
         if undecided:
@@ -219,8 +220,10 @@ class RestoreCheck:
                 translated[name] = table_range.position
                 continue
 
+            # Find the (topic id, offset) that the table stores, trying the former ids from newest to oldest.
+            # The other id of the same name comes last. It remains possible here only if the group has
+            # recorded no ``before_restore``, so that there is no translated position to continue at.
             candidates = (*ids, unrelated_id_of.get(name.topic, "")) if ids else ()
-            # Take the (topic id, offset) that the table stores under the first of these ids that it knows.
             stored_offset = _first_stored_offset(positions, candidates, name.partition)
             if stored_offset is None:
                 continue

@@ -298,9 +298,11 @@ class TasksTarget(Generic[W]):
         # cause an endless loop.
         added_schemas: list[pa.Schema] = []
         while True:
-            # The result is None if the table does not exist yet.
+            # ``files`` writes data files for the table's current schema. It is None if the table does not
+            # exist yet.
             files = self._files_of(self._table)
-            # Create the table before reading the rows, because its schema determines their types.
+            # If the user has given a schema, create the table before reading the rows, because the schema
+            # determines their types. Adding no columns creates the table with only that schema.
             if files is None and self._creation.schema:
                 self._add(pa.schema([]), added_schemas)
                 continue

@@ -68,11 +68,13 @@ def with_unchanged_values(block: Block, key: Sequence[str], table: pa.Schema, re
         name: _placeholders(block.rows.column(name)) for name in block.rows.column_names if name not in key
     }
 
-    groups = _columns_by_field(placeholders, table)
-    if not groups:
+    # One field of the source can occupy several columns: its own, and siblings such as ``price__text`` for
+    # values of other types. The columns of a field with placeholders are carried over together.
+    columns_by_field = _columns_by_field(placeholders, table)
+    if not columns_by_field:
         return block
 
-    needed = [*key, *(name for names in groups.values() for name in names)]
+    needed = [*key, *(name for names in columns_by_field.values() for name in names)]
     rows = with_columns(block.rows, table, needed)
     # Read the table's current rows for the keys that have placeholders, and put them before the block's rows.
     # Each row then comes after its previous version.
@@ -83,14 +85,15 @@ def with_unchanged_values(block: Block, key: Sequence[str], table: pa.Schema, re
     # For each field, ``sources`` has the row of ``history`` from which each row takes its value, and
     # ``unknown`` marks the events for which there is no such row.
     sources, unknown = _find_sources(
-        history, stored_count=len(stored), block=block, key=key, columns_by_field=groups
+        history, stored_count=len(stored), block=block, key=key, columns_by_field=columns_by_field
     )
-    for field, names in groups.items():
+    for field, names in columns_by_field.items():
         for name in names:
-            # A column that has a value of its own in the event is a real column with a sibling's name.
+            # Only placeholders and nulls are replaced. If the event has a real value in this column, the
+            # column is merely named like a sibling, and keeps that value.
             has_value = ~block.nulls(name) & ~placeholders.get(name, np.False_)
-            own = np.arange(len(stored), len(history))
-            column = history.column(name).take(np.where(has_value, own, sources[field][len(stored) :]))
+            own_rows = np.arange(len(stored), len(history))
+            column = history.column(name).take(np.where(has_value, own_rows, sources[field][len(stored) :]))
             rows = rows.set_column(rows.column_names.index(name), name, column)
     return _reject_unknown(replace(block, rows=rows), key, unknown)
 
@@ -165,8 +168,9 @@ def _find_sources(
         unresolved = []
         for field in columns_by_field:
             if has_placeholder[field][row] and not block.deletes[event]:
-                # A create event has a placeholder if an update changed the primary key. The previous row
-                # with the new key, if there was one, is a different row. A deleted row has no known values.
+                # Inherit the value if this event updates an earlier row whose value is known. A create event
+                # inherits nothing: it has a placeholder if an update has changed the primary key, and an
+                # earlier row with the new key is then a different row.
                 if (
                     previous is not None
                     and block.updates[event]
@@ -176,6 +180,7 @@ def _find_sources(
                 else:
                     unresolved.append(field)
             elif block.deletes[event]:
+                # Later events must not inherit a value from a deleted row.
                 has_value[field][row] = False
         if unresolved:
             incomplete[identity].append((event, unresolved[0]))

@@ -144,6 +144,8 @@ def write_table(
             target,
             ERROR,
         )
+    # The result also counts the unfit records that a stream has left out of this batch as dead letters. They
+    # never reached the table, so the warning above omits them.
     return replace(result, unfit_records=count + note_of(ds).dead_letters)
 
 
@@ -194,10 +196,14 @@ class _Write:
         sources: Sequence[TopicDatasource],
         note: ReadNote,
     ) -> None:
-        # Three sets of offsets meet here: those that the Dataset reads (``_dataset_offsets``), those that the
-        # group has committed (``_group_progress``), and those that the table stores (``_table_offsets``).
-        # They can differ, for example after a crash between the two commits. The table's offsets take
-        # precedence, and ``_required_starts`` is the outcome: where this write must begin.
+        """Read the offsets of the table and of the group, and work out where this write must begin.
+
+        Three sets of offsets meet here: those that the Dataset reads (``_dataset_offsets``), those that the
+        group has committed (``_group_progress``), and those that the table stores (``_table_offsets``). They
+        can differ, for example after a crash between the two commits. The table's offsets take precedence,
+        and ``_required_starts`` is the outcome.
+        """
+        # ``offsets`` maps each partition to its end. Ignore the starts of partitions that have no end.
         offsets.starts = {name: start for name, start in offsets.starts.items() if name in offsets}
         self._log = log
         self._target = target
@@ -229,6 +235,7 @@ class _Write:
         )
 
         self._group_progress = read_group_tables(log, group, list(offsets))
+        # This call sets ``_table_offsets`` and ``_required_starts``, which the steps below use.
         self._find_required_starts()
 
         self._tombstones = TombstoneCheck(log)
@@ -306,7 +313,8 @@ class _Write:
             self._write_rows(ds, step, offsets)
 
         self._report_to_streams(offsets)
-        # Remember where this table started, so that a new table that gets the same Dataset starts there too.
+        # This dict is shared by this process's writes of the same Dataset. Record where this table started,
+        # so that a new table that gets the Dataset next starts there too.
         self._sibling_table_starts[self._table_digest] = dataset_offsets.starts | self._first_write_offsets()
 
         # In a stream, another table may still need this batch. The stream then advances the group itself.
@@ -515,7 +523,9 @@ class _Write:
                 )
                 source.begin_at(self._log, starts)
 
-            # A stream has tried the schema on its batch, but not on the records that the move has added.
+            # If the read has a schema (``declared``), fail if it fits none of the records, so that a wrong
+            # schema does not consume the input. A stream has checked its own batch already, so a batch is
+            # checked only if its start has moved.
             if source.declared is not None and (starts or not source.is_batch):
                 _, spans, isolation = source.place
                 try_schema(self._log, spans, isolation, source.declared, self._group)
