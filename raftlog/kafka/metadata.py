@@ -39,9 +39,9 @@ _CLIENTS_SHOWN_ONLY_LIVE_BROKERS: Final = frozenset(
 """The software names of the Kafka clients whose Metadata responses list only live brokers. These clients
 would fail when they contact a dead broker.
 
-All other clients get the full list. librdkafka needs it, because it waits forever for a group coordinator
-that is no longer listed (librdkafka#5511). librdkafka cannot be recognised by name, because each program that
-embeds it may report a different one.
+All other clients that report a name get the full list. librdkafka needs it, because it waits forever for a
+group coordinator that is no longer listed (librdkafka#5511). librdkafka cannot be recognised by name, because
+each program that embeds it may report a different one.
 """
 
 
