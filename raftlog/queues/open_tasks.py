@@ -71,9 +71,13 @@ class OpenTasks:
         running = sum(task._entered_by not in (0, loop_execution_id) for task in tasks)
         backlog = len(tasks) - running
 
+        # ``_waits_since`` is when the loop began to wait because its backlog was full, or None if it is not
+        # waiting. The length of that wait shows whether the limit suits the program.
         waits_since = self._waits_since
         if waits_since is not None:
             self._adapt_limit(running, backlog, now - waits_since, now)
+        # Allow at least one waiting task for each running one, so that every thread of the pool finds its
+        # next task.
         self.limit = max(self.limit, running)
 
         if backlog < self.limit:

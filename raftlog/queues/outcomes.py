@@ -615,6 +615,8 @@ class TransactionalFinisher:
                     else:
                         await txn.abort()
             except CommitInDoubt:
+                # This returns only once the transaction has committed. If it was aborted, this raises, and
+                # the caller retries the batch.
                 await wait_for_outcome(txn, self._owner.group)
             except RaftlogError as error:
                 lost = _find_lost_tasks(error)

@@ -228,14 +228,14 @@ class ResultTopic:
                     # The record is of another group. That matters only if the topic is compacted, because the
                     # record may then have replaced this group's result.
                     return self._hidden_by_compaction()
-                # The record is of our group, but of another life.
+                # The record is of our group, but of another life. That can be judged only if the queue's own
+                # life is known, which it is not below feature level 8 (NO_LIFE).
                 if scope.life != NO_LIFE:
                     return Result(
                         UNKNOWN, None, "its worker received it before the queue was reset or deleted"
                     )
 
-        # The record has this queue's label. Or it is recent enough, and either has no label or is of this
-        # group while the queue has no life to compare.
+        # Nothing shows that the record belongs to another queue, so it is the task's result.
         reason = (headers.get(REASON_HEADER) or b"").decode(errors="replace")
         return Result(headers.get(STATE_HEADER) or DONE, record.value, reason, token_of(record.headers))
 
@@ -589,6 +589,8 @@ class Results:
                         return await self.get(task, scope, ended=row)
                     if found.done():  # The result may also have arrived during has_moved.
                         break
+                    # There is no record. Either the task had no result, or retention has deleted it. The
+                    # earliest time at which the task can have ended tells whether a deletion is possible.
                     self._previous_task_had_no_result = True
                     return await _outcome_without_record(
                         reader, task, row, max(unfinished_at_ms, row.ended_after_ms)

@@ -69,6 +69,9 @@ class RetryScope:
         if group is None and len(others) == 1:
             return ()  # the task can only have failed in the topic's one group
         if group is None or is_deleted:
+            # There is no group to address the task to, so it gets no header, and every reader of the topic
+            # would receive it. That is allowed only if there are no other readers at present. ``_BY_HAND`` is
+            # the error's hint, which says how to retry the task manually.
             self._reject_if_any(others, _BY_HAND)
             return ()
 

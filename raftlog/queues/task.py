@@ -298,8 +298,9 @@ class Task(Record[RecordT], frozen=False, eq=False, weakref=True, gc=True):  # t
                     self.release()
             return False
 
-        # Retry or dead-letter the task. Swallow the exception, unless it is one that ends a program or a
-        # coroutine.
+        # The task has failed, so retry or dead-letter it, and swallow the exception. Two failures still
+        # propagate: ``sys.exit`` with an error code, and the CancelledError from awaiting something that was
+        # cancelled.
         self._owner.raised(self, error)
         return not isinstance(error, _EXIT_EXCEPTIONS)
 

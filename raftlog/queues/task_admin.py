@@ -127,7 +127,9 @@ class TaskAdmin:
         row = row or TaskRow(record.partition, record.offset, WAITING, 0)
         now_ms = self._cluster.runtime.wall_ms()
         due = due_ms(record.headers)
-        if due <= now_ms or row.failed:  # The header has only the delay of ``put``, not that of a retry.
+        # The header has only the delay of ``put``. Once that has passed, or an attempt has failed, use the
+        # remaining delay that the leader reports, such as that of a retry.
+        if due <= now_ms or row.failed:
             due = now_ms + row.due_in_ms
         state = DELAYED if row.state == WAITING and due > now_ms else row.state
 

@@ -144,15 +144,19 @@ class TaskJudge:
         return int(1000 * (last_failed_at - since))
 
     def note_success(self, task: Task) -> None:
-        """Note that the worker has completed a task."""
+        """Note that the worker has completed a task.
+
+        A success ends a *stall*, in which the worker takes tasks slowly because many have failed in a row. It
+        may also affect a *grace period*, the time for which a task may be refused by a service without using
+        up attempts.
+        """
         key = task.partition, task.offset
         partition_and_priority = task.partition, task.priority
         with self._lock:
             now = self._clock_s()
+            # Log the end of a stall only if it was a long one.
             if self.stalled_at is not None and now - self.stalled_at >= DELAY_MAX_S:
                 log.warning("queue %s: a task has succeeded, so the worker continues as usual", self._topic)
-            # A success ends a *stall*, the state in which the worker takes tasks slowly because many have
-            # failed in a row.
             self._has_succeeded = True
             self.stalled_at = None
             self._new_failures_since_success = 0
@@ -167,8 +171,9 @@ class TaskJudge:
             # rate limit. That restarts the grace period of the tasks that are still waiting.
             if failing is not None and now - failing.first_failed_at_by_kind[failing.kind] >= _LONG_WAIT_S:
                 self._long_wait_ended_at[failing.kind] = now
-            # If this task had suspended a grace period by outlasting it, its success shows that waiting does
-            # help.
+            # A task that is still refused at the end of its grace period (``outlasted_by``) suggests a dead
+            # host, and suspends the grace period for all tasks. If that task has now succeeded, it had only
+            # met a long outage, so lift the suspension.
             for grace in self._grace_periods.values():
                 if key == grace.outlasted_by:
                     grace.resume()
@@ -186,6 +191,12 @@ class TaskJudge:
     def excuse(self, task: Task, error: BaseException, retry_delay_s: float) -> float | None:
         """Note that a task has failed. Return the delay with which to release it if the failure is excused,
         and None if the attempt counts.
+
+        A call is *refused* if a service has rejected it, as with HTTP 429, or if no connection could be made.
+        The worker is *stalled* if many tasks have failed in a row. A failure is excused in two cases: during
+        the first STALL_S of a stall, if it is a refusal or the code has never worked; and during a task's
+        grace period of NETWORK_WAIT_S, if it is a refusal. The delay grows with the time waited so far, but
+        does not extend past the end of the excuse.
         """
         self._note_failed_call()
         is_network = is_network_failure(error)
@@ -195,31 +206,28 @@ class TaskJudge:
             return None
 
         key = task.partition, task.offset
-        # A call is *refused* if a service has rejected it, as with HTTP 429, or if no connection could be
-        # made.
         retry_after_s = refusal_delay_s(error)
         is_refused = retry_after_s is not None
-        # Each kind of refusal has its own grace period. A failure that is no refusal is tracked with the
-        # failed connections.
+        # Rejections and failed connections are timed separately, so that throttled tasks and dead hosts do
+        # not affect each other's grace periods. All other failures are timed with the failed connections.
         kind = refusal_of(error) or Refusal.NO_CONNECTION
         with self._lock:
             now = self._clock_s()
-            failing_since = self._note_failure(task, error, kind, now)
+            task_failing_since = self._note_failure(task, error, kind, now)
             self._last_failure = format_error(error), is_network
-            # A grace period starts again whenever another task has succeeded after a long wait.
-            grace_since = max(failing_since, self._long_wait_ended_at[kind])
+            # The grace period begins with this task's first failure of this kind. It begins again whenever
+            # another task succeeds after a long wait, because a backlog is then probably passing through a
+            # rate limit.
+            grace_since = max(task_failing_since, self._long_wait_ended_at[kind])
             stalled_at = -math.inf if self.stalled_at is None else self.stalled_at
             if is_network:
                 self._explain_stall(now)
 
-            # The worker is *stalled* if many tasks have failed in a row. Early in a stall, excuse refusals,
-            # and any failure of code that has never worked. Otherwise excuse a refusal only during its grace
-            # period.
             if now < stalled_at + STALL_S and (is_refused or not self._has_succeeded):
-                waited_s = now - min(failing_since, stalled_at)
+                waited_s = now - min(task_failing_since, stalled_at)
                 excuse_ends_at = stalled_at + STALL_S
             elif is_refused and self._grace_periods[kind].covers(key, repr(task), grace_since, now):
-                waited_s = now - failing_since
+                waited_s = now - task_failing_since
                 excuse_ends_at = grace_since + NETWORK_WAIT_S
                 self._explain_wait(waited_s, now)
             else:
@@ -269,11 +277,14 @@ class TaskJudge:
                 self._has_advised = False
                 self._warn_if_never_worked(error)
 
-        # Retries are delivered before new tasks. If they slowed the worker down too, those of a few hundred
-        # dead hosts would keep it from ever reaching a task that succeeds. A task that precedes a completed
-        # one is probably the retry of another worker.
+        # Only a task that fails on its first delivery earns a pause. Retries are delivered before new tasks,
+        # so pausing for those of a few hundred dead hosts would keep the worker from ever reaching a task
+        # that succeeds. ``is_new`` excludes this worker's own retries. ``is_ahead`` excludes tasks that
+        # precede a completed one, which have probably failed in another worker.
         is_ahead = task.offset > self._highest_done_offsets.get((task.partition, task.priority), -1)
         if self.stalled_at is not None and is_ahead and is_new:
+            # Network failures slow the worker down for the whole stall. Other failures do so only during its
+            # first STALL_S, after which they count as attempts again.
             if is_network_failure(error) or now < self.stalled_at + STALL_S:
                 self._owed_pauses += 1
 
@@ -324,8 +335,8 @@ class TaskJudge:
     def note_unwritable_result(self, task: Task, error: BaseException) -> None:
         """Note that a task becomes a dead letter because its result cannot be written."""
         with self._lock:
-            # The count below serves only to stop a worker that has never succeeded, unless the user counts
-            # failures with ``retries``.
+            # A worker stops if several results cannot be written and no task has succeeded. That rule no
+            # longer applies after a success, or if the user has asked for every failure to count.
             if self._has_succeeded or self._counts_every_failure():
                 return
 

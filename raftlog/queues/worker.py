@@ -513,7 +513,8 @@ class Worker:
                     self._owner.release_unstarted(task, wait_ms)
                 elif failed_attempts > retries:
                     # The task has arrived with no attempts left, for example because its last worker died. It
-                    # becomes a dead letter without running.
+                    # becomes a dead letter without running. Report it as started anyway, because the leader
+                    # redelivers unstarted tasks, and might do so while the dead letter is being written.
                     self.leases.reports.begin([task], self._on_start_reported)
                     self._owner.attempts_exhausted(task)
                 else:
