@@ -27,6 +27,9 @@ def enter(current: ConfState, voters: Iterable[int], learners: Iterable[int], ve
     learners do not count in quorums. A voter that becomes a learner remains a voter in the outgoing half
     until the joint phase ends.
 
+    ``version`` is the version of the replica assignment, in the cluster metadata, that asks for this
+    configuration. It never decreases along the log, and a higher version alone counts as a change.
+
     Raises:
         ConfigError: There are no voters, an id is duplicated or below 1, nothing would change, or a new voter
             is not a learner yet (it would count in quorums before it has the log).

@@ -382,13 +382,14 @@ def reject_during_lease(node: Node, message: VoteRequest) -> None:
 def handle_vote_response(node: Node, message: VoteResponse) -> None:
     """Count a vote response, if it belongs to the current campaign."""
     if message.pre:
-        # A follower sends a pre-vote request only to check whether its leader still leads. By the time of the
-        # response, ``node.leader`` may have been cleared, because that leader has requested a pre-vote
-        # itself.
+        # A follower sends a pre-vote request only to its leader, to check whether that node still leads. A
+        # leader would respond with a heartbeat, so any VoteResponse means that it has stepped down. Normally
+        # the response is recognised by its sender. But ``node.leader`` is already 0 if the former leader has
+        # meanwhile requested a pre-vote itself, so any grant that reaches a follower counts too.
         is_granted_to_follower = message.granted and node.role is Role.FOLLOWER
         # ``vote_requested_ms`` is 0 unless this node has asked since it last heard from a leader.
         if node.vote_requested_ms and (message.sender == node.leader or is_granted_to_follower):
-            # The sender is no longer the leader, or it would have responded with a heartbeat.
+            # Forget the former leader, and let the election timer expire at once.
             node.leader = node.expected_winner = 0
             node.deadline_ms = node.now_ms
             return

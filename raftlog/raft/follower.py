@@ -35,20 +35,22 @@ def handle_append(node: Node, message: AppendRequest) -> None:
     last = prev_index + len(entries)
 
     if prev_index < log.commit:
-        # Every leader has all committed entries (leader completeness), so the logs match up to the commit
-        # index. The terms below that index may have been dropped locally, so only the later entries are
-        # checked. However, a leader that lost entries in a power failure may lack committed ones. This
-        # follower therefore acknowledges only the entries that this message proves to match.
-        committed_count = log.commit - prev_index
-        committed_in_message = min(committed_count, len(entries))
+        # The message starts below this follower's commit index. Every leader has all committed entries
+        # (leader completeness), and their terms may have been dropped locally, so skip them, and continue as
+        # if the message started at the commit index. It may also end before that index.
+        distance_to_commit = log.commit - prev_index
+        committed_in_message = min(distance_to_commit, len(entries))
+        # A leader that lost entries in a power failure may lack committed ones after all. Compare the last
+        # skipped entry, if its term is still known here. For the same reason, the follower later acknowledges
+        # only ``last``, the end of this message, even if its own commit index is higher.
         last_committed_term = entries[committed_in_message - 1].term if committed_in_message else prev_term
         if log.term(prev_index + committed_in_message) not in (None, last_committed_term):
             raise LogDiverged(
                 f"the Raft logs have diverged: entry {prev_index + committed_in_message} is committed here, "
                 f"but leader {message.sender} has a different entry at that index"
             )
-        prev_crc = entries[committed_count - 1].crc if len(entries) >= committed_count else UNKNOWN_CRC
-        entries = entries[committed_count:]
+        prev_crc = entries[distance_to_commit - 1].crc if len(entries) >= distance_to_commit else UNKNOWN_CRC
+        entries = entries[distance_to_commit:]
         prev_index = log.commit
     elif log.term(prev_index) != prev_term:
         _reject(node, message)

@@ -358,9 +358,9 @@ class Node:
         self.loads.clear()
         self.snapshots.clear()
 
-        # Until ``fast_retry_until_ms``, the leader's broker is known to be lost. Without a new leader, leave
-        # the election timer running, so that a message from another candidate does not delay this node's next
-        # attempt.
+        # Restart the election timer, except while this node has no leader and is retrying quickly because the
+        # previous leader's broker was lost (until ``fast_retry_until_ms``). A message from another candidate
+        # must not delay its next attempt then.
         if leader or self.now_ms >= self.fast_retry_until_ms:
             self.arm_election()
 

@@ -120,7 +120,8 @@ class RawNode:
             self._respond_to_stale_message(message)
             return False
 
-        # Terms serve as Kafka's leader epochs, which are int32, so a message with a higher term is ignored.
+        # From here on, the message's term is higher than this node's, because the caller handles equal terms.
+        # Terms serve as Kafka's leader epochs, which are int32, so ignore a term that would not fit.
         if message.term > TERM_MAX:
             return False
 
