@@ -39,6 +39,8 @@ def timestamps_of(column: pa.ChunkedArray, name: str, null_ms: int) -> Integers:
     units_per_ms = 1
     is_in_seconds = False
     if kinds.is_timestamp(column.type):
+        # Seconds are Arrow's only unit that is coarser than a millisecond, and so are missing from the table.
+        # They are converted by a cast, which detects overflow, and finer units by a division.
         is_in_seconds = column.type.unit not in _UNITS_PER_MS
         units_per_ms = _UNITS_PER_MS.get(column.type.unit, 1)
     elif not (kinds.is_integer(column.type) or kinds.is_null(column.type)):
