@@ -61,6 +61,8 @@ def keep_records(batch: Buffer, header: BatchHeader, keep: int) -> bytes:
         if digit == "1":
             timestamp_delta, delta_at = read_varint(view, body + 1)
             offset_delta, rest = read_varint(view, delta_at)
+            # A batch with gaps was compacted before, so its offset deltas are already correct. In any other
+            # batch, the correct delta is the record's position.
             if has_gaps or offset_delta == number:
                 pieces.append(view[at : body + length])
             else:

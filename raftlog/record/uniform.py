@@ -92,6 +92,7 @@ def count_uniform(records: bytes, at: int, records_before: int, count: int) -> t
         *range(key_end, value_at),
         end - 1,
     )
+    # If the records all have ``size`` bytes, a slice with that step holds the same byte of each record.
     for position in fixed_positions:
         run = _count_equal(records[position : position + run * size : size], records[position])
     for position in range(body + 1, key_length_at):  # The deltas may have any value of the same varint width.
@@ -100,6 +101,8 @@ def count_uniform(records: bytes, at: int, records_before: int, count: int) -> t
     if run < 1:
         return 0, at
 
+    # Like the check that decodes each record, verify only the last offset delta. Consumers number the records
+    # by position, so the other deltas do not matter.
     last_offset, _ = read_varint(records, offset_at + (run - 1) * size)
     if last_offset != records_before + run - 1:
         return 0, at

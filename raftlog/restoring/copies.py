@@ -88,8 +88,8 @@ class PartitionCopy:
             report(self.copied - copied_before)
             return response.end_offset - self._first_offset
 
-        # The copied records start at offset 1 instead of 0 in a pipeline's internal topic whose oldest
-        # records were deleted, so that the pipeline can still tell.
+        # ``_first_offset`` is 1 instead of 0 for a pipeline's internal topic whose oldest records were
+        # deleted. The pipeline detects such a deletion by a log start above 0, so the copy needs one too.
         if self._first_offset:
             # Fill offset 0 with a placeholder. The later requests move the start of the log beyond it.
             await send([encode_batch([b""], [b""], 0)], log_start=0)
@@ -132,6 +132,8 @@ class PartitionCopy:
         if copied_count >= self.records:
             return
 
+        # Reading resumes at the start of an archived file, which may be before ``copied_count``. The loop
+        # counts the batches that are already copied, but does not yield them.
         start_offset, record_number = await self._resume_point(copied_count)
 
         batches: list[bytes] = []

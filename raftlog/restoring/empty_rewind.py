@@ -233,9 +233,8 @@ class EmptyRewind(Rewind):
     async def _topics_to_keep(self, positions: dict[str, Offsets]) -> list[str]:
         """Return the internal topics whose records the next stage has yet to process.
 
-        Watermark records do not count. Keeping the watermarks written by ``until="drain"`` would even close
-        the next stage's windows again. The records of a join's table do not count either, because the table
-        is read again from its original topic.
+        A topic with only watermark records left is not kept (``has_records`` ignores them). Neither is one
+        that feeds a join's table, because the table is read again from its original topic.
         """
         await self._check_has_current_position(positions)
 
@@ -251,7 +250,9 @@ class EmptyRewind(Rewind):
             progress = (await progress_now(target, stage, skips_invalid=True)).values()
             if any(stored.feeds_table for stored in progress):
                 continue
-            # The watermark FOREVER is written by until="drain".
+            # The stage has written the final watermark of until="drain", but the next stage has not read all
+            # records before it. Keeping the topic would keep that watermark too, and close the next stage's
+            # windows again.
             if any(stored.watermark == FOREVER for stored in progress):
                 raise ConfigError(
                     f"the drain of group {self._group!r} is unfinished: {topic!r} still holds records",

@@ -130,6 +130,8 @@ async def retention_warnings(target: Target, copy: TopicCopy) -> list[str]:
             "the oldest records again within seconds; if that setting was the mistake, choose the point "
             "before it from " + target.command("raftlog archive points", topic=copy.source.name)
         )
+    # Retention counts the age of restored records from the restore, so they get a full ``age_ms`` again. Warn
+    # only if that time is short, or if some records are already older than the limit.
     if age_ms is not None and (
         age_ms < _SHORT_RETENTION_MS or await _has_records_older_than(target, copy, age_ms)
     ):

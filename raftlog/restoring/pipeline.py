@@ -124,8 +124,8 @@ class PipelineRewind(Rewind):
                 + f"; {REPLAY_EFFECTS}",
             )
 
-        # Every pipeline stores its input positions with its state. Without them, the topic is not a
-        # pipeline's.
+        # Every pipeline stores its input positions (``progress``) with its state. Without them, the topic is
+        # not a pipeline's. ``_stages[0]`` is the stage of ``self._group`` itself.
         state = self._copies.get(state_topic_of(self._group))
         if state is not None and state.records and not self._stages[0].progress:
             raise StateMismatch(
@@ -164,6 +164,7 @@ class PipelineRewind(Rewind):
         """Find the effects that a rewind cannot undo: outputs written and dead letters retried since the
         restore point.
         """
+        # ``_stages[0]`` is the pipeline's own group, which runs the last step and so writes to the sink.
         sinks = {progress.sink for progress in self._stages[0].progress.values() if progress.sink}
         # The pipeline may have switched to another sink since the restore point, so also look at the newest
         # cluster snapshot, if it is readable.
@@ -221,6 +222,7 @@ class PipelineRewind(Rewind):
     def describe(self) -> RewoundGroup:
         """Return a description of the planned rewind, for showing to the user."""
         offsets: dict[TopicPartition, int] = {}
+        # If several stages read a partition, show the lowest of their offsets, which is sorted first.
         for place, offset in sorted(item for stage in self._stages for item in stage.offsets.items()):
             # Show only the offsets in the original sources, not those in the pipeline's own restored topics.
             if place.topic not in self._copies:

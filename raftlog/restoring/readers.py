@@ -198,6 +198,8 @@ class Readers:
         prefers_latest = group is None or reader.is_processor or has_state or has_tables
         if prefers_latest and not self._is_point_abandoned:
             await self._take_latest_offsets(name, keys, reader)
+            # The topic may have been restored and deleted once before, and the group may have read further in
+            # that copy. A group with state is instead checked against its stored positions below.
             if not has_state:
                 await self._follow_deleted_copy(name, group, reader)
         # The topic got no records after the point, so the latest offsets are valid for every group.
@@ -211,8 +213,10 @@ class Readers:
             return
 
         self._continuing_readers[name] = reader
-        skips_records = reader.is_processor and not has_tables and not self._point_has_all_records
-        if skips_records and _has_moved(offsets_then, reader.offsets):
+        # A processor that has committed since the point continues after the records that it has processed,
+        # instead of going back, so warn of that. ``_translate_offsets`` warns of groups that write tables.
+        may_be_past_point = reader.is_processor and not has_tables and not self._point_has_all_records
+        if may_be_past_point and _has_moved(offsets_then, reader.offsets):
             self._warn_of_later_commits(name, group)
 
     def _has_state(self, name: str) -> bool:
@@ -278,18 +282,22 @@ class Readers:
     async def _take_offsets_in_deleted_copy(self, name: str, reader: _Reader) -> bool:
         """Give ``reader`` the group's offsets in the topic's deleted copy, translated to the original.
 
+        The *deleted copy* exists if the original topic was restored once before, and the result was deleted
+        too. A restore renumbers the records, so offsets in that copy are translated through the restore point
+        from which it was made.
+
         Return False if there is no such copy, or if the group has no usable offsets in it.
         """
         target = self._target
-        topic_id = self._copy.source.topic_id
+        original_id = self._copy.source.topic_id
         _, last_cut = await last_point_with(target.bucket, self._copy.name)
-        last = await ArchivedTopics.read(target.bucket, last_cut)
-        copy = last.topic(self._copy.name)
-        origin = last.origin_of(copy.topic_id)
+        last_topics = await ArchivedTopics.read(target.bucket, last_cut)
+        deleted_copy = last_topics.topic(self._copy.name)
+        origin = last_topics.origin_of(deleted_copy.topic_id)
         rows = await target.offsets(
-            name, [(copy.topic_id, index) for index in range(len(self._copy.partitions))]
+            name, [(deleted_copy.topic_id, index) for index in range(len(self._copy.partitions))]
         )
-        if not rows or origin is None or origin.source_id != topic_id or _writes_tables(rows.values()):
+        if not rows or origin is None or origin.source_id != original_id or _writes_tables(rows.values()):
             return False
 
         _, cut = await resolve_point(target.bucket, origin.cut, target.cluster.runtime.wall_ms())
@@ -302,7 +310,7 @@ class Readers:
             # higher offset, so that no record is processed twice.
             if offset == source.end and index in reader.offsets:
                 offset = max(offset, reader.offsets[index].offset)
-            reader.offsets[index] = GroupOffset(topic_id, index, offset, metadata=row.metadata)
+            reader.offsets[index] = GroupOffset(original_id, index, offset, metadata=row.metadata)
         return True
 
     async def _load_unmoved_progress(self, name: str, reader: _Reader) -> bool:
@@ -329,6 +337,8 @@ class Readers:
 
         if not any(copy.name in progress.inputs for progress in (*then.values(), *now.values())):
             return True  # The pipeline's state was not built from this topic, so it needs no rewind.
+        # ``then`` and ``now`` have the progress of each state partition. One that has lost its progress no
+        # longer matches the point. One that is new may hold state from records that the point lacks.
         has_lost_partitions = bool(then.keys() - now.keys())
         has_new_partitions = bool(now.keys() - then.keys())
         if has_lost_partitions or (has_new_partitions and not self._point_has_all_records):
@@ -342,6 +352,9 @@ class Readers:
 
         Return False unless all that state was built from the original topic, and only from records that the
         restore point has.
+
+        ``then`` and ``now`` have the progress at the point and at present. Their keys are partition numbers,
+        which are the same in the state topic and in the input topics.
         """
         copy = self._copy
         for index, progress in now.items():
@@ -354,6 +367,8 @@ class Readers:
                 return False
             if position.offset > copy.partitions[index].source.end:
                 return False
+            # If the point may lack records, the pipeline must not have advanced in any input. The caller has
+            # checked that ``then`` has every partition in this case.
             if not self._point_has_all_records and not await self._has_same_positions(
                 index, progress, then[index]
             ):

@@ -54,18 +54,20 @@ class TopicRestore:
         name = source if name is None else validate_topic_name(name)
         target = await Target.open(cluster)
 
-        begun = await _attempt_to_resume(target, name)
-        point_name = begun.cut if at is None and begun else at
+        # An interrupted restore under this name is resumed, by default from the point that it used. It may
+        # already be complete, with only its cleanup left.
+        earlier_attempt = await _attempt_to_resume(target, name)
+        point_name = earlier_attempt.cut if at is None and earlier_attempt else at
         point, cut = await _choose_point(target, source, point_name)
         archived = await ArchivedTopics.read(target.bucket, cut)
         self = cls(target, point, archived, source, name)
 
-        # The user has named a point, and no unfinished restore is being resumed. If the topic still exists
-        # but has lost records that the point has, fail with the steps that bring them back.
-        if (begun is None or begun.is_complete) and at is not None:
+        # If the user has named a point and no copying is being resumed, the topic may still exist but have
+        # lost records that the point has. Fail in that case, with the steps that bring them back.
+        if (earlier_attempt is None or earlier_attempt.is_complete) and at is not None:
             await self._check_for_deleted_records()
-        self._check_name(begun)
-        if at is None and begun is None:
+        self._check_name(earlier_attempt)
+        if at is None and earlier_attempt is None:
             await self._check_default_point()
         await self._copy.load()
         # If an earlier run has finished the restore, nothing will change for the readers.

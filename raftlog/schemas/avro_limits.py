@@ -96,6 +96,7 @@ class _ValueScanner:
 
         definition = schema if isinstance(schema, Mapping) else {"type": schema}
         kind = definition["type"]
+        # The children are a record's fields or, if "type" is not a name, the one type that is nested there.
         if kind in _RECORDS or not isinstance(kind, str):
             for child in _child_types(definition):
                 self.skip(child)
@@ -108,6 +109,7 @@ class _ValueScanner:
                     f"a decimal of {size:,} bytes is too long: the limit is {DECIMAL_BYTES_MAX:,} bytes"
                 )
             self._skip_bytes(size)
+        # The types null, boolean, float and double have a fixed width.
         elif kind in _WIDTHS:
             self._skip_bytes(_WIDTHS[kind])
         else:  # The types int, long and enum are all encoded as one varint.

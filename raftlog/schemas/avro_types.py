@@ -336,8 +336,11 @@ def rewrite_for_polars(schema: Avro, name_counter: list[int] | None = None) -> A
 
 
 def _rewrite_definition(schema: Mapping[str, Any], name_counter: list[int]) -> Avro:
-    """Rewrite a JSON object that defines a type other than an enum. ``name_counter`` numbers the named
-    types.
+    """Rewrite a JSON object that defines a type other than an enum, as part of ``rewrite_for_polars``.
+
+    A type that is used twice has been expanded twice, and would define its name twice. Each definition
+    therefore gets a unique name, numbered by ``name_counter[0]``. Attributes that do not affect the encoding,
+    such as aliases and defaults, are dropped.
     """
     rewritten = {
         name: value

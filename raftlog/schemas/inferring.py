@@ -70,18 +70,20 @@ def schema_for(
     """
     table_types = table_types or {}
     earlier = {column.name: column.type for column in before or ()}
-    taken = {**earlier, **table_types}
+    existing_columns = {**earlier, **table_types}
 
     children = []
     for name, shape in seen.fields.items():
         kind = _type_in(table_types, name)
         applied_rules = rules
+        # ``rules`` apply only to the table's columns. Any other field follows its type in the earlier
+        # batches, or is inferred from scratch if ``kind`` is still None.
         if kind is None:
             kind = earlier.get(name)
             applied_rules = _EARLIER_BATCHES
         field = _field_for_column(shape, kind, applied_rules)
         children += _with_siblings(
-            name, shape, field, names=seen.fields, table_types=taken, rules=applied_rules
+            name, shape, field, names=seen.fields, table_types=existing_columns, rules=applied_rules
         )
     return JsonSchema(_closed_struct(children), more_fields=False)
 
@@ -204,6 +206,7 @@ def _field_for_table_struct(shape: Shape, struct: pa.StructType, rules: TableRul
                 continue
             new_fields_left -= 1
         field = _field_for_column(child_shape, table_type, rules, is_frozen)
+        # A required column cannot be left null, so its unfit values cannot go to a sibling of their own.
         if is_frozen or name in required:
             children.append(_named(field, name))
         else:
@@ -319,6 +322,8 @@ def _needed_siblings(shape: Shape, field: Field, rules: TableRules) -> set[str]:
     if field.takes_any or not value_types or _is_text(kind):
         return set()
 
+    # The items of a map or a list have no siblings of their own. If one of them does not fit, the whole value
+    # goes to a sibling of this column, so the column needs the suffixes that its items need.
     needed: set[str] = set()
     if kinds.is_struct(kind):
         fits_column = (

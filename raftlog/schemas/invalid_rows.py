@@ -48,11 +48,12 @@ def mark_rejected_rows(try_decode: Attempt, is_rejected: Booleans) -> None:
             continue
 
         first_invalid = start + result
-        # An invalid row so soon after the start suggests that many more follow. Mark a whole run of rows
-        # then, because searching for each one would be slower than decoding them one by one.
         if result >= DENSE_ERROR_DISTANCE:
+            # The invalid row seems to be isolated, so mark only that one.
             resume_at = first_invalid + 1
         else:
+            # An invalid row so soon after the start suggests that many more follow. Mark a whole run of rows,
+            # because searching for each one would be slower than decoding them one by one.
             resume_at = min(first_invalid + SMALL_RANGE_ROWS, end)
         is_rejected[first_invalid:resume_at] = True
         if resume_at < end:

@@ -86,8 +86,8 @@ class JsonParser:
         On failure, return the index of the first invalid row relative to ``start``, or None if that is
         unknown.
         """
-        # ``lines`` holds each value wrapped in its own JSON list, and ``bounds`` has the byte positions
-        # between them.
+        # pyarrow would not notice a value that contains two objects, or none. ``lines`` therefore holds each
+        # value wrapped in its own JSON list, and ``bounds`` has the byte positions between the values.
         first = int(lines.bounds[start])
         last = int(lines.bounds[end])
         data = lines.data.slice(first, last - first)

@@ -229,7 +229,8 @@ def _with_defaults(columns: pa.StructArray, values: pa.BinaryArray, root: Field)
     """Fill in the defaults of fields that are absent from the JSON.
 
     A default is filled in only if the field's name certainly does not occur in the value's JSON text.
-    Otherwise the JSON might contain an explicit null, which must not be replaced.
+    Otherwise the JSON might contain an explicit null, which must not be replaced. Such a row stays null
+    here, and the caller then decodes it individually.
     """
 
     # ``parts`` stays None until a column has to be replaced.

@@ -184,20 +184,22 @@ class _Reader:
         return _scalar_field(node, pa.bool_(), checks=[], needs_pydantic=set())
 
     def _str(self, node: Node, where: str) -> Field:
+        """Return the field for a node of pydantic's core schema that describes a string."""
         checks = _lengths(node, pc.utf8_length)
         if (pattern := node.get("pattern")) is not None:
             try:
+                # Try the pattern on a dummy value, to find out whether pyarrow supports it.
                 pc.match_substring_regex(pa.array([""]), pattern)
-            # pyarrow does not support this pattern, so leave the validation to pydantic.
             except (pa.ArrowInvalid, TypeError):
+                # ``parsed=None`` turns off bulk parsing, so that pydantic validates each value.
                 return Field(type=pa.string(), parsed=None)
             checks.append(lambda array: pc.match_substring_regex(array, pattern))
-        changes = {"strip_whitespace", "to_lower", "to_upper"}
+        transforming_settings = {"strip_whitespace", "to_lower", "to_upper"}
         return _scalar_field(
             node,
             pa.string(),
             checks,
-            needs_pydantic=changes,
+            needs_pydantic=transforming_settings,
             needs_no_check={"coerce_numbers_to_str", "regex_engine"},
         )
 
@@ -218,7 +220,8 @@ class _Reader:
             kind = pa.decimal128(_DECIMAL_DIGITS_MAX, min(digits, _DECIMAL_DIGITS_MAX - 1))
 
         # pydantic must check ``multiple_of`` value by value. The same goes for ``max_digits``, unless
-        # ``decimal_places`` is given too, in which case the column's type enforces it.
+        # ``decimal_places`` is given too, in which case the column's type enforces it. A setting that is
+        # in both ``needs_pydantic`` and ``needs_no_check`` is checked by pydantic.
         checked_singly = {"multiple_of"} if places is not None else {"multiple_of", "max_digits"}
         return _scalar_field(
             node,
