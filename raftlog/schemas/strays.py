@@ -89,6 +89,9 @@ class LiveInference:
         This is needed when the batch would give a field a second type, or turn a struct into a map. If the
         second type is rare, its records are strays, which do not match the schema. If the data has really
         changed, the batch ends before the first record with the new type.
+
+        ``before`` and ``after`` are the batch's neighbours. Together with the batch and the worker's recent
+        records, they form the window, in which each field with a conflict is judged once.
         """
         window = {**before, **self._history, **batch, **after}
         objects = _parse_valid(window)
@@ -97,13 +100,18 @@ class LiveInference:
         settled = self._settled_paths()
 
         # A misfit is any record in the window that does not have the type chosen for this batch. Those in the
-        # batch are either strays, or belong in a later call because the data has changed.
+        # batch are either strays, or belong in a later call because the data has changed. ``strays`` maps
+        # each stray to its error message.
         misfits, strays = self._judge_wide_objects(window, objects, places)
 
+        # A conflict is (path, integer_max). ``integer_max`` is None if the field has several types, and
+        # otherwise the limit that some of its integers exceed.
         judged: set[tuple[_Path, int | None]] = set()
         # Leaving out the misfits of one field can reveal a conflict in a field that is nested in it.
         while True:
             fitting = [value for place, value in window.items() if place not in misfits]
+            # The overall summary also covers all earlier batches. A field that is mixed only there has
+            # changed its type.
             overall_summary = _extended(self._summary, fitting)
             window_summary = _extended(Objects(), fitting)
             mixed = _mixed_paths(overall_summary) | _mixed_paths(window_summary)
@@ -117,9 +125,9 @@ class LiveInference:
             judged.update(unjudged)
             for path, integer_max in unjudged:
                 types = {place: _types_at(parsed, path, integer_max) for place, parsed in objects.items()}
-                some_misfits, reasons = _judge_field(path, types, places)
+                some_misfits, some_strays = _judge_field(path, types, places)
                 misfits |= some_misfits
-                strays |= reasons
+                strays |= some_strays
 
         self._follow_changes(overall_summary, window_summary, {path for path, _ in judged}, places[0])
         # A misfit in the batch that is not a stray shows that the data has changed. The batch ends before the

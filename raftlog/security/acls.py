@@ -231,25 +231,30 @@ class Authorizer:
             return False
 
         # Find the topics that the name reveals. A client that may run the stage as a worker always sees it.
-        acls = [*self._acls_for_resource(resource, name)]
+        applicable_acls = [*self._acls_for_resource(resource, name)]
         if mirror_topic is not None:
-            prefix = mirror_group("")
-            topics = [mirror_topic]
+            reserved_prefix = mirror_group("")
+            revealed_topics = [mirror_topic]
         elif self._may_run_stage(client, group):
             return False
         else:
-            prefix = STAGE_PREFIX
-            topics = get_namesakes().get(group, [])
-            # If only the stage's topic were visible, the health check would advise the user to delete it.
-            acls += self._acls_for_resource(Resource.TOPIC, internal_topic_of(group))
+            reserved_prefix = STAGE_PREFIX
+            revealed_topics = get_namesakes().get(group, [])
+            # An ACL that reveals the stage's topic must reveal its group too. A user who saw only the topic
+            # would be advised by the health check to delete it.
+            applicable_acls += self._acls_for_resource(Resource.TOPIC, internal_topic_of(group))
 
         # A missing stage is denied too. Otherwise the error would confirm a guess of a hidden stage's name.
         exists = mirror_topic is not None or group in get_namesakes()
-        if exists and all(self.allows(client, Operation.DESCRIBE, Resource.TOPIC, topic) for topic in topics):
+        if exists and all(
+            self.allows(client, Operation.DESCRIBE, Resource.TOPIC, topic) for topic in revealed_topics
+        ):
             return False
-        # An ACL that is only about stages or mirrors is deliberate.
+        # The name stays hidden, unless an ACL allows it whose own name begins with the prefix of stages or
+        # mirrors. Unlike a wildcard, such an ACL shows that the client is meant to see them.
         return not any(
-            _is_allowing(acl) and acl.is_for(client) and acl.name.startswith(prefix) for acl in acls
+            _is_allowing(acl) and acl.is_for(client) and acl.name.startswith(reserved_prefix)
+            for acl in applicable_acls
         )
 
     def _must_see_all_stages(self, client: Client, group: str) -> bool:

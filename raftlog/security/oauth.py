@@ -185,6 +185,8 @@ def read_claims(token: str, keys: Sequence[Key], settings: SecurityConfig) -> tu
             continue
 
     required = ["exp"] if settings.oauth_audience is None else ["exp", "aud"]
+    # PyJWT's check that "sub" is a string is turned off. Only the claim with the user name matters, which may
+    # be another one, and is validated below.
     try:
         claims = jwt.decode(
             token,

@@ -139,7 +139,9 @@ class Consumer:
 
         if self._has_used_up_retries(task):
             why = f"no retries are left (max_retries={self._retries}): the task failed or exceeded time_limit"
-            task.failed -= 1  # the current attempt never starts, so it is not counted
+            # ``fail`` reports ``task.failed + 1`` attempts, which includes the current one. Subtract that
+            # one, because it never starts.
+            task.failed -= 1
             task.fail(why)
             return None
 

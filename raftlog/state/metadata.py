@@ -253,7 +253,7 @@ class MetadataState:
         # The reports of lost or skipped data that no user has acknowledged yet.
         self.losses = Losses()
         self.known_losses: dict[tuple[bytes, int], tuple[KnownLoss, ...]] = {}
-        """The consents and other known losses of each partition that has any, by topic id and partition."""
+        """The data losses that a user has accepted or the cluster has reported, by topic id and partition."""
         self.restores: dict[bytes, Restore] = {}
         """Maps the id of each existing topic that was restored from the archive to a record of where it was
         restored from.

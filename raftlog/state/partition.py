@@ -582,8 +582,8 @@ class PartitionState:
             InvalidTransaction: The transaction ended with the opposite outcome, or an earlier transaction is
                 still open here and must not be committed by this marker.
         """
-        # A producer that reuses its epoch numbers its transactions from 0. A marker with
-        # ANY_TRANSACTION_NUMBER (-1) ends whichever one is open.
+        # A marker's number counts the transactions within its epoch, from 0. A number above 0 therefore shows
+        # that the producer reuses its epoch. ANY_TRANSACTION_NUMBER (-1) matches any open transaction.
         opened = self.transaction(marker.producer_id)
         if opened is None:
             if marker.number > 0:  # The producer reuses its epoch, and has no transaction open here.
@@ -621,6 +621,7 @@ class PartitionState:
                 f"cannot begin another transaction: a transaction of producer {command.producer_id} is "
                 "still open here"
             )
+        # An offset below the current log start is accepted, and leaves the log start where it is.
         if isinstance(command, SetLogStart) and not 0 <= command.offset <= self.next_offset:
             return OffsetOutOfRange(
                 f"the log start offset must be within [{self.log_start}, {self.next_offset}], got "

@@ -243,14 +243,15 @@ class QueueState:
         # If ``keeps`` is True, retention does not delete unfinished tasks.
         self.protects_from_retention = keeps
         self.life = 0
-        """Identifies the queue's life, which lasts from its creation or reset until the next reset. A life
-        other than 0 began no earlier than this wall-clock time.
+        """Identifies the queue's life, which lasts from its creation or reset until the next reset. The
+        number is also a wall-clock time in ms, before which the life had not begun. It is 0 if the queue was
+        created or reset below feature level 8.
         """
         self.settings: StoredSettings | None = None
         self.unrecorded = Runs()
-        """The tasks that can be finished without a result although they have not succeeded: those that the
-        queue has skipped, those whose records were removed, and those that had been delivered when the queue
-        began to keep results again.
+        """A finished task without a stored result normally counts as a success. These tasks are the
+        exceptions, which may not have succeeded: those that the queue has skipped, those whose records were
+        removed, and those that had been delivered when the queue began to keep results again.
         """
         # A placeholder is a queue that exists only to protect tasks from retention until a worker opens it.
         self.is_placeholder = False

@@ -420,7 +420,9 @@ class TransactionsState:
             )
         if not _is_consistent(new):
             return InvalidTransaction(f"phase {new_phase.name} contradicts the other fields: {new}")
-        # ``once_attempts`` has the ids of ``log.once`` that a producer currently holds.
+        # ``once_attempts`` has the ids of ``log.once`` that a producer currently holds. Other producers may
+        # commit and begin their next transaction in one step. The id is then ONGOING while its previous
+        # transaction is still ending.
         if name in self.once_attempts and new_phase is Phase.ONGOING and new.is_ending:
             return InvalidTransaction(f"the commit of {name!r} cannot begin a second transaction")
         return None

@@ -138,11 +138,14 @@ class DiskSpace:
         if self._has_reserve:
             if free_after_writes < self._margin_bytes or write_ran_out_of_space:
                 await self._release_reserve(free)
-        # Require twice the margin at which the reserve is released, so that it is not released again at once.
         elif (
+            # Allocate the reserve again only if that leaves twice the margin free, so that it is not released
+            # again at once.
             free_after_writes < self._reserve_bytes + 2 * self._margin_bytes
             or not await self._allocate_reserve()
         ):
+            # The broker still has no reserve, and continues to reject producers' records. Once half of the
+            # released space is used up too, its followers reject records as well.
             self.is_nearly_full = free < self._reserve_bytes // 2
             self._on_fault(self._disk_full_error(free))
         else:

@@ -322,10 +322,13 @@ class Flusher:
         if not writable_indexes:
             return
 
-        # Earlier calls have pruned the snapshots below ``pruned_snapshot_index``, so skip those.
+        # Earlier calls have pruned the snapshots below ``pruned_snapshot_index``. Skip those, but none that
+        # has just been written.
         first_unchecked = bisect_left(log.snapshots, min(writable_indexes[0], log.pruned_snapshot_index))
         *older, newest = log.snapshots[first_unchecked:]
         for index in older:
+            # A snapshot below ``first_index`` is kept, because the log may start from it. Another task may
+            # have removed a snapshot while this loop was waiting, so check that it still exists.
             if index >= log.first_index and not log.is_segment_end(index) and log.has_snapshot(index):
                 del log.snapshots[bisect_left(log.snapshots, index)]
                 await self._disk.remove(snapshot_path(replica_id, index))
@@ -469,18 +472,20 @@ class Flusher:
         loop = asyncio.get_running_loop()
         replica_id = log.spec.replica_id
         segment = log.segment_of(log.flushed_index + 1)
-        hold = self._postponed_flushes.get(replica_id)
+        postponed = self._postponed_flushes.get(replica_id)
         is_empty = segment.last_index < segment.base_index
         now = loop.time()
 
-        if hold is None:  # This is the first failure.
+        if postponed is None:  # This is the first failure.
+            # The unreadable page may lie beyond the flushed entries. Truncating the file then removes it, and
+            # the next attempt succeeds.
             await self._cut_off_unflushed_pages(log, segment, is_empty=is_empty)
             if not log.removed:
                 self._postponed_flushes[replica_id] = _PostponedFlush(now, now)  # Retry at once.
-        elif now - hold.since < HOLD_S_MAX and not self._is_urgent:
+        elif now - postponed.since < HOLD_S_MAX and not self._is_urgent:
             # The delay equals the time waited so far, so it doubles with each retry.
-            delay = max(now - hold.since, _HOLD_RETRY_S_MIN)
-            self._postponed_flushes[replica_id] = _PostponedFlush(hold.since, now + delay)
+            delay = max(now - postponed.since, _HOLD_RETRY_S_MIN)
+            self._postponed_flushes[replica_id] = _PostponedFlush(postponed.since, now + delay)
             loop.call_later(delay, self.request_flush)
             if not is_empty:
                 # While the flush waits, report the segment for repair, and ask for a SEGMENT_END entry, which

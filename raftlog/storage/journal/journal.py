@@ -145,6 +145,9 @@ class Journal:
         """
         self._advance_scheduled = False
         """True if a call of :meth:`_start_next_write` is already scheduled on the event loop."""
+        # A SYNC_MARK record tells recovery how far the journal had been synced. Once the journal has been
+        # idle for a while since ``_last_write`` (a loop time), the timer requests a mark, unless there
+        # already is one after the last sync.
         self._mark_timer: asyncio.TimerHandle | None = None
         self._sync_mark_due = False
         self._has_mark_after_last_sync = True
@@ -466,17 +469,18 @@ class Journal:
 
         self._waiters_of_write_in_flight = self._waiters_of_next_write
         self._waiters_of_next_write = []
-        # The sync may be deferred only if the write holds nothing but appends of replicas with a flush
-        # interval (``interval_ms`` is 0 if it has none), no caller is waiting for it, and no earlier write is
-        # due for its sync. Checkpoints force a sync only if there are older files, which they may allow to be
-        # released.
+        # ``add_append`` has already set ``write.sync`` if an append needs it. These are the other reasons not
+        # to defer the sync.
         if (
             is_first_in_file
             or self._sync_mark_due
             or self._waiters_of_write_in_flight
             or write.resets
+            # Checkpoints are urgent only if there are older files, which they may allow to be released.
             or (self._due_checkpoints and len(self._files) > 1)
+            # No append in this write comes from a replica with a flush interval.
             or not write.interval_ms
+            # An earlier write has waited for its sync as long as it may.
             or (self._unsynced_writes.due is not None and now >= self._unsynced_writes.due)
         ):
             write.sync = True
@@ -487,11 +491,12 @@ class Journal:
                 write.add_checkpoint(log)
 
         self._sync_mark_due = False
-        is_empty = write.position == self._position + SYNC_MARK_BYTES
+        has_only_mark = write.position == self._position + SYNC_MARK_BYTES
         # A write that holds only a SYNC_MARK proves that the earlier writes were synced. After any other
         # write, the idle timer adds such a mark.
-        self._has_mark_after_last_sync = self._synced_position == self._position and is_empty
-        if write.sync and not is_empty:
+        self._has_mark_after_last_sync = self._synced_position == self._position and has_only_mark
+        # A synced write ends with a second SYNC_MARK, which shows recovery where the write ends.
+        if write.sync and not has_only_mark:
             write.finish(self._synced_position)
         return write
 
@@ -515,9 +520,9 @@ class Journal:
             self._on_roll()
         for log in write.resets:
             self._files.forget(log.spec.replica_id)
+        # Record that this file now holds the entries, so that earlier files are no longer needed for them.
+        # This is safe only now that the write is complete. Replicas that have been removed are skipped.
         for replica_id, first, last in write.entries:
-            # Release the earlier files only now that the write is complete. Until then, they held the only
-            # copy of these entries.
             if replica_id in self._logs or replica_id in self._unrecovered_replicas:
                 self._files.mark_needed(file, replica_id, first, last)
         for log, index in write.checkpoints:
@@ -630,12 +635,13 @@ class Journal:
     async def _commit_despite_unreadable_page(
         self, unsynced_files: list[Write], journal_part: Write, *, sync: bool
     ) -> None:
-        """Repeat a write to the journal file while its first page is unreadable, for a limited time.
+        """Repeat a write to the journal file while it fails on an unreadable page, for a limited time.
 
-        Failing at once would restart the broker, and replicas with ``flush_interval_ms`` would then have to
-        assume that they have lost entries.
+        To write part of a page, the kernel must read that page. The write begins in the middle of the
+        journal's last page, so that read cannot be avoided. Failing at once would restart the broker, and
+        replicas with ``flush_interval_ms`` would then have to assume that they have lost entries.
         """
-        # Nothing valid follows the write, so pad it to the end of its last page, which then needs no read.
+        # Avoid such a read where the write ends by padding it to a page boundary. Nothing valid follows it.
         end = journal_part.position + sum(map(len, journal_part.buffers))
 
         padded = Write(

@@ -230,6 +230,8 @@ async def check_journal_file(disk: Disk, sequence: int, positions: range, read_b
             # ``scan_records`` expects a whole file, so put the header before the chunk.
             for record in scan_records(memoryview(head + data), start):
                 position = record.position + RECORD_HEADER_BYTES + len(record.body)
+            # A read shorter than ``read_size`` has reached the end of the synced records. If it still has no
+            # valid record, reading more cannot help.
             if position == start and len(data) < read_size:
                 raise DamagedData(
                     f"{file.path}: the record at byte {file_position} is corrupt",
@@ -271,7 +273,8 @@ def _add_file(scan: JournalScan, sequence: int, data: bytes, disk_id: bytes | No
             scan.synced_position = max(scan.synced_position, decode_sync_mark(record.body))
             _record_write_end(scan, record)
 
-    # Marks after the first invalid record still show how far the file had been synced.
+    # Marks after the first invalid record still show how far the file had been synced. The search can also
+    # find marks from an earlier use of the file, so accept only those that lie at their stated position.
     for file_position, record in find_records(data, file.size, RecordKind.SYNC_MARK):
         if record.position == file.base + file_position - FILE_HEADER_BYTES:
             scan.synced_position = max(scan.synced_position, decode_sync_mark(record.body))

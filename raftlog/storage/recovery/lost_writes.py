@@ -105,7 +105,9 @@ async def _has_lost_writes(disk: Disk, scan: JournalScan, replicas: Iterable[Rec
 
     The kernel reports such a loss to the next process that syncs the file.
     """
-    # Unsynced writes can be only in the newest journal file, and in the newest segments.
+    # Unsynced writes can be only in the newest journal file, and in a replica's last recovered segment or
+    # later ones. Later segment files exist if large entries were written straight to them, and are found by
+    # listing the folder.
     paths = [file.path for file in scan.files[-1:]]
     for replica in replicas:
         newest = replica.segments[-1].base_index
@@ -115,6 +117,7 @@ async def _has_lost_writes(disk: Disk, scan: JournalScan, replicas: Iterable[Rec
             if name is not None and name.base_index >= newest:
                 paths.append(f"{folder}/{file_name}")
 
+    # Sync every file, even after a failure, so that none of them still has a loss to report afterwards.
     has_lost = False
     for path in paths:
         file = await disk.open(path)

@@ -45,6 +45,9 @@ async def rewrite_unsynced(
 ) -> None:
     """Rewrite the newest journal file, and update ``scan`` and the replicas in place to match.
 
+    Recovery may have read data that is only in the kernel's cache, and a sync in place may not make it
+    durable. The journal's valid records are therefore written to a new file, which replaces the old one.
+
     Raises:
         StorageFull, StorageFailed: The disk is full or has failed. No data is lost.
     """
@@ -52,8 +55,8 @@ async def rewrite_unsynced(
         return
 
     last = scan.files[-1]
-    # Append to the file's valid records the terms and votes that were saved from its corrupt end, and copies
-    # of the large entries that it only refers to.
+    # Append to the valid records the terms and votes that were saved from the file's corrupt end. Also append
+    # the large entries that the journal only refers to, because their copies in segments may be unsynced too.
     write = JournalWrite(scan.end)
     write.add(encode_sync_mark(scan.end, scan.end))
     position_without_copies = write.position
@@ -74,7 +77,11 @@ async def rewrite_unsynced(
 
 
 def _copy_frames(replica: RecoveredReplica, sequence: int, write: JournalWrite) -> None:
-    """Copy a replica's unflushed large entries from its segments into the journal write."""
+    """Copy a replica's unflushed large entries from its segments into the journal write.
+
+    ``replica.locations`` says where these entries lie in segments, by index. Afterwards, the replica needs
+    the journal file with number ``sequence`` for them instead.
+    """
     if not replica.locations:
         return
     replica_id = replica.spec.replica_id
@@ -84,11 +91,12 @@ def _copy_frames(replica: RecoveredReplica, sequence: int, write: JournalWrite) 
             replica.last_needed_index_by_file[sequence] = max(
                 entry.index, replica.last_needed_index_by_file.get(sequence, 0)
             )
+    # Segment files that held only such entries are not part of the recovered log, and are no longer needed.
     log_files = {segment.path for segment in replica.segments}
-    files = {
+    large_entry_files = {
         segment_path(replica_id, place.base_index, place.base_offset) for place in replica.locations.values()
     }
-    replica.unreferenced_files += sorted(files - log_files)
+    replica.unreferenced_files += sorted(large_entry_files - log_files)
     replica.locations.clear()
 
 
