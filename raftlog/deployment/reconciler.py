@@ -38,7 +38,7 @@ _HANDOVER_INTERVAL_S: Final = 0.2
 """The interval between passes, and between a program's reports, while processing pauses for a handover."""
 _REST_FACTOR: Final = 2.0
 """After each reconcile pass, the supervisor sleeps for at least this factor times the time that it took to
-list Ray's jobs. This keeps the supervisor from overloading a slow head node.
+list Ray's jobs, up to a few seconds. This keeps the supervisor from overloading a slow head node.
 """
 _REST_S_MIN: Final = 0.02
 _CONCURRENT_SUBMISSIONS: Final = 4
