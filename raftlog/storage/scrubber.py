@@ -163,8 +163,9 @@ class Scrubber:
                 progress.checked = file.place
                 if loop.time() >= save_at:
                     save_at = loop.time() + _SAVE_INTERVAL_S
-                    # The pass also reads the files that were written after it began. At its first pace, a
-                    # pass that began on a nearly empty disk would take weeks.
+                    # The read rate is proportional to the size of the logs, which may have grown. The pass
+                    # reads new files too, so one that began on a nearly empty disk would take weeks at its
+                    # initial rate.
                     self._set_pace()
                     await self._save_progress()
 

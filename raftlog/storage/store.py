@@ -203,9 +203,10 @@ class BrokerStore:
             await self._flusher.wait_until_idle()
             await self._journal.checkpoint(())  # After this, no write to the replica's segments is pending.
             if log.spec.flush_interval_ms:
-                # Write the journal once more, so that its SYNC_MARK proves that the previous writes were
-                # synced. Otherwise recovery would find references to the large entries that are deleted
-                # below, and mistake them for a torn write.
+                # This replica's writes may have been unsynced until the write above. Each journal write
+                # begins with a SYNC_MARK that records how far the journal was synced, so write once more.
+                # Otherwise recovery would find references to the large entries that are deleted below, and
+                # mistake them for a torn write.
                 await self._journal.checkpoint(())
             log.close()
             log.release_entries()
@@ -521,10 +522,11 @@ class BrokerStore:
             self._flusher.on_recovered(log)
             await self._flusher.finish_sealing(log)
 
-        # The second write of the manifest below clears ``dropped_end`` again.
+        # The order of these three steps matters. The journal positions that the previous process left in
+        # shared memory are the only evidence of lost writes, so store the affected replicas in the manifest
+        # before overwriting those positions. ``dropped_end`` explains why the journal is shorter than the old
+        # positions say, so clear it only after they are gone.
         await self._store_manifest(dropped_end=dropped_end)
-        # note_confirmed() overwrites the journal positions that the previous process left in shared memory.
-        # They are the only evidence of lost writes, so the affected replicas must be in the manifest first.
         self._journal.publish_confirmed_positions()
         if dropped_end:
             await self._store_manifest()
@@ -568,12 +570,14 @@ class BrokerStore:
         # After a crash of the process alone, recovery may have read writes that are only in the page cache.
         may_have_unsynced_writes = not (manifest.clean or self.rebooted)
 
-        # A newest journal file without a valid header was never completed, and is removed.
+        # A newest journal file without a valid header was never completed. It is removed only after the next
+        # step, which saves any terms and votes that recovery has found in it.
         unfinished = None
         if scan.files and not scan.files[-1].header_valid:
             unfinished = scan.files.pop()
         # Write everything that may not be on the device to a new file, because from now on it counts as
-        # durable.
+        # durable. Do the same if the journal ends with a corrupt write that may have been acknowledged
+        # (``is_doubtful``), to keep the terms and votes from that write.
         if may_have_unsynced_writes or scan.is_doubtful:
             unrecovered = self.damage.unrecovered.values()
             await rewrite_unsynced(
@@ -876,12 +880,13 @@ class BrokerStore:
         else:
             self._faults[source] = error
 
-        # A failure outranks a full disk. While the disk stays full, the first such error is kept, so that
-        # ``on_fault`` is not called for each retry.
+        # A failure outranks a full disk.
         failures = [fault for fault in self._faults.values() if not isinstance(fault, StorageFull)]
         if failures:
             self.fault = failures[0]
         elif not self._faults or previous_fault is None:
+            # Either the last fault has been cleared, or the disk has just become full. While it stays full,
+            # ``fault`` keeps the first error, so that ``on_fault`` is not called for each retry.
             self.fault = next(iter(self._faults.values()), None)
 
         if isinstance(error, StorageFull) and source != _DISK_SPACE:

@@ -108,7 +108,8 @@ class ProcessDriver:
             serde = None
         self._format = StateFormat(_GROUP, isinstance(fn, Window), serde, None)
 
-        # With state, the engine checks outputs through its own argument, and never through the converter.
+        # StateCall checks all outputs with ``_checked``. The converter's own check is never used, so it can
+        # be None.
         self._call = StateCall(work, fn, Converter(work, cast("OutputCheck", None)), _checked)
         # ``_part`` is the state of the only partition.
         self._part = PartitionState.empty(0, work, self._call.operator)

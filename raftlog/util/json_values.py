@@ -70,7 +70,8 @@ def to_plain(value: Any) -> Any:
         if kind.__name__ == "Timestamp" and value.nanosecond:
             return value.isoformat().replace("+00:00", "Z")
 
-    # This is a subclass of datetime, such as a Timestamp of pandas. Convert it to a plain datetime.
+    # msgspec does not encode subclasses of datetime, so convert them to a plain datetime. A Timestamp of
+    # pandas arrives here too if it has no nanoseconds that this would lose.
     if isinstance(value, datetime):
         return datetime.combine(value.date(), value.timetz())
     raise TypeError(f"JSON cannot represent a value of type {kind.__name__}")

@@ -98,9 +98,10 @@ def check_sockets() -> None:
         candidates = [
             raylet for raylet in raylets() if address == "auto" or raylet.head.rpartition(":")[2] == port
         ]
-        # A raylet that is starting has not created its socket yet. If it has, but the file is missing, the
-        # file was deleted. Check in this order, or a socket that is created between the two checks would seem
-        # deleted.
+        # ``has_created_socket`` asks the kernel, which still lists a socket whose file was deleted, while
+        # ``lacks_socket`` looks for the file. A missing file therefore means that the raylet is starting if
+        # the kernel lists no socket, and that the file was deleted otherwise. Ask the kernel first, or a
+        # socket that is created between the two checks would seem deleted.
         is_starting = not all(raylet.has_created_socket for raylet in candidates)
         if not candidates or not all(raylet.lacks_socket for raylet in candidates):
             return

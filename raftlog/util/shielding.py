@@ -27,7 +27,7 @@ def shield(inner: asyncio.Future[T]) -> asyncio.Future[T]:
             return
         error = inner.exception()
         # If ``outer`` is already done, its waiter was cancelled just before this callback ran, and there is
-        # nobody to pass the result to.
+        # nobody to pass the result to. The exception has been retrieved above, so asyncio does not log it.
         if outer.done():
             return
         if error is None:

@@ -239,6 +239,8 @@ async def _load_chain(
         if segment is None:
             break
 
+        # A segment that has ended early looks unfinished if it was loaded without its index file. Mark it as
+        # full at its last valid entry, so that the loop continues with the next file.
         if not segment.is_full and _has_ended_early(segment, names, checkpoint):
             segment.full_at_position = segment.append_position = segment.end_position
         segments.append(segment)
@@ -311,7 +313,11 @@ async def _load_segment(
     checkpoint: Checkpoint,
     previous: Segment | None,
 ) -> Segment | None:
-    """Load one segment, or return None if nothing in it was ever flushed."""
+    """Load one segment, or return None if nothing in it was ever flushed.
+
+    The flushed entries are those that the segment's index file or the checkpoint covers. The former are taken
+    from the index file's summary, and the remaining ones are scanned in the segment file.
+    """
     base_index, base_offset = name
     path = segment_path(spec.replica_id, base_index, base_offset)
     # The summary comes from the segment's index file, and is None if that is missing or invalid.
@@ -340,6 +346,8 @@ async def _load_segment(
             await _restore(disk, segment, summary)
         size = await disk.file_size(path)
         if size < segment.end_position:  # The file is shorter than its index file says.
+            # The error must say where the valid entries end, because the repair begins there. Discard the
+            # summary, and scan the file from its start.
             segment = _empty_segment(header, spec, config.index_interval_bytes)
             await scan_frames(file, segment, summary.last_index if summary is not None else 0)
             raise BrokenLog.at(segment, "the file is too short", anchors)

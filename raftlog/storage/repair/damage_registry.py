@@ -295,7 +295,9 @@ class DamageRegistry:
         # Unproven records have correct checksums, but no chain of CRCs shows that they belong to this log.
         segment.unproven = scan.unproven
 
-        were_all_missing = all(
+        # Check whether each range that is missing now lies within one that was already being skipped. If not,
+        # the scan has found new damage.
+        is_only_known_damage = all(
             any(
                 old.first_index <= new.first_index <= new.last_index <= old.last_index
                 for old in segment.missing
@@ -303,7 +305,7 @@ class DamageRegistry:
             for new in scanned.missing
         )
 
-        if not were_all_missing:
+        if not is_only_known_damage:
             self.add_damaged_segment(segment)  # Only a repair may give up further entries.
         elif scanned.missing != segment.missing:
             await self._apply_scan(log, segment, scanned)
@@ -364,7 +366,8 @@ class DamageRegistry:
         """
         damaged = self.unrecovered.get(replica_id)
         log = self._logs.get(replica_id)
-        # The replica is too damaged to run. If this attempt skips nothing new, another one would not help.
+        # The first case is a replica that is too damaged to run. If this attempt skips nothing new, another
+        # one would not help.
         if damaged is not None:
             already_skipped = set(self.missing.get(replica_id, ()))
             skipped = await self._skip_lost_in_unrecovered(damaged, on_unreadable)
@@ -378,6 +381,8 @@ class DamageRegistry:
 
         # The replica is running. Scan the damaged segment, and make it skip the ranges without valid entries.
         base_index = damage.segment.base_index
+        # ``damage.segment`` only describes the segment up to the damage, so look up the log's own object.
+        # There is at most one, and none if the segment has been removed since.
         for segment in [candidate for candidate in log.segments if candidate.base_index == base_index]:
             scan = await scan_running_segment(self._disk, segment)
             scan.check(on_unreadable)

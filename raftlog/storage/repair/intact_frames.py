@@ -119,6 +119,8 @@ async def find_anchors(disk: Disk, broken: BrokenLog) -> frozenset[Anchor]:
     except FileNotFoundError:
         return frozenset(anchors)
     try:
+        # A frame's header gives the CRC of the entry before it. The lowest useful anchor is the first needed
+        # entry, so the search begins with the frame after that one.
         frames = frames_after(file, segment.end_position, first_needed_index + 1, last_known_index)
         return frozenset(anchors | await _anchors_in_frames(frames, known=anchors))
     finally:

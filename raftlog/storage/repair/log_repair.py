@@ -142,10 +142,12 @@ class LogRepair:
             if header.kind == FrameKind.BATCH:
                 end_offset, _ = batch_fields(frame)
 
-            # The segment is full, so the following entries belong to the next one.
+            # The segment is full. Cut off any bytes after its last entry, and continue in the next segment.
             if header.kind == FrameKind.SEGMENT_END or position >= segment.spec.segment_bytes:
                 await writer.flush()
                 await self._trim(segment.path, position)
+                # This object only gives the writer a path and a header, so its index interval does not
+                # matter.
                 segment = Segment(
                     segment.spec,
                     base_index=header.index + 1,

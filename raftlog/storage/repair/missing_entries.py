@@ -47,9 +47,13 @@ async def skip_lost_in_journal(
         bool(entries) and damaged.entries[-1].header.index == entries[-1].index and entries[-1].kind == BATCH
     )
     if not ends_with_batch:
+        # Nothing can be skipped. If the disk could not read some entries, report its error, since those
+        # entries may be intact.
         if source.unreadable:
             raise next(iter(source.unreadable.values()))
         return ()
+
+    # Unreadable entries may be intact, so this call raises unless the user has accepted their loss.
     if source.unreadable:
         on_unreadable(_find_lost_spans(last, entries))
 

@@ -306,7 +306,11 @@ async def _find_end(disk: Disk, segment: Segment, checkpoint: Checkpoint) -> _Se
 
 
 async def _scan_for_lost_ranges(disk: Disk, segment: Segment, end: _SegmentEnd) -> SegmentScan:
-    """Scan a whole segment file, without changing its content."""
+    """Scan a whole segment file, without changing its content, and find the ranges without valid entries.
+
+    A missing file is created empty, so that all of its entries count as lost. The file's header is not
+    checked, but is assumed to be that of ``segment``.
+    """
     scanned = segment.empty_copy()
     unproven = []
     with contextlib.closing(_WatchedFile(await disk.open(segment.path, create=True))) as file:
@@ -367,7 +371,7 @@ async def _find_proven_frame(
 
     chain_start = None
     expected_next = None
-    has_seen_records = has_unproven = False
+    has_records_so_far = has_records_before_chain = False
     # The damaged entry is ``segment.last_index + 1``, so the search runs from the entry after it up to
     # ``last_index``, where the segment should end.
     async for position, header in frames_after(
@@ -376,14 +380,15 @@ async def _find_proven_frame(
         previous = (header.index - 1, header.prev_crc)
         current = (header.index, header.crc)
         if (position, previous) != expected_next:
-            # This frame does not continue the frame before it, so it starts a new chain.
+            # This frame does not continue the frame before it, so it starts a new chain. The earlier chains
+            # have reached no anchor, so any records in them are unproven.
             chain_start = (position, header)
-            has_unproven = has_seen_records
+            has_records_before_chain = has_records_so_far
         if previous in anchors or current in anchors:
-            return chain_start, has_unproven
+            return chain_start, has_records_before_chain
         expected_next = position + header.length, current
-        has_seen_records |= header.kind == FrameKind.BATCH
-    return None, has_seen_records
+        has_records_so_far |= header.kind == FrameKind.BATCH
+    return None, has_records_so_far
 
 
 async def _find_offset(file: DiskFile, start: int, index: int, end: _SegmentEnd) -> int:

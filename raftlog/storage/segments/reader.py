@@ -95,7 +95,8 @@ class SegmentReader:
         self, segment: Segment, sparse: SparseIndex, slot: int, start: int, size: int, data: Buffer
     ) -> tuple[list[_Frame], DamagedData | None]:
         """Verify the CRCs of the entries in ``data``, which was read from the file position of item ``slot``
-        of the sparse index.
+        of the sparse index. That position is ``start``, and ``size`` is the number of bytes requested.
+        ``data`` is shorter than that if the file is too short.
 
         Returns (the valid entries, an error for the damage that follows them or None).
         """

@@ -97,14 +97,17 @@ class SealedSegment(msgspec.Struct, frozen=True, array_like=True):
                 )
                 parts.append(intact_part)
 
-            is_last = lost.last_index == segment.last_index
+            # A lost range that reaches the segment's end has no index item after it, so the segment's own end
+            # is used instead.
+            reaches_segment_end = lost.last_index == segment.last_index
             rest = msgspec.structs.replace(
                 rest,
                 base_index=lost.last_index + 1,
                 base_offset=lost.end_offset,
-                prev_crc=segment.last_crc if is_last else index.prev_crcs[slot + 1],
-                start_position=segment.end_position if is_last else index.positions[slot + 1],
+                prev_crc=segment.last_crc if reaches_segment_end else index.prev_crcs[slot + 1],
+                start_position=segment.end_position if reaches_segment_end else index.positions[slot + 1],
             )
+            # The lost part has no bytes to read, so it starts and ends at the same file position.
             lost_part = cls(
                 path=segment.path,
                 base_index=lost.first_index,
@@ -112,7 +115,7 @@ class SealedSegment(msgspec.Struct, frozen=True, array_like=True):
                 prev_crc=crc,
                 end_position=lost.position,
                 last_index=lost.last_index,
-                last_term=segment.last_term if is_last else term,
+                last_term=segment.last_term if reaches_segment_end else term,
                 last_crc=rest.prev_crc,
                 start_position=lost.position,
                 lost_ms=segment.last_batch_ms,
