@@ -122,7 +122,9 @@ class Rows:
 
         self._skip_to_header(lines, layout.header_line, first_line)
 
-        # The user has not passed --spaces, so the choice was detected. Report it if it may matter.
+        # Without --spaces, ``find_layout`` has guessed whether to trim the spaces around cells. Trimming
+        # changes the data, so it is reported at once. Keeping them is reported only if a row turns out to
+        # have such spaces.
         if self._trims_spaces is None:
             if not layout.trims_spaces:
                 return self._rows_with_warning_of_spaces(layout, lines)

@@ -115,7 +115,8 @@ def _type_of(name: str, examples: Mapping[str, str], warn: Callable[[str], None]
     if kinds in ({"boolean"}, {"integer"}):
         return kinds.pop()
     if kinds and kinds <= _NUMBERS:
-        # No other cell shows that the dot is a decimal point.
+        # The column has "thousands" cells, and perhaps integers. Only a "float" cell, such as 1.5, would show
+        # that the dot is a decimal point.
         if "float" not in kinds:
             warn(
                 f"warning: in column {name!r}, {examples['thousands']}, whose dot is read as a decimal point"

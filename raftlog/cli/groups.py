@@ -105,23 +105,24 @@ def describe(
     from raftlog.client.admin.stages import describe_stages
 
     with connected(ctx, cluster) as log:
+        # A pipeline's last step uses ``group`` itself, which comes first in the list. Each earlier stage,
+        # which ends in a ``regroup``, has its own consumer group.
         described = [log.describe_group(group)]
-        for stage in PipelineLayout.find(group, log.topics()).stages:
-            # Each ``regroup`` stage of a pipeline has its own consumer group. Skip a stage that has not
-            # started yet, because its group does not exist.
+        for stage_group in PipelineLayout.find(group, log.topics()).stages:
+            # A stage that has not started yet has no group.
             with suppress(UnknownGroup):
-                described.append(log.describe_group(stage))
+                described.append(log.describe_group(stage_group))
         late_counts = [
             None if as_json else _stored_late_records(log, description) for description in described
         ]
 
-    stages = describe_stages(described)
+    stage_rows = describe_stages(described)
     if as_json:
-        print_json(asdict(described[0]) | {"stages": stages})
+        print_json(asdict(described[0]) | {"stages": stage_rows})
         return
 
-    if stages:
-        _print_stages(stages)
+    if stage_rows:
+        _print_stages(stage_rows)
     for description, late in zip(described, late_counts, strict=True):
         if description is not described[0]:
             console().print("\nearlier stage: ", end="")

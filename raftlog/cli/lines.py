@@ -46,7 +46,9 @@ def parse_timestamp_ms(text: str) -> int:
     """
     text = text.strip()
     if re.fullmatch(r"\d{10}(\d{3}){0,3}(\.\d+)?", text):
-        return int(text.replace(".", "").ljust(13, "0")[:13])  # In each unit, 13 digits are milliseconds.
+        # In every unit, the first 10 digits are the seconds and the next 3 are the milliseconds. Pad a time
+        # in seconds with zeros, and cut off any finer digits.
+        return int(text.replace(".", "").ljust(13, "0")[:13])
 
     try:
         # Require a full date such as 2024-05-31 or 2024/05/31, because ``fromisoformat`` also accepts forms
@@ -102,10 +104,10 @@ class TextLines:
         """Yield the lines.
 
         Raises:
-            BadLine: The input is UTF-16, or a line is longer than LINE_MAX_BYTES.
+            BadLine: The input is UTF-16, a line is longer than LINE_MAX_BYTES, or the lines end with a
+                carriage return only and ``universal_newlines`` is off.
         """
         is_windows = False
-        # ``_has_universal_newlines`` is the ``universal_newlines`` option: a lone \r also ends a line.
         if self._has_universal_newlines:
             lines = _universal_newline_lines(self._stream, self._keep_endings)
         else:
@@ -113,6 +115,7 @@ class TextLines:
 
         for line in lines:
             self.number += 1
+            # The first line shows the encoding and the line endings of the whole input.
             if self.number == 1:
                 _check_encoding(line)
                 line = line.removeprefix(_UTF8_BOM)

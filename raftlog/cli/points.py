@@ -293,7 +293,8 @@ class Progress:
 def find_archive(ctx: typer.Context, cluster: str, url: str | None) -> Bucket:
     """Return the cluster's folder in the archive at ``url``.
 
-    Without a URL, use the archive that the cluster is using, or last used before it stopped.
+    Without a URL, use the archive that the cluster is using, or last used before it stopped. Users and start
+    options give the URL of the whole archive, whereas a running cluster reports that of its own folder.
     """
     from raftlog.archive.open_bucket import open_bucket, open_cluster_folder
 
@@ -302,6 +303,7 @@ def find_archive(ctx: typer.Context, cluster: str, url: str | None) -> Bucket:
     try:
         with connected(ctx, cluster, explain=False) as log:
             brokers = log.describe_cluster().brokers
+            # Each broker that responds reports the folder in its status. If none has, request it explicitly.
             folder = (
                 next((broker.archive for broker in brokers if broker.archive), "")
                 or log.describe_points().archive

@@ -84,7 +84,8 @@ class Upload:
             is_bad_line = isinstance(error, InvalidRecord | RecordTooLarge | UnknownPartition)
             if not (is_bad_line or (self.count and progress.is_sending)):
                 raise
-            # ``send`` has ended, so clear ``is_sending`` now. Flushing the producer afterwards may block too.
+            # Clear the flag before ``finally`` does, because ``_line_error`` flushes the producer. That may
+            # block, and must not be reported as a blocked ``send``.
             progress.is_sending = False
             raise self._line_error(BadLine if is_bad_line else type(error), error, reader.number) from error
         finally:

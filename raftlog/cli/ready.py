@@ -52,7 +52,8 @@ def check_readiness(
         ctx: The command's context.
         cluster: The cluster's name.
         find_fault: Asks a running cluster why this machine is not ready, and returns "" if it is. The second
-            argument is ``stored`` of :func:`raftlog.client.admin.readiness.why_not_ready`.
+            argument maps each broker with data on this machine to the id of the cluster that the data
+            belongs to, or to None if the broker's identity file is unreadable.
         allow_shutdown: Count the machine as ready if the cluster was shut down on purpose.
 
     Raises:
@@ -64,13 +65,13 @@ def check_readiness(
         identities = [identity for identity in stored.values() if identity]
         log = _connect_to_local_broker(cluster, identities) or connect(cluster)
     except NotRunning as error:
+        # A machine can be ready without a running cluster, for example before the first start. None means
+        # that the error does not tell whether it is.
         readiness = _readiness_if_not_running(cluster, error, sorted(stored), allow_shutdown=allow_shutdown)
         if readiness is None:
             raise
         return readiness
 
-    # For each broker with data on this machine, this is the cluster that the data belongs to, or None if its
-    # identity file is unreadable.
     cluster_ids = {
         broker_id: identity.cluster_id if identity else None for broker_id, identity in stored.items()
     }

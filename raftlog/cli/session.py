@@ -122,7 +122,8 @@ def session(ctx: typer.Context) -> Session:
     if isinstance(ctx.obj, Session):
         return ctx.obj
 
-    # A command that launches nothing on Ray can attach without Ray's hook for uv.
+    # Note whether this command may launch actors or tasks. If it does not, attaching to Ray later skips the
+    # upload of the working directory, which Ray performs in a program started by ``uv run``.
     _may_launch = not _LAUNCHING_COMMANDS.isdisjoint(ctx.command_path.split())
     if _real_stdout is None:
         _real_stdout = sys.stdout

@@ -135,6 +135,8 @@ class TimeColumn:
 
         with contextlib.suppress(ValueError):
             return parse_timestamp_ms(text)
+        # ``_learn_from`` parses a date such as 05/06/2024, and records the order of day and month if the date
+        # shows it. It returns None for any other form.
         if (date := self._learn_from(row)) is not None:
             return self._choose_reading(row, date, look_ahead)
         if (milliseconds := parse_clear_date(text)) is not None:

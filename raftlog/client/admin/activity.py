@@ -89,7 +89,11 @@ async def _readers(
 async def _rates(
     cluster: ClusterClient, topics: Sequence[TopicDescription], timeout: float
 ) -> dict[str, float]:
-    """Return the records per second of each topic, omitting topics that have an unresponsive leader."""
+    """Return the records per second of each topic over the last minute.
+
+    A topic's rate is the sum over its partitions, so the whole topic is omitted if one of them has no leader
+    or its leader does not respond.
+    """
     since_ms = cluster.runtime.wall_ms() - RATE_S * 1000
     views: dict[PartitionView, PartitionDescription] = {}
     rates: dict[str, float] = {}
@@ -113,6 +117,6 @@ async def _rates(
         offset = offsets_at_start[view]
         if isinstance(offset, RaftlogError):
             rates.pop(view.topic, None)
-        elif view.topic in rates:
+        elif view.topic in rates:  # no other partition of the topic has failed so far
             rates[view.topic] += offsets_between(offset, partition.committed) / RATE_S
     return rates

@@ -48,7 +48,8 @@ async def count_dead_letters(cluster: ClusterClient, timeout: float = TIMEOUT_S)
 
     async def ask(broker_id: int) -> CountDeadLettersResponse:
         try:
-            # This timeout is shorter than that of the request, and also covers connecting.
+            # The outer timeout is the one that limits the wait, including the time to connect. ``call``
+            # requires a timeout too, but that one is longer and is never reached.
             async with asyncio.timeout(min(timeout, TIMEOUT_S)):
                 connection = await cluster.connections.to(broker_id)
                 response, _ = await connection.call(CountDeadLettersRequest(), timeout=REQUEST_TIMEOUT_S)
@@ -58,9 +59,10 @@ async def count_dead_letters(cluster: ClusterClient, timeout: float = TIMEOUT_S)
 
     brokers = [broker.id for broker in metadata.brokers if broker.state != "lost"]
     responses = await asyncio.gather(*map(ask, brokers))
+    # Brokers count a dead-letter topic with a custom name only once it is registered as one, and this request
+    # makes them register any that are missing. The leaders of such a topic may have responded before they
+    # knew of it, so ask again.
     if any(response.has_registered for response in responses):
-        # A custom dead-letter topic has just been registered, and its leaders may have responded before
-        # that.
         responses = await asyncio.gather(*map(ask, brokers))
     return _combine(responses, metadata.topics)
 

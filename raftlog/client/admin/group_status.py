@@ -66,13 +66,16 @@ async def with_all_statuses(
     try:
         metadata = await cluster.metadata(None, timeout=timeout)
         topics = {row.topic_id: row for row in metadata.topics}
-        # Looking up the coordinators would create their topic.
-        has_groups = any(row.name == GROUPS_TOPIC for row in topics.values())
-        views = (await cluster.topic(GROUPS_TOPIC, timeout=timeout)).partitions if has_groups else []
+        # Each partition of GROUPS_TOPIC is a coordinator. Check first that the topic exists, because looking
+        # it up with ``cluster.topic`` would create it.
+        has_groups_topic = any(row.name == GROUPS_TOPIC for row in topics.values())
+        coordinators = (
+            (await cluster.topic(GROUPS_TOPIC, timeout=timeout)).partitions if has_groups_topic else []
+        )
     except RaftlogError:
         return list(by_name.values())
 
-    for rows in await asyncio.gather(*map(ask, views)):
+    for rows in await asyncio.gather(*map(ask, coordinators)):
         for row in rows:
             group = by_name.get(row.group_id)
             by_name[row.group_id] = with_status(

@@ -356,12 +356,14 @@ class GroupMethods(ClusterMethods):
             if not stages:
                 raise
 
+        # Deleting a group normally keeps its state topic. With ``regroup``, however, the state stores offsets
+        # in the internal topics, which become invalid when those topics are deleted below.
         if has_used_stages and (state := state_topic_of(group)) in names:
-            # Delete the pipeline's state topic too. It stores offsets in the pipeline's internal topics,
-            # which become invalid when those topics are deleted below.
             try:
                 await remove_topic(self._cluster, state, timeout, point)
             except PermissionDenied as error:
+                # The main group is already gone, so continue with the stages, and leave the state to the
+                # user.
                 log.warning("delete %r before you use the group %r again: %s", state, group, error)
         for stage in stages:
             await self._delete_stage(stage, timeout, point)
