@@ -479,6 +479,8 @@ class Log(
             for core in cores:
                 with first_error:
                     await core.close(None)
+                    # Closing a transactional producer aborts its open transaction, so its undelivered records
+                    # are not failures.
                     if core.transactions is None:
                         core.raise_failures()
         finally:

@@ -228,11 +228,11 @@ class RayBrokerProcesses:
             lambda: self._spec, lambda: None if self.plan is None else self.plan.cluster_id
         )
 
-        # The first two lists describe leftover data for the health check. ``brokers_with_lost_data`` has the
-        # brokers that have lost their data.
+        # The ``FormerData`` scan fills these two lists with leftover broker folders, for the health check.
         self.former_data: list[FormerDataRow] = []
         self.removed_folders: list[RemovedFolderRow] = []
         self.brokers_with_lost_data: set[int] = set()
+        """The ids of the brokers whose data was missing when they were to be started."""
         self._brokers_that_failed_to_start: set[int] = set()
         """The ids of the brokers whose last start failed."""
         self._activities: set[_Activity] = set()

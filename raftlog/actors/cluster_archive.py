@@ -101,15 +101,17 @@ class ClusterArchive:
         takeover = Takeover(bucket, cluster_id, newest_cut, spec.cut)
         await takeover.prepare()
         # A restore writes a snapshot with the new cluster's id to the archive. If that snapshot is already
-        # there, an earlier attempt at this restore was interrupted. Resume it without preparing the disks
-        # again.
+        # there, an earlier attempt at this restore was interrupted after it had prepared the disks. Only
+        # write the identity files that are missing, which is what ``found`` does.
         if newest_cut.cluster_id == cluster_id:
             await processes.found(node_of_broker, is_restored=True)
         else:
             await site.prepare(cluster_id, node_of_broker)
 
         cut = await takeover.take(now_ms(), take_over=take_over)
-        # If this restore goes back in time, name the newest cut, so that the user can undo the restore.
+        # The restore goes back in time if the user has asked for that, or if ``cut``, which the takeover has
+        # just written, drops its predecessor from the cluster's history. Give the newest saved state a name
+        # then, so that the user can undo the restore.
         if spec.replaces_disks or cut.has_abandoned(cut.number - 1):
             await mark_before_restore(bucket, now_ms())
 

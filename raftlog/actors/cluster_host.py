@@ -308,8 +308,9 @@ class ClusterHost:
         if spec.ephemeral:
             await _remove_data_on_all_nodes(spec.data_dir)
         elif self._controller is not None:
-            # A cluster that is shut down on purpose must not stay registered as waiting for its disks. Even a
-            # running cluster can have that registration, because `raftlog autostart` always adds it.
+            # The cluster has a controller, so it was running and no longer waits for its disks. It may still
+            # be registered as waiting, because `raftlog autostart` always registers it. A cluster that has
+            # not started keeps the registration, because its disks may still be missing.
             awaited_clusters.remove(spec.name)
 
     async def _save_to_archive(self, ignored_client_ids: tuple[str, ...]) -> None:
@@ -431,8 +432,8 @@ class ClusterHost:
             how=self._how_started(has_adopted=bool(running)),
             data_dir=processes.spec.data_dir,
             others=other_clusters_data_dirs(cluster_id, recorded_dirs),
-            # A node remembers a cluster in the requested directory. If this start has created a new cluster
-            # there, the directory must have been emptied since.
+            # ``is_asked`` marks a node's record of an earlier run in the requested directory. ``Origin``
+            # reports the directory as emptied only if this start has nevertheless bootstrapped there.
             is_emptied=any(record.is_asked for record in recorded_dirs),
             warnings=user_warnings,
             # In a large Ray cluster, this is the number of nodes with brokers and the number of all nodes. It
@@ -794,10 +795,13 @@ class ClusterHost:
         if bucket is None or cut is None or not cut.tails:
             raise DataDirError(lost.message) from None
 
-        # A restore gives up the data on the remaining disks, so the user must have confirmed it.
-        is_allowed = self._allows_empty_disks()
-        if not (is_allowed and (spec.take_over or spec.restores)):
-            how = "take_over=True (--take-over)" if is_allowed else restore_command(spec.name)
+        # A restore gives up the data on the remaining disks, so two things must hold. This attempt must be
+        # one that may restore at all, which an automatic or recover-only start is not. The user must also
+        # have confirmed the restore, with ``take_over`` or with the restore command (``restores``).
+        attempt_may_restore = self._allows_empty_disks()
+        if not (attempt_may_restore and (spec.take_over or spec.restores)):
+            # ``take_over`` would not help an attempt that may not restore, so suggest the command there.
+            how = "take_over=True (--take-over)" if attempt_may_restore else restore_command(spec.name)
             raise DataDirError(
                 f"{lost.message}; {how} restores the cluster from its archive as of {cut.time}"
             ) from lost

@@ -80,6 +80,7 @@ def plan_cluster(
         (node.to_controller_node() for node in nodes.values()), at_least=nodes_needed
     )
     if not identities:
+        # The disks are empty. Plan the brokers of a new cluster, each with None as its identity.
         identities = _new_brokers(spec, probes, candidate_nodes)
 
     interrupted_restore = interrupted_restore_plan(identities)
@@ -92,8 +93,9 @@ def plan_cluster(
     if spec.new_id:
         plan = _with_new_cluster_id(plan, spec, identities)
 
-    # Bootstrap only if one of the brokers to be started has no identity file yet. If any other broker lacks
-    # that file, it has lost its data, and its folder must not be bootstrapped again.
+    # Normally only the brokers that have an identity file are startable, because the others have lost their
+    # data or their node. Brokers without that file are included only if the cluster is new or its bootstrap
+    # was interrupted, and their folders must then be bootstrapped.
     startable = startable_brokers(plan, identities)
     needs_bootstrap = interrupted_restore is not None or any(
         identities.get(broker_id) is None for broker_id in startable

@@ -252,18 +252,19 @@ def check_explicit_data_dir(cluster: str, recorded_dirs: Collection[Known], data
         was_relative = not recorded_dir.startswith(("/", "~", "$")) and data_dir.endswith(
             f"/{Path(recorded_dir)}"
         )
-        # HERE and ASTRAY both mean that the data is still at the recorded path. ``is_asked`` is true if that
-        # path is the one that this start would use. If the same ``data_dir`` now expands to another path, for
-        # example because a variable has changed, the start would miss the data.
+        # HERE and ASTRAY both mean that the data is still at the recorded path.
         has_data_under_same_name = record.state in (State.HERE, State.ASTRAY) and (
             recorded_dir == data_dir or was_relative
         )
 
+        # ``is_asked`` is true if the recorded path is the one that this start would use.
         if record.is_asked and record.state is State.UNMOUNTED:
             raise _data_not_found_error(
                 cluster, record, other_clusters_data_dirs(record.place.cluster_id, recorded_dirs)
             )
         if has_data_under_same_name and not record.is_asked:
+            # The same ``data_dir`` now expands to another path, for example because a variable has changed,
+            # so the start would miss the data. The state ASTRAY selects the error message for that case.
             astray = msgspec.structs.replace(record, state=State.ASTRAY)
             raise _data_not_found_error(
                 cluster, astray, other_clusters_data_dirs(record.place.cluster_id, recorded_dirs)

@@ -88,24 +88,25 @@ def find_folders(
 ) -> Findings:
     """Find the leftover broker folders on this node.
 
-    A folder is left over if it belongs to an earlier cluster, to a broker that ``raftlog recover`` has
-    declared lost (``given_up``), or to a removed broker. The folders in ``known`` are not read again.
+    ``name`` and ``cluster_id`` identify the running cluster. The result has three lists. ``folders`` has the
+    folders that may hold records which the cluster lacks: those of an earlier cluster with the same name, and
+    those of brokers that ``raftlog recover`` has declared lost (``given_up``). ``notes`` describes the
+    earlier runs of that command. ``removed`` has the folders of the brokers that have been removed.
     """
-    # A folder of which nothing could be read is tried again.
+    # Reuse the results of the previous scan (``known``), except where it could read nothing of a folder.
     already_read = {
         (folder.path, folder.cluster_id): folder for folder in known if folder.ends or not folder.error
     }
     findings = Findings([], [], [])
     for path, identity in _broker_folders(data_dir):
-        is_own = identity.cluster_id == cluster_id
-        if identity.cluster_name == name and (not is_own or identity.broker_id in given_up):
+        is_of_running_cluster = identity.cluster_id == cluster_id
+        if identity.cluster_name == name and (not is_of_running_cluster or identity.broker_id in given_up):
             cached = already_read.get((str(path), identity.cluster_id))
             folder = cached or asyncio.run(_read_folder(path, identity.cluster_id))
             findings.folders.append(folder._replace(broker_id=identity.broker_id))
-        # The notes describe earlier runs of ``raftlog recover``, including the brokers that they gave up.
-        if is_own and (path / NOTES_PATH).exists():
+        if is_of_running_cluster and (path / NOTES_PATH).exists():
             findings.notes.extend(parse_notes((path / NOTES_PATH).read_bytes()))
-        if is_own and identity.broker_id in removed:
+        if is_of_running_cluster and identity.broker_id in removed:
             findings.removed.append(RemovedFolderRow(identity.broker_id, str(path), _disk_usage(path)))
     return findings
 
@@ -301,7 +302,8 @@ class FormerData:
         self._schedule_scans(scanned=due, failed=failed)
 
         # If the scan has discovered more brokers that ``raftlog recover`` declared lost, scan all nodes
-        # again, because the disks of those brokers may be on any node.
+        # again, because the disks of those brokers may be on any node. The report of removed brokers' folders
+        # must wait for that scan: it advises deleting them, and they may hold records that the cluster lacks.
         if len(self._recovery_notes_by_lost_broker) > note_count:
             self._next_scan_at.clear()
         else:

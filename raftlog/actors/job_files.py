@@ -75,6 +75,10 @@ def start_of_last_lines(file: _Readable, size: int, lines: int) -> int:
 def read_chunk(folder: Path, job_id: str, position: int | None, lines: int) -> tuple[int, bytes, int] | None:
     """Read a chunk of a job's output.
 
+    The output is in two files: the current one, and an older part that a rotation has copied out of it.
+    Anything before the older part is deleted. Positions count from the start of the job's output, including
+    the deleted bytes.
+
     Return (the chunk's position, its bytes, the position of the output's end), or None if the job has no
     output file.
 
@@ -91,11 +95,12 @@ def read_chunk(folder: Path, job_id: str, position: int | None, lines: int) -> t
         older = stack.enter_context(older_path.open("rb")) if rotated_bytes else io.BytesIO()
 
         older_size = older.seek(0, os.SEEK_END)
-        # Positions count from the start of the job's output, including what has been rotated out and deleted.
+        # ``rotated_bytes`` is the position at which the current file begins.
         oldest_position = rotated_bytes - older_size
         end = rotated_bytes + current.seek(0, os.SEEK_END)
         output = _Joined(older, older_size, current)
 
+        # An offset in ``output`` counts from ``oldest_position``, so convert in both directions.
         if position is None or position > end:  # an operator may have truncated the file
             position = oldest_position + start_of_last_lines(output, end - oldest_position, lines)
         position = oldest_position + output.seek(max(position - oldest_position, 0))

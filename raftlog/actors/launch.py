@@ -280,8 +280,9 @@ def _run(spec: ClusterSpec, default_dir: str) -> tuple[Bootstrap, ClusterSpec, O
     try:
         return _wait_for_cluster(actor, spec)
     except RaftlogError as error:
-        # REQUESTED means that the actor's first attempt has failed, which a user has just asked for, so the
-        # error is final. Any other attempt belongs to an earlier start, and may not bootstrap a cluster.
+        # If the failed attempt is the one that a user has just requested, its error is final. Otherwise the
+        # actor is left from an earlier start. Such an actor may only recover existing data, so a new actor,
+        # which may also bootstrap a cluster, can succeed where this one has failed.
         attempt = FailedAttempt.of(error)
         if attempt is FailedAttempt.REQUESTED:
             raise

@@ -56,7 +56,7 @@ class RayMetrics:
         coordinator, is set to 0. Otherwise Ray would expose its last value forever.
         """
         gauges: dict[_Series, float] = {}
-        totals: dict[_Series, float] = {}
+        sampled_totals: dict[_Series, float] = {}
         for metric, values, tags in samples:
             instrument = self._instrument(metric)
             # A metric with too many series exports all further ones under one shared set of tags. Several
@@ -67,14 +67,16 @@ class RayMetrics:
                 gauges[series] = metric.merge(gauges.get(series, 0), values[0])
             elif isinstance(instrument, Counter):
                 self._add(instrument, metric, total=values[0], tags=tags, exported_tags=exported_tags)
-                totals[metric, tags] = values[0]
+                sampled_totals[metric, tags] = values[0]
             else:
                 for value in values:
                     instrument.observe(value, self._tag_dict(metric, exported_tags))
 
         self._set_gauges(gauges)
-        # Forget the totals of merged series that have disappeared, or they would accumulate without limit.
-        for metric, tags in self._totals.keys() - totals.keys():
+        # ``_add`` keeps each counter's last total in ``_totals``, to compute the next increment. The series
+        # with tags of their own (``_series``) are limited in number, but the merged ones are not. Forget the
+        # total of a merged series once it has no sample, or the totals would accumulate without limit.
+        for metric, tags in self._totals.keys() - sampled_totals.keys():
             if tags not in self._series[metric]:
                 del self._totals[metric, tags]
 

@@ -332,10 +332,11 @@ class NodeInventory:
             if isinstance(error, ForeignDataDir):
                 self._foreign_node_ids.add(node_id)
 
-            # Frequent probes would keep an autoscaled node from ever being idle.
+            # Frequent probes would keep an autoscaled node from ever being idle, so wait much longer there. A
+            # timeout is the exception, because the node may only have been busy.
             is_autoscaled = node_id in self._nodes and self._nodes[node_id].group is not None
-            is_persistent = is_autoscaled and not isinstance(error, RequestTimeout)
-            await asyncio.sleep(_AUTOSCALED_RETRY_S if is_persistent else _PROBE_RETRY_S)
+            should_let_node_idle = is_autoscaled and not isinstance(error, RequestTimeout)
+            await asyncio.sleep(_AUTOSCALED_RETRY_S if should_let_node_idle else _PROBE_RETRY_S)
         else:
             self._unusable_reasons.pop(node_id, None)
 

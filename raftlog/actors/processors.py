@@ -273,11 +273,14 @@ class ActorProcessing(Processing):
 
         self._log = log
         self._work = work
+        # ``_check`` validates these stages before a deploy stops the old version, or before the pipeline
+        # grows.
         self._checked = checked
         self._supervisor = Supervisor(
             work, workers, launch=launch, measure=self._measure, recommit=self._recommit
         )
 
+        # The supervisor runs on an event loop of its own, in the thread that the last line starts.
         self._loop = asyncio.new_event_loop()
         # In a deployed program, the workers wait at the *gate* until the deployment lets this version take
         # records. The first argument lets the deployment stop them from another thread.

@@ -216,7 +216,8 @@ class RayJobs:
             job = self._fail_if_head_restarted(job, metadata.get(_HEAD_KEY), alive_nodes)
             jobs.append(job)
 
-            # These are the shortened ids of the nodes on which the job was allowed to start.
+            # This list has the shortened id of the one node that ``_choose_nodes`` has chosen for the job. It
+            # is empty if the choice was left to Ray.
             allowed_nodes = metadata.get(_NODES_KEY, "").split()
             if job.state == "running" and job.node_id:
                 load[job.node_id[:_NODE_ID_CHARS]] += 1

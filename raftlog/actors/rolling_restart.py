@@ -155,6 +155,8 @@ class RollingRestart:
 
             requested, _ = launch.cluster_spec(options)
             spec = restarted_spec(previous, requested, archive)
+            # A restart cannot turn the archive off, so the cluster would not match an options file that omits
+            # it. That is an error with ``if_changed``, whose callers take success to mean that the two match.
             if archive and options.options_file is not None and "archive" not in requested.config:
                 self._report_removed_archive(archive, is_error=if_changed)
             self._check_nodes_match(spec, described)

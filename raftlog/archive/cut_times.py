@@ -38,6 +38,10 @@ def non_decreasing(times: Sequence[int]) -> list[int]:
 def corrected_times(by_broker: Sequence[int], by_store: Sequence[int], now_ms: int | None) -> list[int]:
     """Return the best estimate of when each cluster snapshot was taken.
 
+    A snapshot is *trusted* if its two timestamps agree. Where they disagree, either the broker's clock was
+    wrong, or the store's timestamp is, for example because the archive was copied. The trusted snapshots
+    before and after decide which.
+
     The estimate is normally the broker's timestamp. The object store's timestamp is used instead if the two
     timestamps disagree and the broker's timestamp does not fit the order of the snapshots.
 
@@ -46,10 +50,10 @@ def corrected_times(by_broker: Sequence[int], by_store: Sequence[int], now_ms: i
         now_ms: The caller's time, if it is known.
     """
     times = list(by_broker)
+    # The loop below keeps this at the time of the last trusted snapshot, less the tolerance.
     earliest_ms = -inf
-    # This list collects the cluster snapshots whose two timestamps (the broker's and the object store's)
-    # disagree. Consecutive snapshots with about the same difference form one period, and are corrected
-    # together.
+    # These are the indexes of the untrusted snapshots since the last trusted one. Consecutive snapshots whose
+    # two timestamps differ by about the same amount form one period, and are corrected together.
     periods: list[list[int]] = []
 
     def correct_periods(latest_ms: float) -> None:
@@ -64,9 +68,12 @@ def corrected_times(by_broker: Sequence[int], by_store: Sequence[int], now_ms: i
 
     for index, (broker_ms, store_ms) in enumerate(zip(by_broker, by_store, strict=True)):
         if clocks_agree(broker_ms, store_ms):
+            # This trusted snapshot is the upper bound for the periods before it, and the lower bound for the
+            # next ones.
             correct_periods(broker_ms)
             earliest_ms = broker_ms - _TOLERANCE_MS
         elif periods and clocks_agree(broker_ms - by_broker[index - 1], store_ms - by_store[index - 1]):
+            # Both clocks have advanced equally since the previous snapshot, so its period continues.
             periods[-1].append(index)
         else:
             periods.append([index])

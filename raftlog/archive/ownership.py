@@ -250,6 +250,8 @@ async def take(
     if newest is not None and begun_from is None:
         newest = msgspec.structs.replace(newest, missing=(), ends=None)
 
+    # Create the cut with the next number. Once that succeeds, ``newest`` is this cluster's own cut, which
+    # ends the loop.
     while not _shows_cluster_running(newest, cluster_id):
         previous = newest or Cut(
             number=0, token=b"", cluster_id=cluster_id, level=1, kind=TAKEOVER, wall_ms=0, tails=()
@@ -257,14 +259,14 @@ async def take(
         cut = build_takeover_cut(previous, cluster_id, now_ms)
         competing = await try_create_cut(bucket, cut)
         if competing is not None:
+            # Another cluster has taken the number first. Try the next number only if that is a routine cut of
+            # the previous owner, which is still running, and the user has asked to take over regardless.
             is_from_previous_owner = newest is not None and competing.cluster_id == newest.cluster_id
             if not (take_over and competing.kind == RUNNING and is_from_previous_owner):
                 raise ArchiveInUse(
                     f"cannot claim the archive {bucket.url}, because cluster {competing.cluster_id} "
                     "is using it"
                 )
-        # If this number was already taken, the previous cluster is still alive and creating cuts (cluster
-        # snapshots). Try the next number.
         newest = competing or cut
     return None if begun_from is None else newest
 

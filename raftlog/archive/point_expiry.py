@@ -106,6 +106,9 @@ def point_expiries(
 ) -> dict[int, int]:
     """Return the time until which each restore point is kept, by cut number. That time may have passed.
 
+    Four rules can keep a cut, and the latest time wins. They are applied in this order: a mark, the retention
+    policy, the grace period after a restart, and being the origin of a restored topic.
+
     Args:
         cuts: The archive's cuts in ascending order. The last one gives the present time.
         hour_ms: The length of an hour, which simulations shorten.
@@ -118,20 +121,20 @@ def point_expiries(
     # A mark is a name for a cut, and keeps the cut until the mark expires.
     for mark in marks:
         keep(mark.cut, mark.expires_ms)
-    expiries_of_marks = expiries.copy()
-    # An archive that keeps no restore points gets a grace period of only one hour below, so that deleted data
-    # is erased promptly. The exception is a start that has restored an older snapshot (``goes_back``).
+    expiries_of_marks = expiries.copy()  # The last rule needs these apart from the other expiries.
     has_points = bool(policy.keep_ms or expiries)
 
-    # After a restart of the cluster, the snapshots from before the stop are kept for a grace period. The loop
-    # below adds a (time of the stop, end of the grace period) pair to this list for each restart whose grace
-    # period is not over yet.
+    # After a restart of the cluster, the snapshots from before the stop are kept for a grace period. This
+    # list gets a (time of the stop, end of the grace period) pair for each restart whose grace period is not
+    # over yet. The loop runs from newest to oldest, so that it meets a restart before the cuts that it keeps.
     grace_periods: list[tuple[int, int]] = []
     for following, cut in pairwise(reversed(cuts)):
         if policy.keep_ms and _is_kept_by_policy(cut, following, hour_ms):
             keep(cut.number, cut.time_ms + policy.keep_ms)
 
         if _is_start(cut, following, hour_ms):
+            # An archive that keeps no restore points gets only one hour, so that deleted data is erased
+            # promptly. The exception is a start that has restored an older snapshot (``goes_back``).
             grace_hours = GRACE_HOURS if has_points or following.goes_back else 1
             end_ms = following.time_ms + grace_hours * hour_ms
             if end_ms > cuts[-1].time_ms:

@@ -287,18 +287,21 @@ class _Catalogue:
         The tuple has the topic's id, the newest available cut (cluster snapshot) that contains the topic, and
         a flag. The flag is True if no later cut ever contained the topic. It is False if a later cut with the
         topic has expired or is damaged.
+
+        An *era* is a series of consecutive cuts during which no topic was deleted. ``cut.era`` is the number
+        of the era's first cut, or 0 if an old release has not recorded it.
         """
         checked_era: tuple[str, int] | None = None
         seen: set[bytes] = set()
-        era_ends = {self.numbers[-1]}  # The numbers of the cuts that may be the last of their era.
+        # The walk goes from newest to oldest. If it first meets a topic in a cut with one of these numbers,
+        # no later cut with that topic has been lost. That holds for the newest cut, for the cut just before a
+        # readable one, and for the cut just before a readable one's era.
+        last_cut_candidates = {self.numbers[-1]}
         async for _, cut in self.walk([number for number in reversed(self.numbers) if number >= first]):
             if cut is not None:
-                # Add the cut just before this one, and the cut just before this one's era began (``era`` is
-                # the number of the era's first cut). If the walk first meets a topic in one of those, no
-                # later cut with that topic has been lost.
-                era_ends |= {cut.number - 1, cut.era - 1}
-            # Check only the newest cluster snapshot of each era. An era is a series of snapshots during which
-            # no topic was deleted, so its older snapshots cannot contain any additional topic.
+                last_cut_candidates |= {cut.number - 1, cut.era - 1}
+            # Check only the newest restore point of each era, because the older ones cannot contain any
+            # additional topic.
             if (
                 cut is None
                 or not self.is_restore_point(cut)
@@ -316,7 +319,7 @@ class _Catalogue:
                 continue
             if archived_topic.topic_id not in seen:
                 seen.add(archived_topic.topic_id)
-                yield archived_topic.topic_id, cut, cut.number in era_ends
+                yield archived_topic.topic_id, cut, cut.number in last_cut_candidates
 
     async def number_of(self, name: str) -> int:
         numbers = {mark.cut for mark in self._marks if mark.name == name}
