@@ -156,8 +156,8 @@ class FetchedBatches:
 
         The list is ordered by where each transaction first appears in the batches, whereas Kafka orders it by
         where the transactions end. Most clients sort the list themselves, but KafkaJS takes at most one entry
-        from it per record. With this order, KafkaJS always has the entry that it needs, and never returns
-        aborted records.
+        from it for each record that it reads. In any other order, KafkaJS could reach an aborted record
+        before it has taken the entry for that transaction, and would return the record to the application.
 
         A transaction can have an abort marker in a partition where it has no records. Some clients fail on
         such a marker if its producer is not in the list, so the producer is added.
@@ -184,7 +184,9 @@ class FetchedBatches:
             first_batch_offsets.setdefault(producer_id, offset)
 
         def first_appearance(transaction: tuple[int, int]) -> int:
-            # A transaction may have begun before the first batch of this response.
+            # A transaction that begins within this response appears at its own first offset. One that began
+            # earlier appears at its producer's first batch in the response. If the response has no batch of
+            # that producer, the transaction sorts last.
             producer_id, first_offset = transaction
             return max(first_offset, first_batch_offsets.get(producer_id, _ABOVE_ALL_OFFSETS))
 

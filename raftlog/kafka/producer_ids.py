@@ -57,27 +57,29 @@ For each replica, a producer id maps to (the lowest rejected sequence number, th
 def should_retry_rejected_batch(
     replica: PartitionReplica, batch: BatchHeader, error: UnknownProducer | Busy
 ) -> bool:
-    """Return whether the producer should be told to retry a rejected batch.
+    """Record a rejected batch, resume its producer if that is now safe, and return whether the producer
+    should be told to retry.
 
-    As in Kafka, a producer that the partition has forgotten may continue, but here it has to retry first. A
-    partition forgets a producer that has not written for a day, and cannot distinguish it from a new producer
-    whose first batches were rejected and will be resent. If the new producer's next batch were accepted, the
-    earlier ones would count as duplicates and be lost. Clients retry the batch with the lowest sequence
-    number first. The producer is therefore resumed at the lowest rejected sequence number, once that number
-    arrives a second time.
+    A partition forgets a producer that has not written for a day. As in Kafka, that producer may continue,
+    but it looks like a new producer whose first batches were rejected and will be resent. If the new
+    producer's next batch were accepted, the earlier ones would count as duplicates and be lost.
+
+    Clients retry their earliest batch first, so a producer is resumed in two steps. The first step only
+    remembers the lowest rejected sequence number. When that number arrives again, the second step makes the
+    partition expect it, and the next retry is accepted. A batch with a higher number changes nothing.
     """
     rejections = _rejected_sequences.setdefault(replica, {})
     now_ms = replica.host.now_ms()
     # The default is an entry that has already expired.
     lowest_sequence, rejected_at_ms = rejections.get(batch.producer_id, (-1, -_RETRY_WINDOW_MS))
 
-    # This is the first recent rejection, or one of an earlier batch, so remember it as the lowest.
+    # First step: this is the producer's first recent rejection, or has a lower number than the others.
     if now_ms - rejected_at_ms >= _RETRY_WINDOW_MS or batch.base_sequence < lowest_sequence:
         # Limit the table's memory. A dropped producer is recorded again at its next rejection.
         if len(rejections) >= _PRODUCERS_MAX:
             rejections.clear()
         rejections[batch.producer_id] = batch.base_sequence, now_ms
-    # The earliest batch has arrived again. If it was rejected only as Busy, there is nothing to resume.
+    # Second step: the earliest batch is back. If it was rejected only as Busy, there is nothing to resume.
     elif batch.base_sequence == lowest_sequence and isinstance(error, UnknownProducer):
         try:
             replica.resume_producer(batch.producer_id, batch.producer_epoch, lowest_sequence)

@@ -35,8 +35,10 @@ def check_invariants(node: Node) -> None:
         assert node.matched_index <= log.last_index, (node.matched_index, log)
         assert node.acked_index <= node.matched_index
         assert node.acked_index <= node.durability.index, (node.acked_index, node.durability.index)
-    # A replica that may have lost entries (is amnesiac) never campaigns, unless it is only in doubt about
-    # them.
+    # An *amnesiac* replica may have lost entries that it acknowledged, so it must not campaign. A replica *in
+    # doubt* is a milder case of that: storage dropped an unreadable end of its log, which is a loss only if
+    # that end had been synced. It may campaign, because the election then needs either enough voters with
+    # complete logs to overlap every majority, or all voters (see ``amnesia``).
     assert not node.amnesiac or node.in_doubt or node.role in (Role.FOLLOWER, Role.LEARNER)
     if node.role in (Role.CANDIDATE, Role.LEADER):
         assert node.vote == node.id

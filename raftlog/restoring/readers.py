@@ -111,9 +111,13 @@ class Readers:
     async def find(self, *, is_abandoned: bool, has_all_records: bool) -> None:
         """Decide where each group continues in the restored topic, without changing anything.
 
+        A deleted topic is being restored from a *restore point* ("the point"), which is a snapshot of the
+        cluster in the archive.
+
         Args:
-            is_abandoned: Whether the cluster has since been restored to an earlier point. The groups' present
-                offsets then refer to different records than those in this restore point.
+            is_abandoned: Whether a separate restore has rolled the whole cluster back past this point, at
+                some time after the point was taken. The groups' present offsets then refer to other records
+                than those that are being restored.
             has_all_records: Whether the topic received no record after the point.
 
         Raises:

@@ -957,14 +957,20 @@ class GroupsState:
         return copied
 
     def snapshot(self) -> bytes:
-        """Encode the whole state for :meth:`restore`."""
-        state = self._basic_snapshot_fields()
+        """Encode the whole state for :meth:`restore`.
+
+        There are four formats, each of which extends the previous one. ``_ClassicSnapshot`` adds the groups
+        that use Kafka's classic rebalance protocol, static members and transaction numbers.
+        ``_MixedSnapshot`` adds the classic-protocol members of KIP-848 groups. ``_KeptSnapshot`` adds the
+        groups whose offsets are exempt from expiry (``self.kept``).
+        """
+        basic_fields = self._basic_snapshot_fields()
         # The oldest format has no place for the numbers of open transactions, so newer ones store them
         # separately.
         numbers = tuple(
             (producer_id, pending.number) for producer_id, pending in self.pending.items() if pending.number
         )
-        classic = dict[str, Any](
+        added_fields = dict[str, Any](
             classic=list(self.classic.items()), static=list(self.static.items()), numbers=numbers
         )
         classic_members = tuple(self.classic_members.items())
@@ -972,18 +978,22 @@ class GroupsState:
         # Use the oldest format that can hold the state, so that older releases can read it.
         snapshot: _Snapshot
         if self.kept:
-            kept = tuple(self.kept.items())
+            exempt_groups = tuple(self.kept.items())
             snapshot = _KeptSnapshot(
-                _KEPT_SNAPSHOT_VERSION, **state, **classic, classic_members=classic_members, kept=kept
+                _KEPT_SNAPSHOT_VERSION,
+                **basic_fields,
+                **added_fields,
+                classic_members=classic_members,
+                kept=exempt_groups,
             )
         elif classic_members:
             snapshot = _MixedSnapshot(
-                _MIXED_SNAPSHOT_VERSION, **state, **classic, classic_members=classic_members
+                _MIXED_SNAPSHOT_VERSION, **basic_fields, **added_fields, classic_members=classic_members
             )
         elif self.classic or self.static or numbers:
-            snapshot = _ClassicSnapshot(_CLASSIC_SNAPSHOT_VERSION, **state, **classic)
+            snapshot = _ClassicSnapshot(_CLASSIC_SNAPSHOT_VERSION, **basic_fields, **added_fields)
         else:
-            snapshot = _Snapshot(_SNAPSHOT_VERSION, **state)
+            snapshot = _Snapshot(_SNAPSHOT_VERSION, **basic_fields)
         return msgspec.msgpack.encode(snapshot)
 
     def _basic_snapshot_fields(self) -> dict[str, Any]:

@@ -324,17 +324,22 @@ class RealDisk:
                 # Only a sample of the syncs is added to the histogram.
                 if syncs.count >= syncs.next:
                     syncs.add(commit.took_s)
-            # This moving average decides whether short writes may run on the event loop.
+            # This moving average decides whether short writes may run on the event loop. It judges the
+            # device, so it uses ``device_s``, which is ``took_s`` without the time spent waiting for a CPU.
             if commit.is_short:
                 average_s = self._average_write_s[commit.sync]
                 self._average_write_s[commit.sync] += (commit.device_s - average_s) * _EWMA_WEIGHT
 
-        # A large unsynced write keeps its files open until its write-back has been started.
+        # *Write-back* asks the kernel to start writing unsynced data to the device, so that the next sync is
+        # quick. It is started for several large writes together, which keep their files open until then. The
+        # limit for short synced writes is reused here only to define "large".
         if commit.error is None and not commit.sync and commit.size > _SHORT_SYNCED_BYTES_MAX:
             self._awaiting_write_back.append(commit)
         else:
             _release(commit.files)
         commit.done(commit.error)
+        # Handle write-back after the callback, so that it does not delay the response. If this commit was a
+        # sync, the waiting writes have no more use for write-back, and only release their files.
         if self._awaiting_write_back:
             self._write_back(is_synced=commit.sync)
 

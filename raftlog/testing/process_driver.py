@@ -106,6 +106,8 @@ class ProcessDriver:
             serde = config.state.serde
         else:
             serde = None
+        # The format decodes the stored state. Its second argument says whether a key's state is divided into
+        # windows, and the last one is the serde for keys, of which there is none here.
         self._format = StateFormat(_GROUP, isinstance(fn, Window), serde, None)
 
         # StateCall checks all outputs with ``_checked``. The converter's own check is never used, so it can
@@ -114,8 +116,9 @@ class ProcessDriver:
         # ``_part`` is the state of the only partition.
         self._part = PartitionState.empty(0, work, self._call.operator)
         self._part.version = self._call.operator.newest_format
-        # Setting ``has_ended`` lets the watermark advance past an idle input at once. A real worker first
-        # checks that no records of that input are in flight, but this test driver never has any in flight.
+        # Before the watermark advances past an idle input, a real worker checks that no records of that input
+        # are in flight. This driver never has any in flight. A partition that has ended skips the check, so
+        # set that flag from the start, although the input is still to come.
         self._part.has_ended = True
         self._part.follow_clock(self._now_ms)
 

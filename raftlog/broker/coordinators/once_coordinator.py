@@ -238,6 +238,8 @@ class OnceCoordinator(TransactionCoordinator):
         if _is_closed(state, transactional_id):
             return _end_closed(state, transactional_id, identity, commit)
         is_attempt = transactional_id in state.once_attempts
+        # The base class raises if the request is invalid, and otherwise returns a decision without changing
+        # ``state``. The branch below needs only that validation, and discards the decision.
         decision = super().end(
             state,
             now_ms,
@@ -249,10 +251,8 @@ class OnceCoordinator(TransactionCoordinator):
             next_participants=None if is_attempt else next_participants,
             topics_version=topics_version,
         )
-        # ``state`` does not include the decision yet. If the attempt has no open transaction and no markers
-        # to write, the request is an abort by the attempt that holds the id, because the base class has
-        # raised for any other request. Release the id at once, instead of logging the base class's
-        # decision.
+        # If the attempt has no open transaction and no markers to write, the only valid request is an abort
+        # by the attempt that holds the id. There is nothing to undo, so release the id at once.
         if is_attempt and state.transaction(transactional_id).phase in (Phase.EMPTY, Phase.COMPLETE_ABORT):
             return Decision(CloseOnceId(transactional_id), identity)
         return decision

@@ -325,8 +325,9 @@ class ReplicaRepair:
             postponed: Receives the base index of each segment that cannot be repaired now, with any error.
         """
         repaired_count = 0
-        # An unrecovered replica is one that could not be opened at the start, because of this damage.
-        was_stopped = replica_id in self._damage.unrecovered
+        # A replica is *unrecovered* if damage has prevented storage from opening its log. A replica whose log
+        # is open may still not be running (in ``_replicas.by_id``), for example if its snapshot is damaged.
+        was_unrecovered = replica_id in self._damage.unrecovered
         # These are the ranges that the replica skips as lost. ``_finish_repair`` compares them, to log
         # whether some are readable again.
         missing_before = self._damage.missing.get(replica_id)
@@ -335,9 +336,9 @@ class ReplicaRepair:
             spec = self._damage.spec_of(replica_id)
             if spec is None:
                 break
-            # If segments were postponed and the replica is not running, leave other damage (which is not
-            # ``BrokenLog``) alone. A damaged snapshot may become readable again, and the replica could then
-            # start from it without those segments.
+            # Segments are postponed, the replica is not running, and now a snapshot is damaged too. Repairing
+            # the snapshot might discard it, so stop here. If its fault passes, the snapshot lets the replica
+            # start without those segments.
             if postponed and not isinstance(damage, BrokenLog) and replica_id not in self._replicas.by_id:
                 return
 
@@ -345,8 +346,10 @@ class ReplicaRepair:
             # ``_NO_SEGMENT``.
             damaged_segment = damage.segment.base_index if isinstance(damage, BrokenLog) else _NO_SEGMENT
             try:
+                # If the same damage is found again, the last step has not helped, as on a disk that fails
+                # every read. Raise it, so that the handler below postpones it like any failed repair.
                 if damage.message == previous_message:
-                    raise damage  # The last step has not helped, as on a disk that fails every read.
+                    raise damage
                 previous_message = damage.message
                 if await self._repair_once(spec, damage):
                     repaired_count += 1
@@ -358,10 +361,10 @@ class ReplicaRepair:
                 return  # The same damage would be found again.
 
         if not postponed:
-            # A stopped replica counts as repaired even if no step succeeded just now: an earlier write may
-            # have reached the disk although it was reported as failed.
+            # A replica that was unrecovered counts as repaired even if no step succeeded just now: an earlier
+            # write may have reached the disk although it was reported as failed.
             self._finish_repair(
-                replica_id, is_changed=bool(repaired_count) or was_stopped, missing=missing_before
+                replica_id, is_changed=bool(repaired_count) or was_unrecovered, missing=missing_before
             )
 
     async def _repair_once(self, spec: ReplicaSpec, damage: DamagedData) -> bool:

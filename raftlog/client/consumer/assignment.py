@@ -323,6 +323,8 @@ class Assignment:
             # Remember the position before any record is taken, so that an interrupted call can be undone.
             if undo is not None and partition not in undo:
                 undo[partition] = position
+                # Add the partition to this dict, which serves as an ordered set, because its position is
+                # about to advance.
                 self._maybe_uncommitted[partition] = None
 
             taken_bytes_before = partition.buffer.taken_bytes
@@ -333,7 +335,8 @@ class Assignment:
                 if not has_records:
                     has_records = partition.decode_next(decode, join)
             except RaftlogError as error:
-                # Keep the position, and store the error. It is raised below, or by a later call.
+                # A jump to the current position discards the prefetched data, and starts an empty buffer that
+                # holds the error. The error is raised below, or by a later call.
                 partition.jump(partition.position, last_term=partition.position_term, error=error)
                 has_records = False
             if partition.buffer.taken_bytes > taken_bytes_before:  # The buffer has room for another fetch.

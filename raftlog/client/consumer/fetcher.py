@@ -603,7 +603,9 @@ class Fetcher:
             for partition, buffer in pending:
                 committed = committed_offsets.get(partition.view)
                 if committed is None:
-                    # With another sentinel, the partition's start is looked up again.
+                    # The group has no offset here. ``buffer.reset`` says which start offset to look up, and
+                    # has been ``COMMITTED`` so far. Replace it with what ``auto_offset_reset`` asks for. The
+                    # partition still has no position, so the fetcher then begins a second lookup.
                     buffer.reset = self._reset_without_commit(partition.view)
                 elif partition.buffer is buffer:  # Otherwise a seek has moved the position meanwhile.
                     partition.committed = committed.offset

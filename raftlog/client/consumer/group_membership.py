@@ -438,7 +438,12 @@ class Membership:
     ) -> None:
         """Apply the assignment in a heartbeat response.
 
-        Partitions that are missing from this client's metadata are added when a later response arrives.
+        ``_keys`` holds the assignment as the coordinator sent it, in (topic id, index) pairs, and ``target``
+        is the part of it that this client's metadata has. The rest is added when a later response arrives.
+
+        A read that ends by itself must know whether the owners of the other partitions are alive, so it
+        begins a *roll call*. ``roll_call`` is the number that this heartbeat carried, and the response's
+        ``silent_owners`` are the owners that have sent no heartbeat since that roll call began.
         """
         # The response omits the assignment if it has not changed.
         if response.assigned is not None:
@@ -459,8 +464,10 @@ class Membership:
         self._revision = response.revision
         self._target_partitions = target
         self._update_change_flags()
-        # These two are written last, because the consumer's thread reads them first, in the opposite order.
-        # ``in_place`` means that the coordinator considers the rebalance complete for this member.
+        # The consumer's thread reads the roll call's result, then ``has_full_assignment``, then the change
+        # flags. Write them in the opposite order, or it could combine a new result with old flags, and end
+        # its read without the partitions that it has just been assigned. ``in_place`` means that the
+        # coordinator considers the rebalance complete for this member.
         self.has_full_assignment = response.in_place and len(self._target_partitions) == len(self._keys)
         self._roll_call_result = roll_call, response.silent_owners
 

@@ -346,6 +346,10 @@ class DeltaLog:
         """
         write_id = uuid4().hex
         tried_versions: list[int] = []
+        # The attempts update these flags. ``in_doubt`` becomes True for good once an attempt has failed in a
+        # way that leaves open whether it committed. Later errors, including StaleOffsets from the offset
+        # check, then report an unknown outcome. ``is_upkeep_due`` is the decision of the last attempt to
+        # commit, and is acted on at the end.
         in_doubt = is_upkeep_due = False
 
         def attempt() -> None:
@@ -380,6 +384,8 @@ class DeltaLog:
                     raise ConfigError(f"{self} rejected the commit: {redact_error(error)}") from error
                 raise  # Another writer committed first, so retry.
             except Exception as error:
+                # If ``written`` has upserts or deletes, ``_commit`` runs a Delta merge. A merge that can
+                # never work raises the same class as a failed request, but must not be retried.
                 self._raise_if_merge_is_impossible(error)
                 in_doubt = in_doubt or not isinstance(error, _PERMANENT_ERRORS)
                 raise

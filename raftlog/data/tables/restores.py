@@ -194,7 +194,9 @@ class RestoreCheck:
         which the group's offset metadata lists the table.
 
         A restored topic has a new id, so ``read`` is asked for the offsets that the table stores under the
-        former ids.
+        former ids. The restore has already translated the group's record of the table: ``position`` is in the
+        new numbering, and ``before_restore`` is the same place as an (old topic id, old offset) pair. That
+        pair becomes None once the table advances in the restored topic.
         """
         former_ids = {
             name: self._progress[name].former_ids for name in names if name in self._table_ranges_in_group
@@ -221,19 +223,21 @@ class RestoreCheck:
                 continue
 
             # Find the (topic id, offset) that the table stores, trying the former ids from newest to oldest.
-            # The other id of the same name comes last. It remains possible here only if the group has
-            # recorded no ``before_restore``, so that there is no translated position to continue at.
+            # The unrelated id comes last. It occurs here only without ``before_restore``, so ``position``
+            # belongs to a later write and cannot replace that offset as it does above. Ignoring the offset
+            # would make the table look empty. The archive instead translates it, or raises StaleOffsets if
+            # the present topic does not descend from that id.
             candidates = (*ids, unrelated_id_of.get(name.topic, "")) if ids else ()
-            stored_offset = _first_stored_offset(positions, candidates, name.partition)
-            if stored_offset is None:
+            stored_id_and_offset = _first_stored_offset(positions, candidates, name.partition)
+            if stored_id_and_offset is None:
                 continue
-            if stored_offset == table_range.before_restore:
+            if stored_id_and_offset == table_range.before_restore:
                 translated[name] = table_range.position
             else:
                 # Restoring the topic renumbered its records. The consumer group has the new number for only
-                # one old offset, ``before_restore``. The table is not at that offset, perhaps because it was
+                # one old place, ``before_restore``. The table is not at that place, perhaps because it was
                 # rolled back, so look up the new number in the archive.
-                untranslated[name] = stored_offset
+                untranslated[name] = stored_id_and_offset
 
         if untranslated:
             translated |= self._translate_in_archive(untranslated)

@@ -311,16 +311,19 @@ class _Reshaper:
             GroupNotEmpty: workers of the former program are still running.
             ConfigError, StateMismatch: the change is rejected.
         """
-        # A topic is *dropped* by a stage that remains and has offsets in it, but no longer reads it. If the
-        # program still reads that topic, it has moved to another stage. The plan starts with those moves.
+        # Each stage reads with a consumer group of its own, so ``group`` identifies a stage. ``dropped`` has
+        # the topics that a stage used to read and no longer does, although the stage is still in the program.
+        # Such a topic has either moved to another stage, or is an internal topic that no stage reads now. The
+        # plan lists the moved ones, in order to delete their former reader's offsets.
         dropped = self._dropped_topics(survey)
         plan = _Plan([(group, topic) for group, topic in dropped if topic in self._topics_read_by_program])
 
         self._check_former_workers_stopped(survey, dropped)
         await self._check_order(survey)
 
-        # The topic's next reader continues at these offsets. That is impossible if the group has built state
-        # from it.
+        # Save the position in both kinds of topic: for the stage that takes the topic over, or for removing
+        # the stage that wrote it. Reject the change if the former reader has built state from the topic,
+        # because that state would be lost.
         for group, topic in dropped:
             if topic in await sources_of_state(self._cluster, group):
                 raise self._lost_state_error(group, topic)

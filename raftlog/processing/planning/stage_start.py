@@ -58,8 +58,8 @@ async def write_start(cluster: ClusterClient, work: Work, producer: Producer) ->
 
     Do nothing if the stage has already written outputs or state.
     """
-    # Dead letters that exist before the stage starts cannot come from its outputs, which matters when it is
-    # removed.
+    # If the stage is removed later and its input is read again, the dead letters of its outputs are deleted
+    # as obsolete. That is wrong for dead letters from before the stage, so record whether any may exist.
     has_dead_letters = await exists(cluster, dead_letter_topic_for(str(work.sink)))
     start = Start(offsets={}, inherited=[], topic_ids={}, has_older_dead_letters=has_dead_letters)
     reset = RESETS[work.consumer_config().auto_offset_reset]
@@ -67,7 +67,9 @@ async def write_start(cluster: ClusterClient, work: Work, producer: Producer) ->
     for name in work.source:
         start.topic_ids[name] = (await cluster.topic(name, timeout=LOOKUP_TIMEOUT_S)).topic_id.hex()
         committed = await committed_in(cluster, work.group, name)
-        # The stage starts at its committed offsets, and elsewhere as ``auto_offset_reset`` says.
+        # Look up where ``auto_offset_reset`` starts in each partition, and override that (``|``) wherever the
+        # group has a committed offset. The setting "none" (None here) names no start, so the earliest offset
+        # stands in for it.
         offsets = await offsets_at(cluster, name, OFFSET_EARLIEST if reset is None else reset) | committed
         start.offsets[name] = {place.partition: at for place, at in offsets.items()}
         if committed:

@@ -125,17 +125,20 @@ def _next_segment(segment: Segment) -> Segment:
 
 def _skip_lost_range(segment: Segment, following: Sequence[Entry]) -> MissingRecords:
     """Record the entries between the segment's end and ``following`` as permanently lost, and return that
-    range. A block of zeros takes their place in the segment file.
+    range.
+
+    Only the segment's state in memory changes. It leaves room for one frame header, which the caller fills
+    with zeros when it writes the file.
     """
-    index = segment.index
+    sparse_index = segment.index
     position = segment.end_position
     entry = following[0]
-    assert index is not None, "a growing segment must have its index in memory"
-    offset = next(batch_base_offset(later.frame) for later in following if later.kind == BATCH)
+    assert sparse_index is not None, "a growing segment must have its index in memory"
+    resume_offset = next(batch_base_offset(later.frame) for later in following if later.kind == BATCH)
 
-    # The sparse index gets an item for the lost range and one for the entry after it, so that readers can
-    # continue there.
-    index.add(
+    # The sparse index maps Raft log indexes (``index=``) and offsets to file positions. It gets an item for
+    # the lost range and one for the entry after it, so that readers can continue there.
+    sparse_index.add(
         position=position,
         index=segment.last_index + 1,
         offset=segment.end_offset,
@@ -148,17 +151,17 @@ def _skip_lost_range(segment: Segment, following: Sequence[Entry]) -> MissingRec
         first_index=segment.last_index + 1,
         last_index=entry.index - 1,
         start_offset=segment.end_offset,
-        end_offset=offset,
+        end_offset=resume_offset,
     )
 
     segment.end_position += FRAME_HEADER_BYTES
     segment.last_index = entry.index - 1
     segment.last_crc = entry.prev_crc
-    segment.end_offset = offset
-    index.add(
+    segment.end_offset = resume_offset
+    sparse_index.add(
         position=segment.end_position,
         index=entry.index,
-        offset=offset,
+        offset=resume_offset,
         max_timestamp_before=segment.max_timestamp,
         prev_crc=entry.prev_crc,
     )

@@ -112,6 +112,7 @@ class PartitionArchiving:
         # The current backoff after a failed upload, and the time at which it ends.
         self._backoff_ms = 0
         self._backoff_until_ms = 0
+        # The earliest time for the next attempt to forget aborted transactions whose markers are deleted.
         self._next_forget_ms = 0
         self.upkeep: Final = VolumeUpkeep(
             partition,
@@ -120,8 +121,10 @@ class PartitionArchiving:
             lambda: self._host.cut_participant.retained_cuts,
         )
         self.archived_droppable_index = _NO_LIMIT
-        """The highest log index that archiving allows this replica to delete from its disk. An entry is
-        deleted only if a volume file also has its records.
+        """The highest log index that archiving allows this replica to delete from its disk.
+
+        This is only one of two limits, so ``_NO_LIMIT`` does not allow any deletion by itself. The other,
+        ``compaction.droppable_index``, keeps each entry until a volume file has its records.
         """
         self._last_segment_position = 0, 0
         """The base index and size of the active segment when :meth:`grows_fast` was last called."""
