@@ -365,11 +365,11 @@ class ClusterHost:
             ArchiveUnavailable: The cluster was started with an archive, but is not using it yet.
         """
         controller = self._controller
-        configured_url = self._processes.spec.config.get("archive")
+        requested_url = self._processes.spec.config.get("archive")
         # There is no controller until the cluster has started, and so there is no metadata to read.
         if controller is None:
             return ""
-        if configured_url is None and controller.view is not None:
+        if requested_url is None and controller.view is not None:
             return controller.view.image.archive
 
         # A cluster that was started with an archive commits its URL to the metadata shortly after the start.
@@ -379,11 +379,11 @@ class ClusterHost:
                     return url
             except RaftlogError as error:
                 logger.warning("cannot read from the metadata whether the cluster has an archive: %s", error)
-            if configured_url is None:
+            if requested_url is None:
                 return ""
             await asyncio.sleep(1.0)
         raise ArchiveUnavailable(
-            f"cannot save the cluster to {configured_url}: the cluster was started with this archive, "
+            f"cannot save the cluster to {requested_url}: the cluster was started with this archive, "
             "but has not begun to use it yet",
             hint="after an upgrade, run "
             f"{shell_command('raftlog upgrade', cluster=self._processes.spec.name)} to enable the archive; "

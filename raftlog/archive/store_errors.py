@@ -79,25 +79,25 @@ def is_missing_bucket_error(error: BaseException) -> bool:
 def translate_error(bucket_url: str, name: str, error: Exception) -> RaftlogError:
     """Convert an obstore exception into one of the errors of :mod:`raftlog.archive.bucket`."""
     text = _error_text(error)
-    object_url = f"{bucket_url}/{name}"
+    location = f"{bucket_url}/{name}"
     if is_missing_bucket_error(error):
         return ArchiveRefused(f"{bucket_url}: there is no such bucket")
     if any(code in text for code in _COLD_TIER_CODES):
         return ArchiveRefused(
-            f"{object_url}: {_reason(error)}",
+            f"{location}: {_reason(error)}",
             hint="a life-cycle rule has moved the object to an archive tier: disable the rule, and "
             "restore the objects that it moved",
         )
     if any(code in text for code in _EXPIRED_CODES):
         return ArchiveRefused(
-            f"{object_url}: the credentials have expired, and keys from environment variables are never "
+            f"{location}: the credentials have expired, and keys from environment variables are never "
             f"renewed ({_reason(error)})",
             hint="give the nodes a cloud role or keys that do not expire, and restart Ray on them",
         )
     if isinstance(error, _PERMANENT_ERRORS) or _NOT_PERMITTED.search(text):
-        return ArchiveRefused(f"{object_url}: {_reason(error)}")
+        return ArchiveRefused(f"{location}: {_reason(error)}")
     is_certain = status_of(error) == CONFLICT  # A conflict guarantees that nothing was written.
-    return ArchiveUnavailable(f"{object_url}: {_reason(error)}", indeterminate=not is_certain)
+    return ArchiveUnavailable(f"{location}: {_reason(error)}", indeterminate=not is_certain)
 
 
 def _error_text(error: BaseException) -> str:
