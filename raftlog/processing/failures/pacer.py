@@ -542,7 +542,9 @@ class _Round:
         """Count a call, and return it."""
         self.probes_left -= 1
         self.has_tried_new |= choice is Next.NEW
-        self.idle_since, self.was_last_call_counted, self.is_refundable = None, True, choice is Next.NEW
+        self.idle_since = None
+        self.was_last_call_counted = True
+        self.is_refundable = choice is Next.NEW
         return choice
 
     def refund(self) -> None:
