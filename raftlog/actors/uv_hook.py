@@ -11,12 +11,14 @@ import contextlib
 import logging
 import os
 import re
+import time
 import traceback
 from collections.abc import Iterator
+from dataclasses import dataclass
 from typing import Final
 
 import ray
-from ray.exceptions import RayError
+from ray.exceptions import GetTimeoutError, RayError
 
 from raftlog.actors.options import head_task_options
 from raftlog.actors.ray_internals import ray_private
@@ -36,8 +38,22 @@ _WARNING_TIMEOUT_S: Final = 10.0
 """A mere warning must not wait while uv downloads packages. A missing path makes uv fail sooner."""
 _ERROR_LINES: Final = 3
 
-_checked_job: str | None = None
-"""The id of the Ray job whose workers need no further check."""
+
+@dataclass
+class _Trial:
+    """A run of the command with which Ray starts a job's workers, in a task on the head node."""
+
+    job: tuple[str, str]
+    """The ids of the job and of its node. The jobs of two Ray clusters can have the same id."""
+    failure: ray.ObjectRef[str | None]
+    """The end of the command's output if it fails, and otherwise None."""
+    deadline: float
+    """The monotonic time after which callers no longer wait for the task."""
+    has_passed: bool = False
+
+
+_trial: _Trial | None = None
+"""The trial that is running or has passed. A failed one is forgotten, because its cause may be temporary."""
 
 
 @contextlib.contextmanager
@@ -76,33 +92,42 @@ def worker_command() -> str | None:
 def check_workers_can_start(timeout_s: float = _TRIAL_TIMEOUT_S) -> None:
     """Raise ConfigError if this job's workers are started with ``uv run``, and that fails on the head node.
 
-    Call this before launching an actor or a task, which would otherwise stay pending forever. Once the
-    command has worked, later calls in the same job take no time.
+    Call this before launching an actor or a task, which would otherwise stay pending forever. The calls of a
+    job share one trial. They take no time once it has passed, or has run for ``_TRIAL_TIMEOUT_S``.
     """
-    global _checked_job
+    global _trial
     command = worker_command()
-    if command is None:
+    # If this process is itself a Ray worker, the command evidently works.
+    if command is None or ray_private("worker", "global_worker", "mode") == ray.WORKER_MODE:
         return
 
     context = ray.get_runtime_context()
-    # If this process is itself a Ray worker, the command evidently works.
-    is_worker = ray_private("worker", "global_worker", "mode") == ray.WORKER_MODE
-    if is_worker or context.get_job_id() == _checked_job:
+    job = (context.get_job_id(), context.get_node_id())
+    trial = _trial
+    if trial is None or trial.job != job:
+        trial = _Trial(job, _try_on_head_node(command), time.monotonic() + _TRIAL_TIMEOUT_S)
+        _trial = trial
+    if trial.has_passed:
         return
 
+    remaining_s = max(0.0, trial.deadline - time.monotonic())
     try:
         with waiting_for("uv to prepare this program's environment on Ray's head node", is_routine=True):
-            failure = _try_on_head_node(command, timeout_s)
+            failure = ray.get(trial.failure, timeout=min(timeout_s, remaining_s))
+    except GetTimeoutError:
+        # uv may still be downloading packages. The command can yet fail, so the next call looks again.
+        return
     except RayError:
-        # The trial has not finished, for example because uv is still downloading packages. The command may
-        # yet fail, so the next call must try it again.
+        # Ray could not run the task, which says nothing about uv.
+        _trial = None
         return
 
     if failure is not None:
+        _trial = None
         raise ConfigError(
             f"Ray starts this program's workers with `uv run`, which fails: {failure}", hint=HINT
         )
-    _checked_job = context.get_job_id()
+    trial.has_passed = True
 
 
 def warn_if_workers_cannot_start() -> None:
@@ -131,27 +156,23 @@ def named_in_timeouts() -> Iterator[None]:
         raise
 
 
-def _try_on_head_node(command: str, timeout_s: float) -> str | None:
-    """Run the workers' command as Ray would. Return the end of its output if it fails, and otherwise None.
+def _try_on_head_node(command: str) -> ray.ObjectRef[str | None]:
+    """Start a task that runs the workers' command as Ray would. See ``_Trial.failure`` for its result."""
 
-    Raises:
-        RayError: The command has not finished in time, or Ray could not run it.
-    """
-
-    def try_command() -> tuple[int, str]:
+    def try_command() -> str | None:
         # Ray pickles a nested function by value, so it runs although the node's Python may lack raftlog.
         import subprocess
 
         result = subprocess.run(
             ["bash", "-c", f"{command} -c 'import ray'"], capture_output=True, text=True, errors="replace"
         )
-        return result.returncode, result.stderr
+        if result.returncode == 0:
+            return None
+
+        lines = [line.strip() for line in result.stderr.splitlines() if line.strip()]
+        return "; ".join(lines[-_ERROR_LINES:]) or f"exit code {result.returncode}"
 
     # An empty executable selects the node's own Python. The task still runs in the uploaded directory.
     task = ray.remote(try_command).options(**head_task_options(), runtime_env={"py_executable": ""})
-    exit_code, output = ray.get(task.remote(), timeout=timeout_s)
-    if exit_code == 0:
-        return None
-
-    lines = [line.strip() for line in output.splitlines() if line.strip()]
-    return "; ".join(lines[-_ERROR_LINES:]) or f"exit code {exit_code}"
+    failure: ray.ObjectRef[str | None] = task.remote()
+    return failure
