@@ -9,6 +9,7 @@ import threading
 from dataclasses import replace
 from pathlib import Path
 from random import Random
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -16,6 +17,7 @@ from raftlog.errors import DamagedData, StorageFailed
 from raftlog.storage import disk_watchdog, flusher
 from raftlog.storage.disk import Write
 from raftlog.storage.real_disk import RealDisk
+from raftlog.storage.repair.intact_frames import find_first_damage
 from raftlog.storage.store import BrokerStore
 from raftlog.storage.unreadable import PAGE_BYTES, UnreadablePage, unreadable_ranges
 from simulator.environment.disk import CrashMode, SimDisk
@@ -277,3 +279,11 @@ def test_an_unreadable_large_entry_is_not_taken_for_a_torn_write() -> None:
         assert (await BrokerStore.open(disk, CALM, disk_id=DISK_ID)).logs[1].last_index == 1
 
     run(scenario())
+
+
+def test_a_scan_for_damage_closes_a_file_whose_header_cannot_be_read() -> None:
+    file = Mock(read=AsyncMock(side_effect=OSError(errno.ENOMEM, "out of memory")))
+    disk = Mock(open=AsyncMock(return_value=file))
+    with pytest.raises(OSError, match="out of memory"):
+        run(find_first_damage(disk, segment=Mock()))
+    file.close.assert_called_once()

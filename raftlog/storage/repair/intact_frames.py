@@ -6,6 +6,7 @@ by checksums.
 
 from __future__ import annotations
 
+import contextlib
 import re
 from collections.abc import AsyncIterator, Iterable, Sequence
 from typing import Final
@@ -60,11 +61,10 @@ async def find_first_damage(disk: Disk, segment: Segment) -> BrokenLog | None:
         return BrokenLog.at(scanned, "the file is missing", anchors)
 
     try:
-        header = decode_segment_header(await file.read(0, SEGMENT_HEADER_BYTES), segment.path)
-        scanned.header_written = header == segment.header
-    except DamagedData:
-        pass  # The segment's header is missing or invalid, so ``header_written`` stays False.
-    try:
+        # If the segment's header is missing or invalid, ``header_written`` stays False.
+        with contextlib.suppress(DamagedData):
+            header = decode_segment_header(await file.read(0, SEGMENT_HEADER_BYTES), segment.path)
+            scanned.header_written = header == segment.header
         if not scanned.header_written:
             return BrokenLog.at(scanned, "the header is corrupt", anchors)
         await scan_frames(file, scanned, upto_index, read_bytes=READ_BYTES)
