@@ -103,6 +103,7 @@ nav:
           - docs/reference/stages.md
           - docs/reference/deploys.md
           - docs/reference/table-writes.md
+          - docs/reference/cluster-rules.md
       - docs/reference/glossary.md
       - API:
           - docs/reference/api.md
