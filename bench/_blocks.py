@@ -199,10 +199,10 @@ def request_sizing(results: Results) -> str:
     by_rate = max(3, math.ceil(3 * requests_per_s / half_rate))
     return paragraph(
         f"For example, 50 web servers that each send 40 records of 200 bytes a second write only 0.4 MB/s, "
-        f"but make {requests_per_s:,} requests a second. At {mid(most['cpu_us'], 2)} µs each, those take "
-        f"{number(cores, 2)} cores, for which the formula gives {by_time} brokers. Three brokers may take "
-        f"{number(half_rate)} requests a second, so the second rule gives {by_rate}. You need "
-        f"{max(by_time, by_rate)} brokers."
+        f"but make {requests_per_s:,} requests a second. At the benchmark's {mid(most['cpu_us'], 2)} µs "
+        f"each, those take {number(cores, 2)} cores, for which the first rule gives {by_time} brokers. Half "
+        f"of the benchmark's highest rate is {number(half_rate)} requests a second, so the second rule gives "
+        f"{by_rate} brokers. You need the larger number, which is {max(by_time, by_rate)}."
     )
 
 

@@ -138,7 +138,7 @@ def test_a_table_names_its_machine_if_that_is_not_the_usual_one():
 def test_the_sizing_example_follows_the_measurement(per_s, cpu_us, brokers):
     figures = {"loads": {"most": {"raftlog": {"per_s": [per_s], "cpu_us": [cpu_us]}}}}
     text = BLOCKS["request-sizing"].render({"producers": result(figures)})
-    assert text.replace("\n", " ").endswith(f"You need {brokers} brokers.")
+    assert text.replace("\n", " ").endswith(f"You need the larger number, which is {brokers}.")
 
 
 @pytest.mark.parametrize(
