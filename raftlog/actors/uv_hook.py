@@ -47,8 +47,8 @@ class _Trial:
     """The ids of the job and of its node. The jobs of two Ray clusters can have the same id."""
     failure: ray.ObjectRef[str | None]
     """The end of the command's output if it fails, and otherwise None."""
-    deadline: float
-    """The monotonic time after which callers no longer wait for the task."""
+    started_at: float
+    """The monotonic time at which the task was submitted."""
     has_passed: bool = False
 
 
@@ -89,45 +89,12 @@ def worker_command() -> str | None:
     return command if _UV_RUN.match(command) else None
 
 
-def check_workers_can_start(timeout_s: float = _TRIAL_TIMEOUT_S) -> None:
+def check_workers_can_start() -> None:
     """Raise ConfigError if this job's workers are started with ``uv run``, and that fails on the head node.
 
-    Call this before launching an actor or a task, which would otherwise stay pending forever. The calls of a
-    job share one trial. They take no time once it has passed, or has run for ``_TRIAL_TIMEOUT_S``.
+    Call this before launching an actor or a task, which would otherwise stay pending forever.
     """
-    global _trial
-    command = worker_command()
-    # If this process is itself a Ray worker, the command evidently works.
-    if command is None or ray_private("worker", "global_worker", "mode") == ray.WORKER_MODE:
-        return
-
-    context = ray.get_runtime_context()
-    job = (context.get_job_id(), context.get_node_id())
-    trial = _trial
-    if trial is None or trial.job != job:
-        trial = _Trial(job, _try_on_head_node(command), time.monotonic() + _TRIAL_TIMEOUT_S)
-        _trial = trial
-    if trial.has_passed:
-        return
-
-    remaining_s = max(0.0, trial.deadline - time.monotonic())
-    try:
-        with waiting_for("uv to prepare this program's environment on Ray's head node", is_routine=True):
-            failure = ray.get(trial.failure, timeout=min(timeout_s, remaining_s))
-    except GetTimeoutError:
-        # uv may still be downloading packages. The command can yet fail, so the next call looks again.
-        return
-    except RayError:
-        # Ray could not run the task, which says nothing about uv.
-        _trial = None
-        return
-
-    if failure is not None:
-        _trial = None
-        raise ConfigError(
-            f"Ray starts this program's workers with `uv run`, which fails: {failure}", hint=HINT
-        )
-    trial.has_passed = True
+    _wait_for_trial(_TRIAL_TIMEOUT_S)
 
 
 def warn_if_workers_cannot_start() -> None:
@@ -136,9 +103,17 @@ def warn_if_workers_cannot_start() -> None:
     raftlog itself needs no worker in order to use a running cluster, but the program's own tasks would hang.
     """
     try:
-        check_workers_can_start(_WARNING_TIMEOUT_S)
+        can_start = _wait_for_trial(_WARNING_TIMEOUT_S)
     except ConfigError as error:
         logger.warning("this program's tasks and actors will never start. %s", error)
+        return
+
+    if not can_start:
+        logger.warning(
+            "Ray starts this program's workers with `uv run`, which has not finished on the head node yet. "
+            "If the program's tasks and actors never start, uv is the likely cause (%s)",
+            HINT,
+        )
 
 
 @contextlib.contextmanager
@@ -154,6 +129,51 @@ def named_in_timeouts() -> Iterator[None]:
         if not error.hint and worker_command() is not None:
             error.hint = f"check that uv works on every node, or, {HINT}"
         raise
+
+
+def _wait_for_trial(timeout_s: float) -> bool:
+    """Return True if this job's workers can start, or False if that is not known yet.
+
+    All calls of a job share one trial, and ``timeout_s`` counts from its start. A trial that never ends
+    therefore delays the job only once.
+
+    Raises:
+        ConfigError: The workers' command has failed.
+    """
+    global _trial
+    command = worker_command()
+    # If this process is itself a Ray worker, the command evidently works.
+    if command is None or ray_private("worker", "global_worker", "mode") == ray.WORKER_MODE:
+        return True
+
+    context = ray.get_runtime_context()
+    job = (context.get_job_id(), context.get_node_id())
+    trial = _trial
+    if trial is None or trial.job != job:
+        trial = _Trial(job, _try_on_head_node(command), started_at=time.monotonic())
+        _trial = trial
+    if trial.has_passed:
+        return True
+
+    remaining_s = max(0.0, trial.started_at + timeout_s - time.monotonic())
+    try:
+        with waiting_for("uv to prepare this program's environment on Ray's head node", is_routine=True):
+            failure = ray.get(trial.failure, timeout=remaining_s)
+    except GetTimeoutError:
+        # uv may still be downloading packages. The command can yet fail, so the next call looks again.
+        return False
+    except RayError:
+        # Ray could not run the task, which says nothing about uv.
+        _trial = None
+        return False
+
+    if failure is not None:
+        _trial = None
+        raise ConfigError(
+            f"Ray starts this program's workers with `uv run`, which fails: {failure}", hint=HINT
+        )
+    trial.has_passed = True
+    return True
 
 
 def _try_on_head_node(command: str) -> ray.ObjectRef[str | None]:

@@ -43,9 +43,12 @@ def test_a_command_that_has_worked_is_tried_again_only_in_another_job(head: Mock
     assert head.start.call_count == 2
 
 
-def test_a_launch_waits_for_the_trial_that_a_warning_has_left_running(head: Mock) -> None:
+def test_an_unfinished_trial_is_reported_and_a_launch_waits_for_it(head: Mock, caplog) -> None:
     head.get.side_effect = [GetTimeoutError(), "no such file"]
     uv_hook.warn_if_workers_cannot_start()
+    assert "has not finished" in caplog.text
+    assert uv_hook.VARIABLE in caplog.text
+
     with pytest.raises(ConfigError, match="no such file"):
         uv_hook.check_workers_can_start()
     assert head.start.call_count == 1

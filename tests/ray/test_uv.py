@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 import sys
 import zipfile
@@ -121,7 +122,8 @@ def test_a_running_cluster_needs_the_hook_only_for_new_actors(project: Project, 
 
     program = project.uv("run", "first.py")
     assert program.stdout == "sent\n"
-    assert "tasks and actors will never start" in program.stderr
+    # The warning is less definite if uv has not failed yet, as on a busy machine.
+    assert re.search("tasks and actors (will )?never start", program.stderr)
     assert f"{VARIABLE}=0" in program.stderr
 
     assert f"{VARIABLE}=0" in project.uv("run", "raftlog", "restart").stderr
