@@ -477,14 +477,16 @@ class DataDirError(RaftlogError):
 class DataDirLocked(DataDirError):
     """Another running broker is using the directory.
 
-    Remedy: Stop the process that the message names, or choose another directory.
+    Remedy: If another program has just started the same cluster, run your program again to join it.
+    Otherwise, stop the cluster to which the named process belongs, or choose another directory.
     """
 
 
 class ForeignDataDir(DataDirError):
     """The directory belongs to another cluster or broker.
 
-    Remedy: Pass this cluster's own directory as ``data_dir``, or move the foreign directory away.
+    Remedy: Pass this cluster's own directory as ``data_dir``, or move the foreign directory away once
+    no cluster uses it.
     """
 
 

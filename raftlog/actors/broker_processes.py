@@ -13,7 +13,7 @@ from typing import Any, Final, Literal, NamedTuple
 
 import msgspec
 import ray
-from ray.exceptions import ActorUnschedulableError, RayActorError, RayError
+from ray.exceptions import ActorUnschedulableError, RayActorError, RayError, RayTaskError
 
 from raftlog.actors.broker import (
     BrokerActor,
@@ -41,6 +41,7 @@ from raftlog.controller.controller import ObservedProcesses
 from raftlog.controller.reconcile import JoinBroker, StartBroker
 from raftlog.errors import (
     ClusterInUse,
+    DataDirLocked,
     RaftlogError,
     RequestTimeout,
 )
@@ -309,8 +310,7 @@ class RayBrokerProcesses:
         for broker_id, error in self.start_errors.items():
             if not error.is_repeated or broker_id in self.brokers_with_lost_data:
                 continue
-            # Ray's error text is a whole traceback. Show only its last line, which is the broker's own
-            # message.
+            # The text of an unexpected error is a whole traceback, whose last line names the error.
             reason = error.message.splitlines()[-1]
             for node_id, broker_ids in self.nodes.nodes_with_data().items():
                 if broker_id in broker_ids:
@@ -587,8 +587,13 @@ class RayBrokerProcesses:
         if not isinstance(error, RayActorError):
             ray.kill(actor)
 
-        why = str(error) or _timeout_message(node_id)
-        self.start_errors[broker_id] = StartError(why, is_repeated)
+        # Ray's text for an error is a whole traceback, in which raftlog's own message would be hard to find.
+        cause = error.cause if isinstance(error, RayTaskError) else None
+        if isinstance(cause, RaftlogError):
+            why = f"{type(cause).__name__}: {cause}"
+        else:
+            why = str(error) or _timeout_message(node_id)
+        self.start_errors[broker_id] = StartError(why, is_repeated, isinstance(cause, DataDirLocked))
         self._log("broker_not_started", broker_id, f"failed to start: {why}")
 
     async def _check_has_data(self, actor: Actor, node_id: str) -> bool:

@@ -84,6 +84,7 @@ from raftlog.errors import (
     ClusterInUse,
     ConfigError,
     DataDirError,
+    DataDirLocked,
     DataNotFound,
     NotRunning,
     RaftlogError,
@@ -519,7 +520,8 @@ class ClusterHost:
         if not processes.running:
             errors = sorted(processes.start_errors.items())
             reasons = "; ".join(f"broker {broker_id}: {error}" for broker_id, error in errors)
-            raise DataDirError(f"no broker of cluster {processes.spec.name!r} could be started: {reasons}")
+            kind = DataDirLocked if any(error.is_locked for _, error in errors) else DataDirError
+            raise kind(f"no broker of cluster {processes.spec.name!r} could be started: {reasons}")
         await processes.wait_until_ready()
 
     def _how_started(self, *, has_adopted: bool) -> str:

@@ -338,7 +338,8 @@ def _wait_for_cluster(actor: Actor, spec: ClusterSpec) -> tuple[Bootstrap, Clust
             _resume_wait(spec)
         if isinstance(error, DataDirLocked):  # for example, two scripts are running at once
             hint = (
-                "programs share one cluster if you run `ray start --head` before the first of them; "
+                "if another program has just started this cluster, run this program again to join it; "
+                "programs always share one cluster if you run `ray start --head` before the first of them; "
                 "ephemeral=True (--ephemeral) uses a separate directory, which is deleted when the "
                 "cluster stops"
             )

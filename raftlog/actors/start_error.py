@@ -17,10 +17,12 @@ class StartError(NamedTuple):
         message: The error, or the step that a starting broker has reached.
         is_repeated: True from the broker's second failure on. A first attempt can fail merely because the
             broker's previous process has not released its folder yet.
+        is_locked: True if another process uses the broker's folder. This is not sent to clients.
     """
 
     message: str
     is_repeated: bool = False
+    is_locked: bool = False
 
     def __str__(self) -> str:
         """Return the string that clients of all releases expect."""

@@ -20,7 +20,7 @@ from raftlog.actors.broker_processes import CALL_TIMEOUT_S, ClusterSpec, RayBrok
 from raftlog.actors.node_inventory import RayNode
 from raftlog.controller.controller import Controller
 from raftlog.controller.reconcile import StartBroker
-from raftlog.errors import RaftlogError, RequestTimeout, StorageFailed
+from raftlog.errors import DataDirError, DataDirLocked, RaftlogError, RequestTimeout, StorageFailed
 from raftlog.version import software_version
 from simulator.environment.loop import SimLoop
 
@@ -302,3 +302,19 @@ def test_settings_that_differ_from_the_running_cluster_are_listed() -> None:
         "election_timeout_ms": 2000,
         "log_format": "text",
     }
+
+
+@pytest.mark.parametrize(("kind", "raised"), [(DataDirLocked, DataDirLocked), (StorageFailed, DataDirError)])
+def test_a_start_without_any_broker_shows_their_errors_without_a_traceback(
+    actors: dict[int, FakeBroker], kind: type[RaftlogError], raised: type[RaftlogError]
+) -> None:
+    processes = RayBrokerProcesses(ClusterSpec("c", 1, "data"), wake=lambda: None)
+    actors[0] = FakeBroker()
+    error = RayTaskError("start", "Traceback (most recent call last): ...", kind("the reason"))
+    processes._note_failed_start(0, NODE.node_id, actors[0], error)
+
+    host = SimpleNamespace(_processes=processes, _node_of_broker={})
+    with closing(SimLoop(1)) as loop, pytest.raises(DataDirError) as caught:
+        loop.run_until_complete(cluster_host.ClusterHost._start_brokers(host))
+    assert type(caught.value) is raised
+    assert str(caught.value).endswith(f"could be started: broker 0: {kind.__name__}: the reason")

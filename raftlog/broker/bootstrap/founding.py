@@ -178,7 +178,8 @@ async def found(
             raise ForeignDataDir(
                 f"the directory belongs to broker {existing.broker_id} of cluster {existing.cluster_name!r} "
                 f"({existing.cluster_id}), not to broker {broker_id} of {plan.cluster_name!r} "
-                f"({plan.cluster_id}): give each broker a directory of its own"
+                f"({plan.cluster_id}): give each broker a directory of its own",
+                hint="if another program has just started a cluster here, run this program again to join it",
             )
         return existing
 
