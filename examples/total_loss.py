@@ -148,11 +148,13 @@ def wait_until_saved(log: Log) -> None:
     began = time.monotonic()
     deadline = time.monotonic() + STALL_TIMEOUT_S
     while True:
+        # Read the clock before asking. After a slow response, the archive would seem newer than it is.
+        waited_s = time.monotonic() - began
         unsaved_s = [
             broker.unsaved_s for broker in log.describe_cluster().brokers if broker.unsaved_s is not None
         ]
         # add 1, because unsaved_s is in whole seconds
-        if min(unsaved_s, default=math.inf) + 1 < time.monotonic() - began:
+        if min(unsaved_s, default=math.inf) + 1 < waited_s:
             return
         if time.monotonic() > deadline:
             raise TimeoutError(f"the archive has not been updated for {STALL_TIMEOUT_S:.0f} s")
