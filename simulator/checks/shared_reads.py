@@ -9,13 +9,16 @@ from __future__ import annotations
 
 import itertools
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from math import inf
 from typing import Final
+from unittest.mock import patch
 
 from raftlog import aio
 from raftlog.broker.coordinators.group_replica import GroupReplica
+from raftlog.client.consumer.bounded_read import BoundedRead
 from raftlog.errors import ConfigError, RaftlogError
 from raftlog.record.types import RecordMetadata
 from simulator.checks.bounded_reads import GROUP_KINDS, BoundedReader, recorded_warnings
@@ -41,6 +44,21 @@ def draw_shared_reads(seed: int) -> SharedReadsProfile | None:
     """Draw the settings of a seed, or return None if it lacks the check."""
     rng = random.Random(f"shared reads {seed}")
     return SharedReadsProfile(rng.choice(["group", *GROUP_KINDS])) if rng.random() < 0.25 else None
+
+
+@contextmanager
+def _when_a_read_ends(callback: Callable[[], None]) -> Iterator[None]:
+    """Call ``callback`` at the moment when a bounded read decides that it is complete."""
+    may_end = BoundedRead.may_end
+
+    def observed(read: BoundedRead, *, has_read_own_partitions: bool) -> bool:
+        is_complete = may_end(read, has_read_own_partitions=has_read_own_partitions)
+        if is_complete:
+            callback()
+        return is_complete
+
+    with patch.object(BoundedRead, "may_end", observed):
+        yield
 
 
 class SharedReads:
@@ -112,18 +130,25 @@ class SharedReads:
         idle_timeout = rng.choice([None, 2.0]) if self._profile.kind == "group" else None
         task = loop.run_as(_READER, self._reader.check(self._profile.kind, idle_timeout, left_to_others))
 
-        def watch_until(time: float) -> bool:
+        def note_owners() -> None:
             left_to_others.update(self._owned_by_members_running_at(began - _IN_FLIGHT_S))
+
+        def watch_until(time: float) -> bool:
+            note_owners()
             return task.done() or loop.time() >= time
 
-        for _ in range(rng.randint(0, 2)):
-            at = loop.time() + rng.choice([0.01, 0.1, 1.0, 3.0])
-            self._wait_until(lambda at=at: watch_until(at))  # type: ignore[misc]
-            if rng.random() < 0.2:
-                self._restart_coordinator()
-            else:
-                self._disturb()
-        self._wait_until(lambda: watch_until(inf))
+        # ``_wait_until`` only polls. It would miss a live member that inherits a dead one's partition just
+        # before the read ends.
+        with _when_a_read_ends(note_owners):
+            for _ in range(rng.randint(0, 2)):
+                at = loop.time() + rng.choice([0.01, 0.1, 1.0, 3.0])
+                self._wait_until(lambda at=at: watch_until(at))  # type: ignore[misc]
+                if rng.random() < 0.2:
+                    self._restart_coordinator()
+                else:
+                    self._disturb()
+            self._wait_until(lambda: watch_until(inf))
+
         try:
             task.result()
         except ConfigError:
