@@ -80,6 +80,10 @@ class StorageConfig:
     """The state machine is snapshotted at the end of each segment, and whenever this many bytes have been
     applied since the last snapshot. After a crash, at most this much is applied again.
     """
+    read_turn_entries: int = 512
+    """About how many entries large fetch responses may read in one iteration of the event loop. See
+    ``read_turns``.
+    """
     index_cache_entries: int = 64
     """The maximum number of indexes of sealed segments to keep in memory."""
     open_files_max: int = 512

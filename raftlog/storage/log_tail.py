@@ -15,12 +15,14 @@ from array import array
 from bisect import bisect_left, bisect_right
 
 from raftlog.raft.types import ENTRY_BYTES, Entry
-from raftlog.record.batch import CONTROL
-from raftlog.record.frame import BATCH, Buffer
+from raftlog.record.batch import BATCH_HEADER_BYTES, CONTROL
+from raftlog.record.frame import BATCH, FRAME_HEADER_BYTES, Buffer
+from raftlog.storage.read_turns import BYTES_PER_COST, READ_COST, PartialFrames
 from raftlog.storage.segments.index import NO_TIMESTAMP
 from raftlog.storage.segments.segment import batch_fields, unpack_batch_entry
 from raftlog.util.ensure import ensure
 
+_BATCH_ENTRY_BYTES_MIN = FRAME_HEADER_BYTES + BATCH_HEADER_BYTES
 _JOIN_BYTES = 16 << 10
 """Adjacent encoded entries that are smaller than this are joined into one buffer when they are read. A socket
 sends a few large buffers much faster than thousands of small ones.
@@ -163,20 +165,36 @@ class LogTail:
             entries.append(entry)
         return entries
 
-    def frames(self, offset: int, limit_index: int, bytes_max: int) -> list[Buffer]:
+    def read_cost(self, offset: int, bytes_max: int, entries_max: int) -> int:
+        """Estimate the cost of :meth:`frames`, as ``read_turns`` defines it."""
+        slot = bisect_right(self.ends, offset)
+        count = len(self.entries) - slot
+        if not count:
+            return READ_COST
+
+        # The number of entries is an upper bound. Their size is guessed from the first one.
+        count = min(count, entries_max, bytes_max // _BATCH_ENTRY_BYTES_MIN + 1)
+        entry_bytes = len(self.entries[slot].frame)
+        return READ_COST + count + min(count * entry_bytes, bytes_max + entry_bytes) // BYTES_PER_COST
+
+    def frames(self, offset: int, limit_index: int, bytes_max: int, entries_max: int) -> list[Buffer]:
         """Return the encoded entries, starting with the batch that contains ``offset``. See
         ``ReplicaLog.try_read``.
         """
         # Only batches advance the offset, so the first entry that ends above ``offset`` is a batch.
         slot = bisect_right(self.ends, offset)
-        stop = min(len(self.entries), limit_index + 1 - self.first_index)
+        end = min(len(self.entries), limit_index + 1 - self.first_index)
+        stop = min(end, slot + entries_max)
         frames: list[Buffer] = []
         size = 0
         for entry in self.entries[slot:stop]:
             size += len(entry.frame)
-            if frames and size > bytes_max:
-                break
+            if size > bytes_max and frames:
+                return join_small(frames)
             frames.append(entry.frame)
+
+        if stop < end and size < bytes_max:
+            return PartialFrames(join_small(frames), self.ends[stop - 1])
         return join_small(frames)
 
     def term_before(self, offset: int) -> int:
@@ -206,6 +224,8 @@ def join_small(frames: list[Buffer]) -> list[Buffer]:
     """Join each run of consecutive small buffers into one buffer."""
     if len(frames) < 2:
         return frames
+    if max(map(len, frames)) < _JOIN_BYTES:
+        return [b"".join(frames)]
 
     joined: list[Buffer] = []
     run: list[Buffer] = []

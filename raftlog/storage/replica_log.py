@@ -31,6 +31,7 @@ from raftlog.record.frame import CONF, SEGMENT_END, Buffer
 from raftlog.record.runs import Runs
 from raftlog.storage.config import ReplicaSpec, StorageConfig
 from raftlog.storage.log_tail import LogTail, TailMemory
+from raftlog.storage.read_turns import ANY_ENTRIES, BYTES_PER_COST, READ_COST, ReadTicket
 from raftlog.storage.segments.index import NO_TIMESTAMP
 from raftlog.storage.segments.missing import MissingRecords
 from raftlog.storage.segments.ranges import count_before_timestamp, sum_bytes
@@ -571,7 +572,18 @@ class ReplicaLog:
             return self.tail.slice(lo, hi, bytes_max)
         return await self._reader.entries(self.segment_of(lo), lo, hi, bytes_max)
 
-    def try_read(self, offset: int, limit_index: int, bytes_max: int) -> list[Buffer] | None:
+    def read_cost(self, offset: int, bytes_max: int, entries_max: int) -> int:
+        """Estimate the cost of :meth:`try_read`, as ``read_turns`` defines it."""
+        if offset >= self.tail.base_offset:
+            return self.tail.read_cost(offset, bytes_max, entries_max)
+        if self._is_in_volumes(offset) or not self._in_segments():
+            # A volume file has checksums for whole blocks, so a read does not visit its entries.
+            return READ_COST + bytes_max // BYTES_PER_COST
+        return self._reader.read_cost(self._segment_by_offset(offset), offset, bytes_max, entries_max)
+
+    def try_read(
+        self, offset: int, limit_index: int, bytes_max: int, entries_max: int = ANY_ENTRIES
+    ) -> list[Buffer] | None:
         """Read consecutive encoded entries (frames) without blocking, from the batch that contains ``offset``
         up to ``limit_index``.
 
@@ -582,6 +594,8 @@ class ReplicaLog:
             offset: The record offset to start at.
             limit_index: The log index of the last committed entry that may be returned.
             bytes_max: A soft limit. At least one batch is returned if there is one.
+            entries_max: A soft limit, which does not apply to volume files. If this limit ends the read, the
+                frames are returned as PartialFrames.
 
         Returns:
             Consecutive buffers, an empty list if there is no batch to return, or None if reading would block.
@@ -590,21 +604,28 @@ class ReplicaLog:
             self.volumes.check_not_lost(offset)
             return self.volumes.try_read(offset, bytes_max)
         if offset >= self.tail.base_offset or not self._in_segments():
-            return self.tail.frames(offset, limit_index, bytes_max)
+            return self.tail.frames(offset, limit_index, bytes_max, entries_max)
         segment = self._segment_by_offset(offset)
         if segment.base_index > limit_index:
             return []
-        views = self._reader.try_read(segment, max(offset, segment.base_offset), limit_index, bytes_max)
-        return None if views is None else [*views]
+        start = max(offset, segment.base_offset)
+        return self._reader.try_read(segment, start, limit_index, bytes_max, entries_max)
 
-    async def read(self, offset: int, limit_index: int, bytes_max: int) -> list[Buffer]:
+    async def read(
+        self, offset: int, limit_index: int, bytes_max: int, ticket: ReadTicket | None = None
+    ) -> list[Buffer]:
         """Read like :meth:`try_read`, but wait for the disk if necessary.
+
+        Args:
+            ticket: Limits the number of entries. The caller must have spent :meth:`read_cost` on it. A read
+                that has waited for the disk waits for a further turn.
 
         Raises:
             DamagedData: An entry in a segment is corrupt.
             OffsetOutOfRange: The segment was removed during the read.
         """
-        frames = self.try_read(offset, limit_index, bytes_max)
+        entries_max = ANY_ENTRIES if ticket is None else ticket.entries_max
+        frames = self.try_read(offset, limit_index, bytes_max, entries_max)
         if frames is not None:
             return frames
         if self._is_in_volumes(offset):
@@ -613,7 +634,7 @@ class ReplicaLog:
         segment = self._segment_by_offset(offset)
         start = max(offset, segment.base_offset)
         try:
-            return [*await self._reader.read(segment, start, limit_index, bytes_max)]
+            return await self._reader.read(segment, start, limit_index, bytes_max, ticket)
         except RaftlogError as error:
             # The error is real if the segment is still in the log. Otherwise the segment was removed during
             # the read, and its records may have moved to a volume.

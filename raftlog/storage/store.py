@@ -27,6 +27,7 @@ from raftlog.storage.journal.replay import UnrecoveredReplica
 from raftlog.storage.journal.scan import JournalScan
 from raftlog.storage.log_tail import TailMemory
 from raftlog.storage.manifest import SOUND_PATH, Manifest, store_manifest
+from raftlog.storage.read_turns import ReadTurns
 from raftlog.storage.recovery.lost_writes import SuspectReplicas, find_losses
 from raftlog.storage.recovery.replicas import (
     Progress,
@@ -84,6 +85,7 @@ class BrokerStore:
         self.fault: RaftlogError | None = None
         self.on_fault: OnFault = _ignore
         self.watchdog: Final = disk.watchdog
+        self.read_turns: Final = ReadTurns(config.read_turn_entries)
         self.was_clean = True
         self.rebooted = False
         self.metadata_index = 0

@@ -8,6 +8,7 @@ fails if that is the first frame requested.
 from __future__ import annotations
 
 import struct
+from bisect import bisect_left
 from collections import OrderedDict
 from collections.abc import Callable
 from typing import Final, TypeAlias
@@ -19,6 +20,7 @@ from raftlog.raft.types import Entry
 from raftlog.record.frame import FRAME_HEADER_BYTES, Buffer, FrameKind
 from raftlog.storage.config import StorageConfig
 from raftlog.storage.disk import Disk, DiskFile
+from raftlog.storage.read_turns import ANY_ENTRIES, BYTES_PER_COST, READ_COST, PartialFrames, ReadTicket
 from raftlog.storage.segments.index import SparseIndex, read_index
 from raftlog.storage.segments.scan import scan_frames
 from raftlog.storage.segments.segment import Segment, batch_base_offset, batch_fields
@@ -31,6 +33,7 @@ _Frame: TypeAlias = tuple[int, int, int, int]
 """(start, end, kind, log index) of an encoded entry. ``start`` and ``end`` are positions in the bytes that
 were read.
 """
+_LOG_INDEX: Final = 3
 
 
 class SegmentReader:
@@ -54,9 +57,21 @@ class SegmentReader:
 
     # -- by record offset ------------------------------------------------------------------------------------
 
+    def read_cost(self, segment: Segment, offset: int, bytes_max: int, entries_max: int) -> int:
+        """Estimate the cost of reading from ``offset``, as ``read_turns`` defines it."""
+        index = segment.index
+        if index is None:
+            entries = min(segment.last_index + 1 - segment.base_index, entries_max)
+            size = min(segment.end_position, bytes_max)
+        else:
+            _, size, entries, _ = _read_range(
+                segment, index, index.slot_of_offset(offset), bytes_max, entries_max
+            )
+        return READ_COST + entries + size // BYTES_PER_COST
+
     def try_read(
-        self, segment: Segment, offset: int, limit_index: int, bytes_max: int
-    ) -> list[memoryview] | None:
+        self, segment: Segment, offset: int, limit_index: int, bytes_max: int, entries_max: int
+    ) -> list[Buffer] | None:
         """Return the segment's encoded entries, starting with the batch that contains ``offset``, or None if
         reading would block.
         """
@@ -65,19 +80,29 @@ class SegmentReader:
         if index is None or file is None:
             return None
         slot = index.slot_of_offset(offset)
-        start, size = _read_range(segment, index, slot, bytes_max)
+        start, size, _, next_offset = _read_range(segment, index, slot, bytes_max, entries_max)
         data = file.try_read(start, size)
         if data is None:
             return None
         # This runs for every fetch, so the calls are positional.
         frames, damage = self._verify_frames(segment, index, slot, start, size, data)
-        return _select_frames(data, frames, offset, limit_index, damage)
+        return _select_frames(data, frames, offset, limit_index, damage, next_offset)
 
-    async def read(self, segment: Segment, offset: int, limit_index: int, bytes_max: int) -> list[memoryview]:
+    async def read(
+        self, segment: Segment, offset: int, limit_index: int, bytes_max: int, ticket: ReadTicket | None
+    ) -> list[Buffer]:
         """Read like :meth:`try_read`, but wait for the disk if necessary."""
         index = await self.load_index(segment)
-        data, frames, damage = await self._frames(segment, index, index.slot_of_offset(offset), bytes_max)
-        return _select_frames(data, frames, offset=offset, limit_index=limit_index, damage=damage)
+        slot = index.slot_of_offset(offset)
+        entries_max = ANY_ENTRIES if ticket is None else ticket.entries_max
+        start, size, entries, next_offset = _read_range(segment, index, slot, bytes_max, entries_max)
+        data = await self._read(segment, start, size)
+
+        # Many reads can return from the disk together, and would all be verified in one turn.
+        if ticket is not None:
+            await ticket.spend(entries)
+        frames, damage = self._verify_frames(segment, index, slot, start, size, data)
+        return _select_frames(data, frames, offset, limit_index, damage, next_offset)
 
     async def _frames(
         self, segment: Segment, index: SparseIndex, slot: int, bytes_max: int
@@ -87,7 +112,7 @@ class SegmentReader:
 
         Return (the bytes, the valid entries in them, any damage that follows those entries).
         """
-        start, size = _read_range(segment, index, slot, bytes_max)
+        start, size, _, _ = _read_range(segment, index, slot, bytes_max, ANY_ENTRIES)
         data = await self._read(segment, start, size)
         return data, *self._verify_frames(segment, index, slot, start, size, data)
 
@@ -268,29 +293,35 @@ class SegmentReader:
 
 
 def _select_frames(
-    data: Buffer, frames: list[_Frame], offset: int, limit_index: int, damage: DamagedData | None
-) -> list[memoryview]:
+    data: Buffer,
+    frames: list[_Frame],
+    offset: int,
+    limit_index: int,
+    damage: DamagedData | None,
+    next_offset: int | None,
+) -> list[Buffer]:
     """Return the encoded entries, starting with the batch that contains ``offset``.
 
     The result ends at ``limit_index`` or at the first damaged entry. If the damage comes before the requested
-    batch, ``damage`` is raised.
+    batch, ``damage`` is raised. ``next_offset`` comes from :func:`_read_range`.
     """
-    begin = -1  # The position of the first selected entry, or -1 until one is found.
-    end = 0
-    for frame_start, frame_end, kind, entry_index in frames:
-        if entry_index > limit_index:
-            break
-        if begin < 0:
-            if kind != FrameKind.BATCH:
-                continue
-            next_offset, _ = batch_fields(data, frame_start)
-            if next_offset <= offset:
-                continue
-            begin = frame_start
-        end = frame_end
+    allowed = frames
+    if frames and frames[-1][_LOG_INDEX] > limit_index:
+        allowed = [frame for frame in frames if frame[_LOG_INDEX] <= limit_index]
 
-    if begin >= 0:
-        return [memoryview(data)[begin:end]]
+    for begin, _, kind, _ in allowed:
+        if kind != FrameKind.BATCH:
+            continue
+        batch_end_offset, _ = batch_fields(data, begin)
+        if batch_end_offset <= offset:
+            continue
+
+        _, end, _, _ = allowed[-1]
+        selected: list[Buffer] = [memoryview(data)[begin:end]]
+        if next_offset is not None and end == len(data) and damage is None:
+            return PartialFrames(selected, next_offset)
+        return selected
+
     if damage is not None:
         raise damage
     return []
@@ -307,13 +338,24 @@ def _close(segment: Segment) -> None:
         segment.file = None
 
 
-def _read_range(segment: Segment, index: SparseIndex, slot: int, bytes_max: int) -> tuple[int, int]:
-    """Return the (position, size) of the file range to read, starting at item ``slot`` of the sparse index.
+def _read_range(
+    segment: Segment, index: SparseIndex, slot: int, bytes_max: int, entries_max: int
+) -> tuple[int, int, int, int | None]:
+    """Choose the file range to read, starting at item ``slot`` of the sparse index.
 
-    The range consists of whole indexed blocks. It covers at least ``bytes_max`` bytes, or else the rest of
-    the segment.
+    The range consists of whole indexed blocks. It covers at least ``bytes_max`` bytes or ``entries_max``
+    entries, or else the rest of the segment.
+
+    Returns:
+        The position and size of the range, and the number of its entries. The last value is the record offset
+        after the range if ``entries_max`` has shortened it, and otherwise None.
     """
     start = index.positions[slot]
-    after = index.slot_after(slot, start + bytes_max)
-    end = index.positions[after] if after < len(index.positions) else segment.end_position
-    return start, end - start
+    first_index = index.indexes[slot]
+    after_bytes = index.slot_after(slot, start + bytes_max)
+    after = bisect_left(index.indexes, first_index + entries_max, slot + 1, after_bytes)
+    if after == len(index.positions):
+        return start, segment.end_position - start, segment.last_index + 1 - first_index, None
+
+    next_offset = index.offsets[after] if after < after_bytes else None
+    return start, index.positions[after] - start, index.indexes[after] - first_index, next_offset
