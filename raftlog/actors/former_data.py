@@ -47,6 +47,7 @@ RANGES_MAX: Final = 1_000
 """The maximum number of partitions listed in a report about an earlier cluster's leftover records. The list
 must be short, because the controller sends it every time it polls a broker.
 """
+_RETRY_AFTER_BUG_S: Final = 60.0
 _POLL_S: Final = 2.0
 _CONCURRENT_NODES_MAX: Final = 16
 _FOLDER_NAME: Final = re.compile(r"broker-\d+(-of-[0-9a-f-]+)?")
@@ -275,7 +276,12 @@ class FormerData:
     async def run(self) -> None:
         """Keep scanning new nodes, and nodes with leftover folders, until cancelled."""
         while True:
-            await self.update()
+            try:
+                await self.update()
+            except Exception:
+                # Without further scans, the health check would never report the data of an earlier cluster.
+                logger.exception("the scan for data of earlier clusters has failed, and will be repeated")
+                await asyncio.sleep(_RETRY_AFTER_BUG_S)
             await asyncio.sleep(_POLL_S)
 
     async def update(self) -> None:

@@ -628,6 +628,10 @@ class ReplicaRow(Struct, frozen=True):
     """The number of offsets from the first open transaction to the newest committed record behind it."""
     held_back_ms: int = 0
     """For how long that transaction has held back committed records."""
+    bytes_awaiting_room: int = 0
+    """On a leader, the size of the new replicas that the partition needs, and for which no broker has room.
+    The broker repeats what the controller last told it.
+    """
 
 
 class FormerDataRow(Struct, frozen=True):
@@ -742,6 +746,8 @@ class BrokerStatusResponse(Struct, frozen=True):
     """The reason why the broker cannot read from its disk, or an empty string if it can."""
     scrub_age_s: int = -1
     """The seconds since the broker last finished scrubbing its disk, or -1 if it does not report that."""
+    background_failures: list[str] = []
+    """A phrase for each kind of background work that an unexpected exception has stopped or interrupted."""
 
 
 class BrokerStatusRequest(Request[BrokerStatusResponse], frozen=True):
@@ -1142,5 +1148,7 @@ class BrokerHeartbeat(Struct, frozen=True):
     """If not 0, the sender's disk works, but the sender should lead only if no better broker can. A higher
     value means a worse leader.
     """
+    is_out_of_space: bool = False
+    """True if the sender's disk is full. Unlike ``full``, this is not set for trouble with reading."""
 
     api: ClassVar[int] = 32

@@ -159,11 +159,13 @@ class ReportResponse(Struct, frozen=True):
     """A hash of the partitions that the broker leads and their approximate sizes."""
     held_bytes: int = 0
     free_bytes: int | None = None
-    """The free space on the broker's device. Local data that also exists in the archive is counted as free
-    space, and is left out of ``held_bytes``.
+    """The free space on the broker's device that replicas can use. Local data that also exists in the archive
+    is counted as free space, and is left out of ``held_bytes``.
     """
     processor_ms: int = 0
     """The CPU time that the broker's process has used so far."""
+    received_bytes: int | None = None
+    """The size so far of the replicas that are being copied to the broker. Release 1.8 does not report it."""
 
 
 class ReportRequest(Request[ReportResponse], frozen=True):
@@ -186,6 +188,12 @@ class ReportRequest(Request[ReportResponse], frozen=True):
     """The ids of the brokers whose data is known to be lost. The repair of a damaged replica does not wait
     for these brokers to return.
     """
+    bytes_awaiting_room: dict[int, int] = msgspec.field(default_factory=dict)
+    """The size of the new replicas for which no broker has room, by the replica id of their partition's
+    leader. Only the leaders on the receiving broker are listed. The broker reports the sizes to clients.
+    """
+    nearly_full_brokers: list[int] = msgspec.field(default_factory=list)
+    """The ids of the brokers that the metadata leader should avoid when it places a new topic."""
 
     api = 24
     response = ReportResponse

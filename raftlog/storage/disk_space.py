@@ -78,6 +78,11 @@ class DiskSpace:
             self._task.cancel()
             await asyncio.wait((self._task,))
 
+    @property
+    def margin_bytes(self) -> int:
+        """The free space below which the device counts as full."""
+        return self._margin_bytes
+
     def count_appended(self, size: int) -> None:
         """Note that the broker has accepted ``size`` bytes, which are yet to be written."""
         self._appended_bytes += size
@@ -122,6 +127,9 @@ class DiskSpace:
                 return
             except OSError:
                 continue  # The free space is unknown. Writes will show whether there is any.
+            except Exception as error:  # noqa: BLE001 - otherwise the disk could fill up unnoticed
+                self._on_fault(StorageFailed(repr(error)))
+                return
 
     async def _check(self) -> None:
         """Measure the free space, and release or allocate the reserve accordingly.

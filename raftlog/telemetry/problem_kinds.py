@@ -50,6 +50,9 @@ PROBLEM_KINDS: Final = {
     "behind": ProblemKind("A partition is under-replicated.", ("RaftlogUnderReplicated",)),
     "placement": ProblemKind("Losing one node would leave a partition without a majority."),
     "controller": ProblemKind("The metadata actor is silent.", ("RaftlogControllerDown",)),
+    "background": ProblemKind(
+        "An unexpected exception has stopped or interrupted a broker's background work."
+    ),
     "certificate": ProblemKind("A broker's certificate has expired, or expires soon."),
     "client_certificate": ProblemKind("A Kafka client's certificate has expired, or expires soon."),
     "archive": ProblemKind("The archive is behind, loses objects, cannot be written or was taken over."),

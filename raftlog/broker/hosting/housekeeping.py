@@ -2,6 +2,8 @@
 
 Every few seconds, each replica drops the data that it no longer needs and fetches the volume files that it
 lacks. A leader also compacts and archives its partition.
+
+An unexpected exception in one partition is reported, and the loop continues with the other partitions.
 """
 
 from __future__ import annotations
@@ -10,8 +12,9 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
+from raftlog.broker.hosting.background_failures import BackgroundFailures
 from raftlog.broker.hosting.loss_reports import LossReports
 from raftlog.broker.hosting.replica_table import ReplicaTable
 from raftlog.broker.metadata.metadata_replica import MetadataReplica
@@ -36,7 +39,20 @@ created together would all do so at once, and this limit spreads them out.
 """
 
 
-async def run_housekeeping(broker_id: int, replicas: ReplicaTable) -> None:
+class _Job(NamedTuple):
+    """The words by which messages refer to the work of one loop."""
+
+    name: str
+    participle: str
+
+
+_FETCH: Final = _Job("the download of volumes", "compacted")
+_COMPACTION: Final = _Job("compaction", "compacted")
+_ARCHIVING: Final = _Job("archiving", "archived")
+_ARCHIVE_CHECK: Final = _Job("the check of archived volumes", "checked in the archive")
+
+
+async def run_housekeeping(broker_id: int, replicas: ReplicaTable, failures: BackgroundFailures) -> None:
     """Periodically run the housekeeping of each replica, one at a time, until cancelled."""
     while True:
         await asyncio.sleep(_INTERVAL_S)
@@ -61,6 +77,8 @@ async def run_housekeeping(broker_id: int, replicas: ReplicaTable) -> None:
                 logger.warning(
                     "broker %d: %s cannot drop old log segments now: %s", broker_id, replica.name, error
                 )
+            except Exception as error:  # noqa: BLE001 - the other replicas must still drop their old data
+                failures.step_failed("retention", error, replica.name)
 
 
 async def review_voters(metadata: MetadataReplica, liveness: BrokerLiveness) -> None:
@@ -77,16 +95,20 @@ async def review_voters(metadata: MetadataReplica, liveness: BrokerLiveness) -> 
             liveness.wake_if_busy(metadata)
 
 
-async def follow_volumes(replicas: ReplicaTable) -> None:
+async def follow_volumes(replicas: ReplicaTable, failures: BackgroundFailures) -> None:
     """Periodically let each replica fetch the volume files that it lacks, one replica at a time, until
     cancelled.
     """
     while True:
         await asyncio.sleep(_INTERVAL_S)
-        await _work_once(replicas, lambda replica: replica.compaction.fetch_listed_volumes(), "compacted")
+        await _work_once(
+            replicas, lambda replica: replica.compaction.fetch_listed_volumes(), _FETCH, failures
+        )
 
 
-async def compact_partitions(replicas: ReplicaTable, losses: LossReports) -> None:
+async def compact_partitions(
+    replicas: ReplicaTable, losses: LossReports, failures: BackgroundFailures
+) -> None:
     """Periodically compact the partitions that this broker leads, until cancelled. Only one compaction runs
     at a time.
     """
@@ -94,10 +116,10 @@ async def compact_partitions(replicas: ReplicaTable, losses: LossReports) -> Non
         await asyncio.sleep(_INTERVAL_S)
         # Losses are reported first, because compaction forgets which transactions a loss has aborted.
         await losses.review()
-        await _work_once(replicas, lambda replica: replica.compaction.run_if_due(), "compacted")
+        await _work_once(replicas, lambda replica: replica.compaction.run_if_due(), _COMPACTION, failures)
 
 
-async def archive_partitions(replicas: ReplicaTable) -> None:
+async def archive_partitions(replicas: ReplicaTable, failures: BackgroundFailures) -> None:
     """Periodically archive the partitions that this broker leads, one at a time, until cancelled.
 
     Fast-growing partitions are archived more often, so that an archive cut (cluster snapshot) finds little
@@ -115,14 +137,17 @@ async def archive_partitions(replicas: ReplicaTable) -> None:
         until_s = loop.time() + _INTERVAL_S
         while loop.time() < until_s:
             await asyncio.sleep(_BUSY_INTERVAL_S)
-            await _work_once(busy, lambda replica: replica.archiving.run_if_due(), "archived")
+            await _work_once(busy, lambda replica: replica.archiving.run_if_due(), _ARCHIVING, failures)
         busy.clear()
-        await _work_once(replicas, archive, "archived")
-        await _work_once(replicas, lambda replica: replica.archiving.upkeep.run(), "checked in the archive")
+        await _work_once(replicas, archive, _ARCHIVING, failures)
+        await _work_once(replicas, lambda replica: replica.archiving.upkeep.run(), _ARCHIVE_CHECK, failures)
 
 
 async def _work_once(
-    replicas: Iterable[Replica[Any]], work: Callable[[PartitionReplica], Awaitable[None]], what: str
+    replicas: Iterable[Replica[Any]],
+    work: Callable[[PartitionReplica], Awaitable[None]],
+    job: _Job,
+    failures: BackgroundFailures,
 ) -> None:
     for number, replica in enumerate(list(replicas), 1):
         if number % _REPLICAS_PER_YIELD == 0:
@@ -134,4 +159,6 @@ async def _work_once(
                 pass  # The next leader continues the work.
             # FileNotFoundError means that the replica was deleted in the meantime.
             except (RaftlogError, FileNotFoundError) as error:
-                logger.warning("%s cannot be %s now: %s", replica.name, what, error)
+                logger.warning("%s cannot be %s now: %s", replica.name, job.participle, error)
+            except Exception as error:  # noqa: BLE001 - the other partitions must still get their turn
+                failures.step_failed(job.name, error, replica.name)

@@ -88,7 +88,7 @@ class ResultWriter:
         self._result_topic_and_limit: tuple[Topic | None, int] = None, 0
         self._change_event = asyncio.Event()
         self._write_finished = asyncio.Event()
-        self._task = replica.host.spawn(self._run())
+        self._task = replica.host.spawn_loop("the writer of a queue's results", self._run())
 
     def close(self) -> None:
         """Stop writing, because leadership has ended."""

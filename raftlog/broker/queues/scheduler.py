@@ -66,7 +66,7 @@ class Scheduler:
         """Recheck the schedules, because they have changed."""
         self._wake_event.set()
         if self._run_task is None or self._run_task.done():
-            self._run_task = self._host.spawn(self._run())
+            self._run_task = self._host.spawn_loop("the scheduler of a queue", self._run())
 
     def stop(self) -> None:
         """Stop the scheduler, because the replica is no longer the leader."""

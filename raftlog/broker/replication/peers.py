@@ -402,10 +402,15 @@ class Peers:
                 link.first_attempt_done.set()
                 self._on_replaced(error)
                 return
-            except (RaftlogError, ValueError, OverflowError) as error:
+            except Exception as error:  # noqa: BLE001 - otherwise the peer would never be connected again
                 # ValueError and OverflowError mean that the stored address is invalid.
-                logger.debug(
-                    "broker %d cannot reach broker %d: %s", self.local.broker_id, link.broker_id, error
+                is_expected = isinstance(error, (RaftlogError, ValueError, OverflowError))
+                logger.log(
+                    logging.DEBUG if is_expected else logging.ERROR,
+                    "broker %d cannot reach broker %d: %r",
+                    self.local.broker_id,
+                    link.broker_id,
+                    error,
                 )
                 link.first_attempt_done.set()
                 self.revision += 1

@@ -44,7 +44,7 @@ QUEUE = QueueDescription(TOPIC.name, NAME, 30, 0, 0, 0, LONG_S, {}, LONG_S, Fals
 def reports_on_brokers(cluster: d.ClusterDescription) -> Iterator[Health]:
     for fields in (
         {"storage_fault": "StorageFull"},
-        {"free_bytes": 0},
+        {"free_bytes": 0, "background_failures": ["compaction has stopped with KeyError"]},
         {"disk_full_in_s": 1, "read_fault": "reads hang", "scrub_age_s": LONG_S, "is_unreachable": True},
         {"state": "draining", "node_id": "node1", "certificate_expires_ms": 0, "mixed_partitioners": ["a"]},
         {"archive_taken_by": "other"},

@@ -56,6 +56,19 @@ def silent_controller(survey: Survey) -> Iterator[Problem]:
         )
 
 
+def background_failures(survey: Survey) -> Iterator[Problem]:
+    """Report brokers whose background work has met an unexpected exception."""
+    for broker in survey.cluster.brokers:
+        if broker.background_failures:
+            yield Problem(
+                "background",
+                "attention",
+                f"on broker {broker.id}, {', and '.join(broker.background_failures)}",
+                "this is a bug in raftlog, so please report it with the traceback from the broker's log; "
+                f"{survey.command('raftlog restart')} starts any work again that has stopped",
+            )
+
+
 def unresponsive_brokers(survey: Survey) -> Iterator[Problem]:
     """Report brokers that do not respond and may still hold replicas."""
     lost = lost_brokers(survey.cluster)

@@ -41,6 +41,7 @@ RULES: Final[tuple[Rule, ...]] = (
     partitions.missing_records,
     disks.former_data,
     brokers.silent_controller,
+    brokers.background_failures,
     brokers.unresponsive_brokers,
     brokers.stuck_drains,
     partitions.lagging_replicas,
