@@ -14,6 +14,7 @@ from raftlog.record.consents import ACCEPTED, KnownLoss, covers, ranges_of
 from raftlog.record.frame import COMMAND, SEGMENT_END, Buffer
 from raftlog.record.volume import Volume
 from raftlog.state.partition import Command, PartitionState, encode_command
+from raftlog.storage.read_turns import ReadTicket
 from raftlog.storage.volumes.replica_volumes import VolumeFrames
 from raftlog.util.ensure import ensure
 
@@ -91,18 +92,19 @@ class RecordReplica(AssignedReplica[PartitionState]):
         """Return whether a user has accepted the loss of all offsets from ``start`` to ``end``."""
         return covers(ranges_of(self.known_losses, ACCEPTED), max(start, self.machine.log_start), end)
 
-    async def read(self, offset: int, bytes_max: int) -> list[Buffer]:
+    async def read(self, offset: int, bytes_max: int, ticket: ReadTicket | None = None) -> list[Buffer]:
         """Read log frames, starting with the batch that contains ``offset`` or else the next batch after it.
 
-        Raises the same errors as :meth:`ReplicaLog.read <raftlog.storage.replica_log.ReplicaLog.read>`.
+        ``ticket`` and the errors are as in :meth:`ReplicaLog.read
+        <raftlog.storage.replica_log.ReplicaLog.read>`.
         """
-        frames = await self.log.read(offset, self.node.applied, bytes_max)
+        frames = await self.log.read(offset, self.node.applied, bytes_max, ticket)
         aborted_from = max(self.machine.volumes_only_offset, self.machine.aborted_from)
         if offset < aborted_from and not isinstance(frames, VolumeFrames):
             # The data came from segments, but while the read was in flight, those segments were replaced by
             # volume files. The state machine then forgot which of their batches were aborted, so it can no
             # longer filter them. Read again, this time from the volume files, which have no aborted records.
-            frames = await self.log.read(offset, self.node.applied, bytes_max)
+            frames = await self.log.read(offset, self.node.applied, bytes_max, ticket)
         return frames
 
     async def find_volumes(self, start: int, end: int) -> tuple[Volume, ...]:
