@@ -47,6 +47,8 @@ from raftlog.storage.volumes.reader import VolumeReader
 from raftlog.storage.volumes.replica_volumes import ReplicaVolumes
 from raftlog.util.ensure import ensure
 
+_USUAL_JOURNAL_FILES: Final = 2
+"""A busy broker has the journal (WAL) file that it writes, and one that it keeps for reuse."""
 _DISK_SPACE: Final = "disk space"
 OnFault: TypeAlias = Callable[[RaftlogError | None], None]
 
@@ -286,6 +288,16 @@ class BrokerStore:
         the remaining space is needed for deleting data.
         """
         return not self._disk_space.is_nearly_full and not self._flusher.is_behind
+
+    @property
+    def unusable_free_bytes(self) -> int:
+        """The part of the device's free space that replicas cannot use.
+
+        The device counts as full shortly before it really is. A broker that has written little also has yet
+        to create its second journal (WAL) file, which it then keeps.
+        """
+        journal_files_to_come = max(0, _USUAL_JOURNAL_FILES - len(self._journal.files.on_disk))
+        return self._disk_space.margin_bytes + journal_files_to_come * self._config.journal_bytes
 
     @property
     def should_hand_over(self) -> bool:

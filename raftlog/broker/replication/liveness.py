@@ -206,6 +206,8 @@ class BrokerLiveness:
         """
         self._sequence = 0
         self._peer_states: dict[int, _PeerState] = {}
+        self.full_peers: Final[set[int]] = set()
+        """The ids of the other brokers whose latest heartbeat said that their disk is out of space."""
         self._timer: asyncio.TimerHandle | None = None
         self._next_tick_due_ms = 0
         self._heartbeat_due_ms = 0
@@ -495,6 +497,7 @@ class BrokerLiveness:
                 away=unreachable,
                 journal_synced=self._old_copies.position_for(broker_id),
                 reluctance=reluctance,
+                is_out_of_space=store.fault is not None,
             )
             self._peers.tell(broker_id, heartbeat)
 
@@ -516,6 +519,10 @@ class BrokerLiveness:
         # A reluctant broker may call itself full although it has space (see ``_send_heartbeats``).
         peer.is_disk_full = message.full and not message.reluctance
         peer.reluctance = message.reluctance
+        if message.is_out_of_space:
+            self.full_peers.add(broker_id)
+        else:
+            self.full_peers.discard(broker_id)
         # Remember how far the peer's journal is synced. If the peer later starts on an old copy of its disk,
         # this position reveals that.
         self._old_copies.remember(broker_id, message.journal_synced)

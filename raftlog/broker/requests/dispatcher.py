@@ -644,6 +644,7 @@ class RequestDispatcher:
             alive_brokers=self._alive_brokers(),
             read_fault=broker.store.watchdog.problem,
             scrub_age_s=broker.scrubber.age_s,
+            background_failures=broker.background_failures.describe(),
             nodes_without_brokers=self._controller.nodes_without_brokers,
         )
 
