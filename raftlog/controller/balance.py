@@ -9,6 +9,9 @@ goals, in order of priority. Each goal only chooses among the plans that satisfy
 4. Brokers hold about the same number of bytes. Partitions are swapped to close large gaps.
 5. The preferred leader counts of any two brokers differ by at most one.
 
+No goal may fill a disk. A broker receives a replica only if it has room, and a broker that is nearly full
+gives replicas away, as far as goal 2 allows (``room.py``).
+
 The plan moves as little as possible: a balanced assignment does not change, and between two unequal brokers
 only the difference moves. Balance is measured by sums of squares, as in the goals of Cruise Control for
 Kafka.
@@ -25,9 +28,10 @@ from collections import Counter, defaultdict, deque
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
-from itertools import islice
-from typing import Final, TypeAlias
+from math import inf
+from typing import Final, NamedTuple, TypeAlias
 
+from raftlog.controller.room import BALANCE_USAGE_MAX, NEARLY_FULL_USAGE, REPAIR_USAGE_MAX, Room
 from raftlog.controller.topic_spread import TopicSpread
 
 _CANDIDATES_MAX: Final = 16
@@ -72,6 +76,7 @@ class BrokerSummary:
     node_id: str
     zone: str = ""
     state: BrokerState = BrokerState.ALIVE
+    room: Room = field(default_factory=Room)
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,10 +99,18 @@ class Reason(Enum):
     LEADER_LEAVES = "its leader drains"
     LOST = "a replica is lost"
     DRAIN = "a replica drains"
+    SPACE = "a disk is nearly full"
     FACTOR = "replication factor"
     SPREAD = "nodes and zones"
     BALANCE = "balance"
     LEADERS = "balance of leaders"
+    UNDO = "a copy cannot finish"
+
+    @property
+    def usage_max(self) -> float:
+        """The fraction of its capacity up to which a broker may receive a replica for this reason."""
+        is_repair = self in (Reason.LEADER_LEAVES, Reason.LOST, Reason.DRAIN, Reason.FACTOR)
+        return REPAIR_USAGE_MAX if is_repair else BALANCE_USAGE_MAX
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,6 +133,15 @@ class Move:
         return len(self.added) * self.current.size
 
 
+class Plan(NamedTuple):
+    """The result of planning."""
+
+    moves: list[Move]
+    """At most one move per partition, most urgent first."""
+    awaiting_room: dict[PartitionAssignment, int]
+    """The partitions that need a new replica for which no broker has room, with the bytes that they need."""
+
+
 _Cost: TypeAlias = tuple[int, int]
 """Measures how unevenly a partition's replicas are spread: the sum of the squared replica counts per node,
 and the same sum per zone.
@@ -130,10 +152,11 @@ _Load: TypeAlias = tuple[int, int, int]
 
 @dataclass(slots=True)
 class _Blocked:
-    """The zones and nodes to which none of a broker's replicas can currently move."""
+    """The zones, nodes and brokers to which none of a broker's replicas can currently move."""
 
     zones: set[str] = field(default_factory=set)
     nodes: set[str] = field(default_factory=set)
+    brokers: set[int] = field(default_factory=set)
 
 
 class Planner:
@@ -167,6 +190,14 @@ class Planner:
         ``_current_assignments``.
         """
         self._bytes: Counter[int] = Counter()
+        self._planned_copy_bytes = dict.fromkeys(self._brokers, 0)
+        """The bytes that the plan copies to each broker. The replicas that it removes are not subtracted,
+        because those moves may come last.
+        """
+        self._smallest_size: dict[int, float] = dict.fromkeys(self._brokers, inf)
+        """A lower bound for the sizes of each broker's replicas."""
+        self.awaiting_room: Counter[int] = Counter()
+        """The bytes of the new replicas for which no broker has room, by the partition's number."""
         self._partitions_led_by: dict[int, dict[int, None]] = {broker_id: {} for broker_id in self._brokers}
 
         topic_numbers: dict[bytes, int] = {}
@@ -196,10 +227,12 @@ class Planner:
         """Fill in each broker's partitions, bytes and leaderships from the current assignment."""
         current = self._current_assignments
         for number, replicas in enumerate(self._planned_replicas):
+            size = current[number].size
             for broker_id in replicas:
                 self._partitions_on[broker_id][number] = None
                 self._replicas_by_topic.add(broker_id, number)
-                self._bytes[broker_id] += current[number].size
+                self._bytes[broker_id] += size
+                self._smallest_size[broker_id] = min(size, self._smallest_size[broker_id])
             if replicas:
                 self._partitions_led_by[replicas[0]][number] = None
                 self._leaders_by_topic.add(replicas[0], number)
@@ -209,6 +242,18 @@ class Planner:
 
     def _load_of(self, broker_id: int) -> _Load:
         return len(self._partitions_on[broker_id]), self._bytes[broker_id], broker_id
+
+    def _spare_bytes(self, broker_id: int, usage_max: float) -> float:
+        """Return how many more bytes the plan may copy to the broker. The result may be negative."""
+        room = self._brokers[broker_id].room
+        if usage_max == inf:
+            return inf
+        return usage_max * room.capacity - room.expected - self._planned_copy_bytes[broker_id]
+
+    def _has_room(self, broker_id: int, number: int, usage_max: float = BALANCE_USAGE_MAX) -> bool:
+        current = self._current_assignments[number]
+        # A replica that the plan returns to its present broker needs no copy.
+        return current.size <= self._spare_bytes(broker_id, usage_max) or broker_id in current.brokers
 
     def moves(self) -> list[Move]:
         """Return the planned moves, most urgent first."""
@@ -247,20 +292,76 @@ class Planner:
 
     # -- one partition ---------------------------------------------------------------------------------------
 
-    def repair(self) -> None:
-        """Restore every partition's replication factor, and spread its replicas over nodes and zones (goals 1
-        and 2).
+    def repair(self, *, is_room_scarce: bool = False) -> None:
+        """Restore every partition's replication factor (goal 1).
+
+        Args:
+            is_room_scarce: Give the room to lost replicas first, and place large partitions before small
+                ones, which can then fill the gaps.
         """
         if not self._alive_brokers:
             return
-        for number, current in enumerate(self._current_assignments):
+
+        def lost_and_large_first(number: int) -> tuple[bool, int]:
+            current = self._current_assignments[number]
+            states = {self._brokers[broker_id].state for broker_id in current.brokers}
+            return BrokerState.LOST not in states, -current.size
+
+        numbers = range(len(self._current_assignments))
+        for number in sorted(numbers, key=lost_and_large_first) if is_room_scarce else numbers:
+            current = self._current_assignments[number]
             states = {self._brokers[broker_id].state for broker_id in current.brokers}
             if not states <= STAYING_STATES or len(current.brokers) != current.factor:
                 self._restore_factor(number)
             planned = self._planned_replicas[number]
             if planned and self._brokers[planned[0]].state is BrokerState.RESTARTING:
                 self._prefer_staying_broker(number, Reason.LEADER_LEAVES)
-        self.spread()
+
+    def shortage(self) -> tuple[int, int]:
+        """Return how many partitions await room to replace a lost replica, and how many await room in all."""
+        lost = {broker.id for broker in self._brokers.values() if broker.state is BrokerState.LOST}
+        degraded = sum(not lost.isdisjoint(self._planned_replicas[number]) for number in self.awaiting_room)
+        return degraded, len(self.awaiting_room)
+
+    def relieve(self) -> None:
+        """Move replicas from nearly full brokers to those with plenty of room."""
+        for broker in self._alive_brokers:
+            if broker.room.excess:
+                self._shed(broker)
+
+    def _shed(self, broker: BrokerSummary) -> None:
+        """Move the broker's excess bytes away, as far as other brokers in suitable zones have room."""
+        partitions = self._current_assignments
+        held = self._partitions_on[broker.id]
+        # The plan may already remove replicas from the broker, for example for a lower replication factor.
+        already_removed = sum(
+            current.size
+            for number, current in enumerate(partitions)
+            if broker.id in current.brokers and number not in held
+        )
+        excess = broker.room.excess - already_removed
+        spare_bytes = max(self._spare_bytes(other.id, BALANCE_USAGE_MAX) for other in self._alive_brokers)
+        movable = [
+            number
+            for number in held
+            if 0 < partitions[number].size <= spare_bytes and number not in self._reasons
+        ]
+
+        for number in sorted(movable, key=lambda number: abs(partitions[number].size - excess)):
+            if excess <= 0:
+                return
+            new = self._choose_broker(number, broker.id)
+            if new is not None and self._keeps_spread(number, broker.id, new):
+                self._replace_broker(number, broker.id, new, Reason.SPACE)
+                excess -= partitions[number].size
+
+    def _keeps_spread(self, number: int, old: int, new: int) -> bool:
+        """Return whether the partition stays as well spread over nodes and zones if this replica moves."""
+        source = self._brokers[old]
+        target = self._brokers[new]
+        return self._can_move_to_node(number, source, target.node_id) and self._can_move_to_zone(
+            number, source, target.zone
+        )
 
     def spread(self) -> bool:
         """Spread every partition's replicas over nodes and zones (goal 2). Return whether anything
@@ -293,11 +394,11 @@ class Planner:
 
             if len(self._planned_replicas[number]) > current.factor:
                 self._replace_broker(number, broker_id, None, reason)
-            elif (new := self._choose_broker(number, broker_id)) is not None:
+            elif (new := self._choose_for_repair(number, broker_id)) is not None:
                 self._replace_broker(number, broker_id, new, reason)
 
         while len(self._planned_replicas[number]) < current.factor:
-            new = self._choose_broker(number, None)
+            new = self._choose_for_repair(number, None)
             if new is None:
                 break
             self._replace_broker(number, None, new, Reason.FACTOR)
@@ -322,12 +423,39 @@ class Planner:
         if staying:
             self._set_preferred_leader(number, min(staying, key=other_leaderships), reason)
 
-    def _choose_broker(self, number: int, instead_of: int | None) -> int | None:
+    def _choose_for_repair(self, number: int, instead_of: int | None) -> int | None:
+        """Choose a broker for a replica that the partition needs, like :meth:`_choose_broker`. If the only
+        obstacle is disk space, record that in ``awaiting_room``.
+        """
+        new = self._choose_broker(number, instead_of, REPAIR_USAGE_MAX)
+        is_drain = instead_of is not None and self._brokers[instead_of].state is BrokerState.DRAINING
+        if new is not None and not (is_drain and self._gives_up_spread_for_room(number, instead_of, new)):
+            return new
+
+        if self._choose_broker(number, instead_of, usage_max=inf) is not None:
+            self.awaiting_room[number] += self._current_assignments[number].size
+        return None
+
+    def _gives_up_spread_for_room(self, number: int, old: int | None, new: int) -> bool:
+        """Return whether this move costs the partition a node or a zone, which a fuller broker would keep.
+
+        A draining broker still serves its replica, so such a move waits. A lost replica does not wait,
+        because its zone is lost already.
+        """
+        assert old is not None
+        if self._keeps_spread(number, old, new):
+            return False
+        without_limit = self._choose_broker(number, old, usage_max=inf)
+        return without_limit is not None and self._keeps_spread(number, old, without_limit)
+
+    def _choose_broker(
+        self, number: int, instead_of: int | None, usage_max: float = BALANCE_USAGE_MAX
+    ) -> int | None:
         """Choose the broker that should receive a new replica of partition ``number``, or return None if none
         is available.
 
         ``instead_of`` is the broker whose replica is being replaced, or None if a replica is added. Its node
-        and zone do not count as occupied.
+        and zone do not count as occupied. The chosen broker stays within ``usage_max`` of its capacity.
         """
         planned = self._planned_replicas[number]
         others = [broker_id for broker_id in planned if broker_id != instead_of]
@@ -345,30 +473,46 @@ class Planner:
                 if zones[broker.zone] == replicas_in_zone
                 and not nodes[broker.node_id]
                 and broker.id not in planned
+                and self._has_room(broker.id, number, usage_max)
             )
-            if candidates := list(islice(suitable, _CANDIDATES_MAX)):
-                return self._best_for_topic(number, candidates)
+            if (chosen := self._best_with_room(number, suitable)) is not None:
+                return chosen
 
         # Every node has a replica already, so two replicas must share one.
         free = (
             self._brokers[broker_id]
             for _, _, broker_id in self._sorted_broker_loads
-            if broker_id not in planned
+            if broker_id not in planned and self._has_room(broker_id, number, usage_max)
         )
         best = min(free, key=lambda broker: (nodes[broker.node_id], zones[broker.zone]), default=None)
         return None if best is None else best.id
+
+    def _best_with_room(self, number: int, suitable: Iterable[int]) -> int | None:
+        """Choose among these brokers, which are sorted by load. A broker that the replica would fill beyond
+        the limit for balance is chosen only if all are like that, and then the one with the most room wins.
+        """
+        roomy: list[int] = []
+        tight: list[int] = []
+        for broker_id in suitable:
+            (roomy if self._has_room(broker_id, number) else tight).append(broker_id)
+            if len(roomy) == _CANDIDATES_MAX:
+                break
+
+        if roomy:
+            return self._best_for_topic(number, roomy)
+        return max(tight, key=lambda broker_id: self._spare_bytes(broker_id, REPAIR_USAGE_MAX), default=None)
 
     def _best_for_topic(self, number: int, candidates: list[int]) -> int:
         """Return the broker that has the fewest replicas of the partition's topic, among the candidates that
         need further replicas anyway. ``candidates`` are sorted by load, and the first one is the fallback.
         """
-        with_room = [
+        below_mean = [
             broker_id
             for broker_id in candidates
             if len(self._partitions_on[broker_id]) + 1 <= self._mean_replica_count
         ]
         return min(
-            with_room,
+            below_mean,
             key=lambda broker_id: self._replicas_by_topic.count(broker_id, number),
             default=candidates[0],
         )
@@ -383,6 +527,8 @@ class Planner:
             return (
                 stays,
                 *self._spread_cost(others),
+                # An operator may lower the replication factor in order to free a full disk.
+                self._brokers[broker_id].room.fits(0, NEARLY_FULL_USAGE),
                 is_first,
                 -len(self._partitions_on[broker_id]),
                 -self._bytes[broker_id],
@@ -477,6 +623,7 @@ class Planner:
             self._update_load(old, number, -size)
         if new is not None:
             self._update_load(new, number, size)
+            self._smallest_size[new] = min(size, self._smallest_size[new])
 
         self._update_leader(number, old_leader)
         # If the plan changes a partition several times, the first reason is kept.
@@ -498,6 +645,8 @@ class Planner:
             self._partitions_on[broker_id][number] = None
             self._replicas_by_topic.add(broker_id, number)
         self._bytes[broker_id] += size
+        if broker_id not in self._current_assignments[number].brokers:
+            self._planned_copy_bytes[broker_id] += size
 
         if is_ranked:
             insort(self._sorted_broker_loads, self._load_of(broker_id))
@@ -537,9 +686,9 @@ class Planner:
     def _move_one_replica(self, blocked: defaultdict[int, _Blocked]) -> bool:
         """Move one replica to a broker with fewer replicas, and return whether such a move was found.
 
-        The fullest broker is tried first. ``blocked`` holds, for each broker, the zones and nodes to which
-        none of its replicas can move without worsening their partition's spread. It saves repeating those
-        searches.
+        The fullest broker is tried first. ``blocked`` holds, for each broker, the places to which none of its
+        replicas can move, because that would worsen their partition's spread or there is no room. It saves
+        repeating those searches.
         """
         for _, _, source_id in reversed(self._sorted_broker_loads):
             source = self._brokers[source_id]
@@ -547,6 +696,9 @@ class Planner:
             blocked_places = blocked[source_id]
             for target in self._targets_for(source):
                 if target.zone in blocked_places.zones or target.node_id in blocked_places.nodes:
+                    continue
+                is_filled = self._spare_bytes(target.id, BALANCE_USAGE_MAX) < self._smallest_size[source_id]
+                if is_filled or target.id in blocked_places.brokers:
                     continue
 
                 chosen = self._choose_partition(source, target)
@@ -564,6 +716,8 @@ class Planner:
                     self._can_move_to_node(number, source, target.node_id) for number in source_partitions
                 ):
                     blocked_places.nodes.add(target.node_id)
+                else:
+                    blocked_places.brokers.add(target.id)
         return False
 
     def _unblock(self, blocked: defaultdict[int, _Blocked], number: int) -> None:
@@ -576,6 +730,9 @@ class Planner:
             places = blocked[broker_id]
             places.zones = {zone for zone in places.zones if not self._can_move_to_zone(number, broker, zone)}
             places.nodes = {node for node in places.nodes if not self._can_move_to_node(number, broker, node)}
+            places.brokers = {
+                other for other in places.brokers if not self._can_move(number, broker, self._brokers[other])
+            }
 
     def _targets_for(self, source: BrokerSummary) -> Iterator[BrokerSummary]:
         """Yield the brokers that have at least two replicas fewer than ``source``, the best target first.
@@ -618,10 +775,12 @@ class Planner:
         return min(candidates, key=leaders_then_bytes, default=None)
 
     def _can_move(self, number: int, source: BrokerSummary, target: BrokerSummary) -> bool:
-        """Return whether the partition stays at least as well spread if its replica moves from ``source`` to
-        ``target``.
+        """Return whether ``target`` has room for the partition's replica on ``source``, and the partition
+        stays at least as well spread if the replica moves there.
         """
-        if not self._can_move_to_node(number, source, target.node_id):
+        if not self._can_move_to_node(number, source, target.node_id) or not self._has_room(
+            target.id, number
+        ):
             return False
         return self._can_move_to_zone(number, source, target.zone)
 
@@ -801,23 +960,43 @@ class Planner:
 def plan(
     current: Sequence[PartitionAssignment], brokers: Sequence[BrokerSummary], *, balance: bool = True
 ) -> list[Move]:
+    """Return only the moves of :func:`make_plan`."""
+    return make_plan(current, brokers, balance=balance).moves
+
+
+def make_plan(
+    current: Sequence[PartitionAssignment], brokers: Sequence[BrokerSummary], *, balance: bool = True
+) -> Plan:
     """Plan the moves of replicas and preferred leaders.
+
+    The result is deterministic. After all moves of a plan have been carried out, the next plan is empty,
+    unless those moves have made room for others.
 
     Args:
         current: The current assignment of every partition, always in the same order.
         brokers: Every broker in the cluster.
         balance: Whether to also balance replica counts, bytes and leaders (goals 3 to 5).
-
-    Returns:
-        At most one move per partition, most urgent first. The result is deterministic. After all moves of a
-        plan have been carried out, the next plan is empty.
     """
     planner = Planner(current, brokers)
     planner.repair()
+    if planner.awaiting_room:
+        planner = min(_repair_in_scarce_room(current, brokers), planner, key=Planner.shortage)
+    planner.spread()
+    planner.relieve()
     if balance:
         # A change made by one step may enable another step. The loop terminates, because no step undoes the
         # result of a step with a higher priority.
         while any([planner.balance_replicas(), planner.balance_bytes(), planner.spread()]):
             pass
         planner.balance_leaders()
-    return planner.moves()
+
+    awaiting_room = {current[number]: size for number, size in planner.awaiting_room.items()}
+    return Plan(planner.moves(), awaiting_room)
+
+
+def _repair_in_scarce_room(
+    current: Sequence[PartitionAssignment], brokers: Sequence[BrokerSummary]
+) -> Planner:
+    planner = Planner(current, brokers)
+    planner.repair(is_room_scarce=True)
+    return planner

@@ -18,6 +18,7 @@ from typing import Any, Final, Protocol
 import msgspec
 
 from raftlog.client.cluster.cluster_client import ClusterClient
+from raftlog.controller.balance import Plan
 from raftlog.controller.observer import CALL_TIMEOUT_S, Observer
 from raftlog.controller.reconcile import (
     Action,
@@ -35,8 +36,9 @@ from raftlog.controller.reconcile import (
     find_work,
     intended_broker_count,
     nodes_without_brokers,
-    plan_moves,
+    plan_cluster,
 )
+from raftlog.controller.room import DiskWatch
 from raftlog.controller.sampling import ClusterView, log_changes
 from raftlog.errors import RaftlogError, StaleController
 from raftlog.net.rpc import FormerDataRow, MetadataCommandRequest, RemovedFolderRow
@@ -143,6 +145,7 @@ class Controller:
         self._loop = asyncio.get_running_loop()
         self._wake = asyncio.Event()
         self._observer = Observer(client)
+        self._disk_watch = DiskWatch()
         # A broker is *away* while it is not running. This maps its id to the time at which that was first
         # seen.
         self._away_since_ms: Mapping[int, int] = {}
@@ -203,7 +206,12 @@ class Controller:
             {**nodes_without_brokers(image, observed, self._policy), **processes.unusable}
         )
 
+        self._observer.nearly_full_brokers = [
+            broker_id for broker_id, disk in observed.disk_usage.items() if disk.is_nearly_full
+        ]
+
         tracker = self._observer.tracker
+        tracker.record_disks(observed.disk_usage)
         previous_view = self.view
         # Unary plus copies the counter of replicas per broker, without the brokers that have none.
         self.view = ClusterView(image, observed, at=self._loop.time(), replicas=+tracker.replicas_by_broker)
@@ -304,6 +312,7 @@ class Controller:
             # This is the number of brokers that the previous pass intended to keep.
             size=self._intended_broker_count,
             restarting=restarting,
+            disk_usage=self._disk_watch.update(poll.image.brokers, observer.loads, now_ms),
         )
 
     def _find_away_brokers(
@@ -343,10 +352,11 @@ class Controller:
 
         if tracker.needs_plan(image, states, now_ms):
             if tracker.partitions > _PLAN_IN_THREAD_PARTITIONS:
-                moves = await asyncio.to_thread(plan_moves, image, observed, states)
+                plan = await asyncio.to_thread(plan_cluster, image, observed, states)
             else:
-                moves = plan_moves(image, observed, states)
-            tracker.set_plan(moves, image, states, self._now_ms())
+                plan = plan_cluster(image, observed, states)
+            tracker.set_plan(plan.moves, image, states, self._now_ms())
+            self._observer.bytes_awaiting_room = _awaiting_room_by_replica(image, plan)
         return decide(image, observed, now_ms=now_ms, policy=self._policy, work=tracker.work())
 
     # -- acting ----------------------------------------------------------------------------------------------
@@ -428,3 +438,15 @@ class Controller:
             self._client.metadata_view, MetadataCommandRequest(), (payload,), timeout=CALL_TIMEOUT_S
         )
         return msgspec.convert(response.result, command.result)
+
+
+def _awaiting_room_by_replica(image: MetadataState, plan: Plan) -> dict[int, dict[int, int]]:
+    """Return the bytes that await room, by the broker id and replica id of each of the partitions' replicas.
+
+    Every replica gets the figure, because any of them may become the leader that reports it to clients.
+    """
+    by_broker: dict[int, dict[int, int]] = {}
+    for assignment, size in plan.awaiting_room.items():
+        for replica_id, broker_id in image.partition(assignment.topic_id, assignment.index).members:
+            by_broker.setdefault(broker_id, {})[replica_id] = size
+    return by_broker

@@ -100,6 +100,12 @@ class Observer:
         """The data folders that removed brokers have left on the nodes. The controller sends this list to the
         brokers, which report it to clients.
         """
+        self.nearly_full_brokers: list[int] = []
+        """The brokers that new topics should avoid. The controller sends this list to the brokers."""
+        self.bytes_awaiting_room: dict[int, dict[int, int]] = {}
+        """The size of the new replicas for which no broker has room, by the broker id and replica id of each
+        present replica of their partitions. The controller sends each broker its part.
+        """
 
     def set_no_broker_reasons(self, reasons: Mapping[str, str]) -> None:
         """Set the reasons why nodes have no broker. The next polls send them to the brokers, which report
@@ -192,7 +198,10 @@ class Observer:
                 self.tracker.record_report(broker_id, report.leads)
             self._report_digests[broker_id] = report.digest
             self.loads[broker_id] = Load(
-                report.held_bytes, report.free_bytes, self._cpu_usage(broker_id, report)
+                held_bytes=report.held_bytes,
+                free_bytes=report.free_bytes,
+                busy=self._cpu_usage(broker_id, report),
+                received_bytes=report.received_bytes,
             )
 
     def _forget(self, broker_id: int) -> None:
@@ -230,6 +239,8 @@ class Observer:
             former_data=self.former_data,
             removed_folders=self.removed_folders,
             gone_brokers=self.gone_brokers,
+            bytes_awaiting_room=self.bytes_awaiting_room.get(broker_id, {}),
+            nearly_full_brokers=self.nearly_full_brokers,
         )
 
         # Every pass of the controller waits for this call. Use a short timeout for a broker that neither the

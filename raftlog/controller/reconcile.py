@@ -11,11 +11,14 @@
     a broker stays unreachable           replace its replicas after a while, or at once if it was draining
     a lost broker has no replicas        remove it from the metadata
     replicas are missing or unbalanced   move them, a few to and from each broker at a time
+    a disk is nearly full                move replicas to brokers with room (``room.py``)
+    a copy can no longer finish          undo it
 
-Between two decisions, the controller remembers only how long each broker has been away or restarting, and how
-many brokers there were. Another controller can therefore continue in the middle of a move, and at worst
-copies the replicas of a broker that was only restarting. A move is in progress until the partition's Raft
-configuration matches its assignment in the metadata and the old replicas have left.
+Between two decisions, the controller remembers only how long each broker has been away or restarting, how
+many brokers there were, and how their disks have filled. Another controller can therefore continue in the
+middle of a move, and at worst copies the replicas of a broker that was only restarting. A move is in progress
+until the partition's Raft configuration matches its assignment in the metadata and the old replicas have
+left.
 
 A partition without a leader keeps its replicas, wherever they are and whatever state they are in. New
 replicas would have no leader to copy from, and the old ones may hold the only copies of the records.
@@ -24,8 +27,8 @@ replicas would have no leader to copy from, and the old ones may hold the only c
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from itertools import islice
 from math import ceil
 from typing import Final, NamedTuple, TypeAlias
@@ -36,9 +39,11 @@ from raftlog.controller.balance import (
     BrokerSummary,
     Move,
     PartitionAssignment,
+    Plan,
     Reason,
-    plan,
+    make_plan,
 )
+from raftlog.controller.room import DiskUsage, MoveInFlight, Room, find_overflowing, find_room
 from raftlog.controller.sizing import (
     Load,
     WorkerGroup,
@@ -56,9 +61,10 @@ _LIVE_BROKERS_MIN_FOR_REMOVAL: Final = 3
 group.
 """
 _CONCURRENT_JOINS_MAX: Final = 10
-_URGENT_REASONS: Final = frozenset({Reason.LOST, Reason.LEADER_LEAVES, Reason.DRAIN})
+_URGENT_REASONS: Final = frozenset({Reason.LOST, Reason.LEADER_LEAVES, Reason.DRAIN, Reason.SPACE})
 _URGENT_COPIES_MULTIPLIER: Final = 8
-"""The factor by which ``Policy.copies_per_broker_max`` is raised for replicas on lost or draining brokers.
+"""The factor by which ``Policy.copies_per_broker_max`` is raised for replicas on lost, draining or nearly
+full brokers.
 
 More small replicas are then copied in each iteration of the controller's loop. Large ones are still limited
 by ``Policy.bytes_max``.
@@ -143,6 +149,8 @@ class ObservedCluster:
     """
     restarting: frozenset[int] = frozenset()
     """Brokers that are marked as draining only because their node restarts. They keep their replicas."""
+    disk_usage: Mapping[int, DiskUsage] = field(default_factory=dict)
+    """The last known state of each broker's disk, by broker id. A broker that is not listed has no limit."""
 
 
 class Work(NamedTuple):
@@ -742,18 +750,25 @@ def _draining_brokers_without_user_topics(image: MetadataState) -> set[int]:
 def plan_moves(
     image: MetadataState, observed: ObservedCluster, states: Mapping[int, BrokerState]
 ) -> list[Move]:
-    """Return all replica and leader moves that the cluster needs now.
+    """Return only the moves of :func:`plan_cluster`."""
+    return plan_cluster(image, observed, states).moves
+
+
+def plan_cluster(image: MetadataState, observed: ObservedCluster, states: Mapping[int, BrokerState]) -> Plan:
+    """Return all replica and leader moves that the cluster needs now, and the repairs that await room.
 
     The policy's limits on concurrent moves are not applied. Partitions that are currently electing a leader
     are included.
     """
+    partitions = (partition for topic in image.topics.values() for partition in topic.partitions)
+    rooms = find_room(observed.disk_usage, _moves_in_flight(partitions, observed.led))
     sites = [
-        BrokerSummary(broker.broker_id, broker.node_id, broker.zone, states[broker.broker_id])
-        for broker in image.brokers.values()
+        BrokerSummary(broker_id, broker.node_id, broker.zone, states[broker_id], rooms.get(broker_id, Room()))
+        for broker_id, broker in image.brokers.items()
     ]
     # While a broker may be back at any moment, do not move replicas for balance.
     balance = {BrokerState.AWAY, BrokerState.RESTARTING}.isdisjoint(states.values())
-    return plan(current_assignments(image, observed, states), sites, balance=balance)
+    return make_plan(current_assignments(image, observed, states), sites, balance=balance)
 
 
 def leader_row(partition: Partition, led: Mapping[int, LedPartitionRow]) -> LedPartitionRow | None:
@@ -776,6 +791,16 @@ def unfinished_move(partition: Partition, led: Mapping[int, LedPartitionRow]) ->
     return None if has_converged else row
 
 
+def _moves_in_flight(
+    partitions: Iterable[Partition], led: Mapping[int, LedPartitionRow]
+) -> list[MoveInFlight]:
+    return [
+        MoveInFlight(partition, source=partition.hosts[row.replica_id], voters=row.voters, size=row.bytes)
+        for partition in partitions
+        if (row := unfinished_move(partition, led)) is not None
+    ]
+
+
 def is_converged(partition: Partition, led: Mapping[int, LedPartitionRow]) -> bool:
     """Return whether a partition has its assigned replicas and is led by its preferred leader."""
     return partition.replicas[0][0] in led and unfinished_move(partition, led) is None
@@ -796,7 +821,7 @@ class _CopyBudget:
         self._count.update((source, *targets))
         self._bytes.update(self._sizes(source, targets, size))
 
-    def has_room(self, source: int, targets: Collection[int], size: int, *, is_urgent: bool) -> bool:
+    def allows(self, source: int, targets: Collection[int], size: int, *, is_urgent: bool) -> bool:
         """Return whether this copy can start now without exceeding the limits of any broker involved."""
         count_max = self._policy.copies_per_broker_max
         if is_urgent:
@@ -805,8 +830,8 @@ class _CopyBudget:
         for broker_id, added_bytes in self._sizes(source, targets, size).items():
             if self._count[broker_id] >= count_max:
                 return False
-            # An idle broker accepts a copy of any size, or a large partition could never move.
-            if self._count[broker_id] and self._bytes[broker_id] + added_bytes > self._policy.bytes_max:
+            # A broker that copies nothing accepts a copy of any size, or a large partition could never move.
+            if self._bytes[broker_id] and self._bytes[broker_id] + added_bytes > self._policy.bytes_max:
                 return False
         return True
 
@@ -823,12 +848,23 @@ def _assignments(
     work: Work,
 ) -> Iterator[AssignReplicas]:
     """Yield the most urgent assignment changes that fit within the policy's limits."""
-    copies, leader_changes_left = _remaining_budgets(observed, policy, states, work)
+    in_flight = _moves_in_flight(work.unconverged, observed.led)
+    stuck = _find_stuck_moves(in_flight, observed, states, work)
+    undone = _undo(image, stuck)
+    yield from undone.values()
+
+    # A stuck copy does not count against the limits, or it would block other moves for as long as it lasts.
+    stuck_partitions = {move.partition for move in stuck}
+    progressing = [move for move in in_flight if move.partition not in stuck_partitions]
+    copies, leader_changes_left = _remaining_budgets(observed, policy, states, work, progressing)
+    rooms = find_room(observed.disk_usage, in_flight)
 
     # If any leadership still has to leave a draining or restarting broker, that takes priority over copying.
     has_pending_handovers = any(_moves_leader_first(move, states) for move in work.moves)
     for move in work.moves:
         partition = image.partition(move.current.topic_id, move.current.index)
+        if undone and partition in undone:
+            continue
         # The preferred leader is draining or restarting. Hand the leadership to a live replica before
         # anything is copied. Such a change is not subject to either limit.
         if _moves_leader_first(move, states):
@@ -840,7 +876,8 @@ def _assignments(
                 yield _assign(image, move, move.brokers)
         elif unfinished_move(partition, observed.led) is not None:
             # An earlier move of this partition is still in flight, and normally has to finish first.
-            if move.reason is Reason.LOST:  # redirect the move, which is stuck on a lost broker
+            # A move that is stuck on a lost broker is redirected instead.
+            if move.reason is Reason.LOST and _take_room(rooms, move, move.current.size):
                 yield _assign(image, move, move.brokers)
         elif (row := leader_row(partition, observed.led)) and (
             move.reason is Reason.LOST or not has_pending_handovers
@@ -849,27 +886,90 @@ def _assignments(
             # handovers are pending. The leader (``row`` is its report) sends the data, so the copy counts
             # against the limits of its broker too.
             copy = partition.hosts[row.replica_id], move.added, move.current.size
-            if copies.has_room(*copy, is_urgent=move.reason in _URGENT_REASONS):
+            is_allowed = copies.allows(*copy, is_urgent=move.reason in _URGENT_REASONS)
+            if is_allowed and _take_room(rooms, move, row.bytes):
                 copies.add(*copy)
                 yield _assign(image, move, move.brokers)
 
 
+def _take_room(rooms: dict[int, Room], move: Move, size: int) -> bool:
+    """Count the move's copies in ``rooms`` if they all fit, and return whether they do.
+
+    The plan has checked this too, but a large cluster's plan may be older than the brokers' latest reports.
+    """
+    receivers = [broker_id for broker_id in move.added if broker_id in rooms]
+    if not all(rooms[broker_id].fits(size, move.reason.usage_max) for broker_id in receivers):
+        return False
+    for broker_id in receivers:
+        rooms[broker_id] = replace(rooms[broker_id], expected=rooms[broker_id].expected + size)
+    return True
+
+
+def _find_stuck_moves(
+    in_flight: Sequence[MoveInFlight],
+    observed: ObservedCluster,
+    states: Mapping[int, BrokerState],
+    work: Work,
+) -> list[MoveInFlight]:
+    """Return the moves that may never finish, because a receiver is out of space, draining or lost."""
+    if not in_flight:
+        return []
+    # The planner redirects a copy to a lost broker by itself, unless no other broker has room.
+    redirected = {move.current.brokers for move in work.moves if move.reason is Reason.LOST and move.added}
+
+    def has_unfit_receiver(move: MoveInFlight) -> bool:
+        receiver_states = {states.get(broker_id) for broker_id in move.newcomers}
+        is_redirected = tuple(broker_id for _, broker_id in move.partition.replicas) in redirected
+        return BrokerState.DRAINING in receiver_states or (
+            BrokerState.LOST in receiver_states and not is_redirected
+        )
+
+    unfit = [move for move in in_flight if has_unfit_receiver(move)]
+    others = [move for move in in_flight if not has_unfit_receiver(move)]
+    return unfit + find_overflowing(observed.disk_usage, others)
+
+
+def _undo(image: MetadataState, stuck: Iterable[MoveInFlight]) -> dict[Partition, AssignReplicas]:
+    """Return the actions that give these partitions their present voters back.
+
+    A replica that replaces a damaged one on the same broker stays, because there is nothing to return to.
+    """
+    replicas_of = {
+        move.partition: move.undone()
+        for move in stuck
+        # The leader may name a voter that this copy of the metadata does not have yet.
+        if move.newcomers and move.partition.hosts.keys() >= set(move.voters)
+    }
+    if not replicas_of:
+        return {}
+    return {
+        partition: AssignReplicas(topic.name, topic.topic_id, index, replicas_of[partition], Reason.UNDO)
+        for topic in image.topics.values()
+        for index, partition in enumerate(topic.partitions)
+        if partition in replicas_of
+    }
+
+
 def _remaining_budgets(
-    observed: ObservedCluster, policy: Policy, states: Mapping[int, BrokerState], work: Work
+    observed: ObservedCluster,
+    policy: Policy,
+    states: Mapping[int, BrokerState],
+    work: Work,
+    in_flight: Iterable[MoveInFlight],
 ) -> tuple[_CopyBudget, int]:
     """Return what the moves in flight have left of the limits on replica copies and on leader changes."""
     copies = _CopyBudget(policy)
-    leader_changes_left = policy.leader_changes_max * max(1, len(states) // 10)
+    for move in in_flight:
+        copies.add(move.source, move.receivers, move.size)
 
+    leader_changes_left = policy.leader_changes_max * max(1, len(states) // 10)
     for partition in work.unconverged:
         # A partition that has not converged is either still copying replicas, or has the right replicas and
-        # is waiting for its preferred leader. Each ``row`` is the report of a partition's leader.
-        if (row := unfinished_move(partition, observed.led)) is not None:
-            receivers = [
-                broker_id for replica_id, broker_id in partition.replicas if replica_id not in row.voters
-            ]
-            copies.add(partition.hosts[row.replica_id], receivers, row.bytes)
-        elif leader_row(partition, observed.led) is not None:
+        # is waiting for its preferred leader.
+        if (
+            unfinished_move(partition, observed.led) is None
+            and leader_row(partition, observed.led) is not None
+        ):
             leader_changes_left -= 1
     return copies, leader_changes_left
 

@@ -78,6 +78,8 @@ class Load:
     """The free space on the broker's disk. The value is None until the broker has reported it."""
     busy: float = 0.0
     """The fraction of a core that the broker uses, averaged over a minute."""
+    received_bytes: int | None = None
+    """The size so far of the replicas that are being copied to the broker, or None if it is not reported."""
 
 
 def eligible_nodes(nodes: Iterable[S], occupied: Container[str] = (), *, at_least: int = 0) -> list[S]:

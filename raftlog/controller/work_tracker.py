@@ -15,6 +15,7 @@ from typing import Final, TypeAlias
 
 from raftlog.controller.balance import BrokerState, Move
 from raftlog.controller.reconcile import Work, is_converged, leader_row
+from raftlog.controller.room import DiskUsage
 from raftlog.net.rpc_cluster import LedPartitionRow
 from raftlog.state.image import Partition
 from raftlog.state.metadata import MetadataState
@@ -29,6 +30,8 @@ _PLAN_INTERVAL_MS_PER_PARTITION: Final = 2
 Planning takes about 0.03 ms per partition in a balanced cluster, and up to 0.5 ms while half of all replicas
 have to move. It therefore uses at most a quarter of a core, and usually far less.
 """
+_SIGNIFICANT_DISK_CHANGE: Final = 0.002
+"""The fraction of a disk's capacity by which its free space must change to need a new plan."""
 
 
 class WorkTracker:
@@ -73,7 +76,11 @@ class WorkTracker:
         once.
         """
         self._sizes_changed = False
-        """True if the size of any partition has changed since the plan was computed."""
+        """True if the size of any partition, or the room on any disk, has changed since the plan was
+        computed.
+        """
+        self._disk_usage: dict[int, DiskUsage] = {}
+        """The state of each disk when it last changed significantly, by broker id."""
 
     # -- what has changed ------------------------------------------------------------------------------------
 
@@ -119,6 +126,23 @@ class WorkTracker:
 
         for replica_id in before:
             self._leader_reports_for_update(replica_id, is_significant=True).pop(replica_id, None)
+
+    def record_disks(self, disks: Mapping[int, DiskUsage]) -> None:
+        """Record the state of the brokers' disks. A change needs a new plan, because moves may await room."""
+        before = self._disk_usage
+        self._disk_usage = {}
+        for broker_id, disk in disks.items():
+            known = before.get(broker_id, DiskUsage())
+            change = abs(disk.capacity - known.capacity) + abs(disk.held - known.held)
+            if (disk.is_measured, disk.must_shed) != (known.is_measured, known.must_shed):
+                self._plan_inputs = None
+            elif change > _SIGNIFICANT_DISK_CHANGE * disk.capacity:
+                self._sizes_changed = True
+            else:
+                # Keep the older state, so that small changes add up.
+                self._disk_usage[broker_id] = known
+                continue
+            self._disk_usage[broker_id] = disk
 
     def _leader_reports_for_update(
         self, replica_id: int, *, is_significant: bool

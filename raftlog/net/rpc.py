@@ -629,8 +629,8 @@ class ReplicaRow(Struct, frozen=True):
     held_back_ms: int = 0
     """For how long that transaction has held back committed records."""
     bytes_awaiting_room: int = 0
-    """On a leader, the size of the new replicas that the partition needs, and for which no broker has room.
-    The broker repeats what the controller last told it.
+    """The size of the new replicas that the partition needs, and for which no broker has room. The broker
+    repeats what the controller last told it.
     """
 
 

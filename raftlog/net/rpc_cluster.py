@@ -189,8 +189,8 @@ class ReportRequest(Request[ReportResponse], frozen=True):
     for these brokers to return.
     """
     bytes_awaiting_room: dict[int, int] = msgspec.field(default_factory=dict)
-    """The size of the new replicas for which no broker has room, by the replica id of their partition's
-    leader. Only the leaders on the receiving broker are listed. The broker reports the sizes to clients.
+    """The size of the new replicas for which no broker has room, by the id of the receiving broker's replica
+    of the same partition. The broker reports the sizes to clients.
     """
     nearly_full_brokers: list[int] = msgspec.field(default_factory=list)
     """The ids of the brokers that the metadata leader should avoid when it places a new topic."""

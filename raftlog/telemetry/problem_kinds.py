@@ -36,6 +36,7 @@ PROBLEM_KINDS: Final = {
     "disk": ProblemKind("A disk is full or has failed.", ("RaftlogStorageFault",)),
     "room": ProblemKind("A disk is nearly full.", ("RaftlogDiskNearlyFull",)),
     "filling": ProblemKind("A disk will soon be full.", ("RaftlogDiskFillingUp",)),
+    "awaiting_room": ProblemKind("A repair or a drain is waiting, because no broker has room for a replica."),
     "reads": ProblemKind("A broker's reads hang, or it is short of file descriptors or memory."),
     "scrub": ProblemKind("A broker has not checked all data on its disk for a week."),
     "repair": ProblemKind(

@@ -57,7 +57,7 @@ CONTROLLER: Final = (
     Mutation(
         "a reassignment that waits for a lost broker is not changed",
         "raftlog.controller.reconcile",
-        "if move.reason is Reason.LOST:  # redirect the move, which is stuck on a lost broker",
+        "if move.reason is Reason.LOST and _take_room(rooms, move, move.current.size):",
         "if False:",
         _LOSSES,
         _FIVE_FAR_APART,

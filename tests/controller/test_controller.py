@@ -111,7 +111,7 @@ def test_a_cluster_in_which_nothing_changes_needs_no_plan(
     world.settle()
     world.cluster.loop.run_for(10.0)
     decided: list[object] = []
-    monkeypatch.setattr(controller, "plan_moves", lambda *arguments: decided.append(arguments) or [])
+    monkeypatch.setattr(controller, "plan_cluster", lambda *arguments: decided.append(arguments))
     world.cluster.loop.run_for(30.0)
     assert decided == []
     monkeypatch.undo()

@@ -4,10 +4,14 @@ The criteria are, in order of priority (later ones only break ties):
 
 1. Put a partition's replicas on distinct nodes, if there are enough. A node is the unit of failure.
 2. Spread the replicas over zones as evenly as possible.
-3. Prefer the broker with the fewest replicas.
+3. Prefer a broker whose disk has room, and then the broker with the fewest replicas. Within a zone, the
+   replicas of other topics give a broker a head start of at most one.
 4. Among the next few candidates, prefer the broker that shares the fewest partitions with the brokers
    already chosen, so that the load of a failed broker is spread widely.
 5. Prefer the broker that was chosen least recently.
+
+Without that limit, a topic that is created while new brokers are being filled would get only those brokers.
+The controller would never spread it, because an uneven topic alone causes no move.
 
 The preferred leaders are then balanced until no broker leads two more partitions than another broker that
 could take one of them over. The time to place a replica grows with the number of zones, but not with the
@@ -26,6 +30,8 @@ from raftlog.errors import ConfigError, InvalidReplicationFactor
 
 _CANDIDATES_COMPARED_MAX: Final = 6
 """The maximum number of a zone's least loaded brokers that are compared when placing one replica."""
+_LOAD_WITHOUT_ROOM: Final = 1 << 32
+"""The load that is added to a broker without room. It exceeds every real number of replicas."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,6 +44,8 @@ class BrokerInfo:
     replicas: int = 0
     leaders: int = 0
     """The number of partitions for which this broker is the preferred leader."""
+    has_room: bool = True
+    """False if the broker's disk is nearly full."""
 
 
 def choose_fallback_brokers(
@@ -103,8 +111,22 @@ def place_replicas(
     ranked = sorted(brokers, key=lambda broker: broker.id)
     queues = _ZoneQueues(ranked)
     placement = [queues.take(replication_factor) for _ in range(partitions)]
-    _choose_leaders(placement, {broker.id: broker.leaders for broker in ranked})
+    leaders_max = min(broker.leaders for broker in ranked) + 1
+    _choose_leaders(placement, {broker.id: min(broker.leaders, leaders_max) for broker in ranked})
     return placement
+
+
+def _initial_loads(brokers: Sequence[BrokerInfo]) -> list[int]:
+    """Return the load with which each broker begins. Each replica of the new topic adds 1 to it."""
+    fewest_in_zone: dict[str, int] = {}
+    for broker in brokers:
+        fewest_in_zone[broker.zone] = min(broker.replicas, fewest_in_zone.get(broker.zone, broker.replicas))
+
+    loads = []
+    for broker in brokers:
+        load = min(broker.replicas, fewest_in_zone[broker.zone] + 1)
+        loads.append(load if broker.has_room else load + _LOAD_WITHOUT_ROOM)
+    return loads
 
 
 class _ZoneQueues:
@@ -112,11 +134,13 @@ class _ZoneQueues:
 
     def __init__(self, brokers: Sequence[BrokerInfo]) -> None:
         self._zones: dict[str, list[tuple[int, int, int, str]]] = {}
-        """For each zone, a sorted list of (replica count, when last chosen, broker id, node id)."""
-        for last_chosen, broker in enumerate(brokers):
-            self._zones.setdefault(broker.zone, []).append(
-                (broker.replicas, last_chosen, broker.id, broker.node_id)
-            )
+        """For each zone, a sorted list of (load, when last chosen, broker id, node id)."""
+        # Among brokers with the same load, those with fewer replicas come first. Without this order, every
+        # small topic would go to the lowest broker ids.
+        emptiest_first = sorted(brokers, key=lambda broker: broker.replicas)
+        loads = _initial_loads(emptiest_first)
+        for last_chosen, (broker, load) in enumerate(zip(emptiest_first, loads, strict=True)):
+            self._zones.setdefault(broker.zone, []).append((load, last_chosen, broker.id, broker.node_id))
         for queue in self._zones.values():
             queue.sort()
         self._choice_count = len(brokers)
@@ -134,10 +158,10 @@ class _ZoneQueues:
 
         for _ in range(count):
             zone, position = self._find_best(chosen, nodes, zones)
-            # Each zone's queue is sorted by (replica count, when last chosen, broker id, node id).
-            replicas, _, broker_id, node_id = self._zones[zone].pop(position)
+            # Each zone's queue is sorted by (load, when last chosen, broker id, node id).
+            load, _, broker_id, node_id = self._zones[zone].pop(position)
             self._choice_count += 1
-            requeued.append((zone, (replicas + 1, self._choice_count, broker_id, node_id)))
+            requeued.append((zone, (load + 1, self._choice_count, broker_id, node_id)))
 
             # Count the partitions that each pair of brokers shares, so that later partitions prefer other
             # pairs.

@@ -15,6 +15,7 @@ import msgspec
 
 from raftlog.broker.hosting.host import CutMakerHost
 from raftlog.broker.hosting.replica_table import ReplicaTable
+from raftlog.broker.partitions.assigned_replica import AssignedReplica
 from raftlog.errors import RaftlogError
 from raftlog.net.network import Runtime
 from raftlog.net.rpc import BrokerRow, FormerDataRow, RemovedFolderRow
@@ -27,6 +28,7 @@ from raftlog.net.rpc_cluster import (
 )
 from raftlog.net.server import Reply
 from raftlog.record.frame import Buffer
+from raftlog.storage.store import BrokerStore
 
 _ENTRIES_MAX: Final = 2000
 """The maximum number of metadata entries to send. Beyond that, restoring a snapshot is faster."""
@@ -42,7 +44,10 @@ class Host(CutMakerHost, Protocol):
     """The parts of the broker that the controller's requests need."""
 
     runtime: Runtime
+    store: BrokerStore
     gone_brokers: list[int]
+    nearly_full_brokers: list[int]
+    bytes_awaiting_room: dict[int, int]
 
     @property
     def replicas(self) -> ReplicaTable: ...
@@ -74,7 +79,8 @@ class ControllerRequests:
         """
         self.removed_folders: list[RemovedFolderRow] = []
         """The folders of removed brokers, as the controller last reported them."""
-        self._free_bytes: int | None = None
+        self._capacity_bytes: int | None = None
+        """The size of the replicas plus the free space that they could use, at the last measurement."""
         self._disk_measurement_task: asyncio.Task[None] | None = None
         self.handlers: dict[type[Any], Callable[[Any, memoryview, Reply], None]] = {
             ImageRequest: self._get_image,
@@ -145,27 +151,55 @@ class ControllerRequests:
         self.former_data = request.former_data
         self.removed_folders = request.removed_folders
         self._broker.gone_brokers = request.gone_brokers
+        self._broker.nearly_full_brokers = request.nearly_full_brokers
+        self._broker.bytes_awaiting_room = request.bytes_awaiting_room
         self._last_poll_at = asyncio.get_running_loop().time()
 
         broker = self._broker
+        stored_bytes, received_bytes = self._count_bytes()
         if self._disk_measurement_task is None or self._disk_measurement_task.done():
-            self._disk_measurement_task = broker.spawn(self._measure_free_space())
+            self._disk_measurement_task = broker.spawn(self._measure_capacity(stored_bytes))
 
         rows = self._describe_led_partitions()
         # The partitions are sent only if their digest differs from the one that the controller already has
         # (``request.known``).
         digest = _digest(rows)
-        # Data that is also in the archive is deleted to make room, so it is reported as free space.
         archived_bytes = broker.archived_bytes()
         report = ReportResponse(
             broker=self._describe(),
             leads=[] if digest == request.known else rows,
             digest=digest,
-            held_bytes=sum(replica.log.size_bytes for replica in broker.replicas) - archived_bytes,
-            free_bytes=None if self._free_bytes is None else self._free_bytes + archived_bytes,
+            held_bytes=stored_bytes - archived_bytes,
+            free_bytes=self._estimate_free_bytes(stored_bytes, archived_bytes),
             processor_ms=int(broker.runtime.processor_s() * 1000),
+            received_bytes=received_bytes,
         )
         reply.ok(report)
+
+    def _count_bytes(self) -> tuple[int, int]:
+        """Return the size of all replicas, and of those that are still being copied to this broker."""
+        stored_bytes = 0
+        received_bytes = 0
+        for replica in self._broker.replicas:
+            size = replica.log.size_bytes
+            stored_bytes += size
+            if replica.replica_id in replica.node.conf.voters or not isinstance(replica, AssignedReplica):
+                continue
+            # A replica that does not vote is either arriving or leaving.
+            if replica.replica_id in replica.assignment.wanted:
+                received_bytes += size
+        return stored_bytes, received_bytes
+
+    def _estimate_free_bytes(self, stored_bytes: int, archived_bytes: int) -> int | None:
+        """Return the space that further replicas could use, or None before the first measurement."""
+        if self._capacity_bytes is None:
+            return None
+        broker = self._broker
+        # A full broker has released its reserve, which is not for new replicas.
+        free_bytes = 0 if broker.store.fault is not None else max(0, self._capacity_bytes - stored_bytes)
+        # Data that is also in the archive is deleted to make room, but not while the archive is failing.
+        can_delete_archived = broker.archive is not None and not broker.archive.fault
+        return free_bytes + (archived_bytes if can_delete_archived else 0)
 
     def _describe_led_partitions(self) -> list[LedPartitionRow]:
         broker = self._broker
@@ -183,14 +217,17 @@ class ControllerRequests:
             if replica is not metadata_replica and replica.staged is not None
         ]
 
-    async def _measure_free_space(self) -> None:
+    async def _measure_capacity(self, stored_bytes: int) -> None:
         """Measure the free disk space in the background, for the next report.
 
         The current report does not wait for this, because a broker with a busy disk must not appear to be
-        down.
+        down. The result is kept as a sum with the replicas' size, which writes and copies do not change.
         """
-        with suppress(RaftlogError):
-            self._free_bytes = await self._broker.free_bytes()
+        store = self._broker.store
+        with suppress(RaftlogError, OSError):
+            free_bytes = await self._broker.free_bytes()
+            usable_bytes = 0 if store.fault is not None else max(0, free_bytes - store.unusable_free_bytes)
+            self._capacity_bytes = stored_bytes + usable_bytes
 
 
 def _digest(rows: list[LedPartitionRow]) -> bytes:

@@ -480,6 +480,7 @@ def _without_offsets_and_sizes(row: rpc.ReplicaRow) -> rpc.ReplicaRow:
         applied_index=0,
         durable_index=0,
         size_bytes=0,
+        bytes_awaiting_room=0,
         blocked=(),
         accepted=(),
         followers=[rpc.FollowerRow(each.broker, each.state, -1) for each in row.followers],

@@ -159,6 +159,7 @@ def replica_row(broker: Broker, replica: Replica[Any]) -> ReplicaRow:
         drained_brokers=_drained_brokers(broker) if fault else (),
         held_back=records.held_back,
         held_back_ms=records.held_back_ms,
+        bytes_awaiting_room=broker.bytes_awaiting_room.get(replica.replica_id, 0),
     )
 
 

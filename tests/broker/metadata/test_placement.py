@@ -106,7 +106,9 @@ def test_no_leadership_transfer_could_improve_the_balance(
     brokers: list[BrokerInfo], partitions: int, factor: int
 ) -> None:
     placement = place_replicas(partitions, min(factor, len(brokers)), brokers)
-    leaders = Counter({broker.id: broker.leaders for broker in brokers})
+    # The leaderships of other topics give a broker a head start of at most one.
+    fewest = min(broker.leaders for broker in brokers)
+    leaders = Counter({broker.id: min(broker.leaders, fewest + 1) for broker in brokers})
     leaders.update(holders[0] for holders in placement)
     for leader, *followers in placement:
         for follower in followers:
@@ -129,7 +131,7 @@ def test_leaders_are_evened_out_over_chains_of_partitions() -> None:
     assert sorted(leaders.values()) == [3, 3, 4, 4]
 
 
-def test_new_replicas_go_to_the_brokers_that_have_fewest() -> None:
+def test_a_new_topic_is_spread_over_all_brokers_and_a_small_one_goes_to_the_emptiest() -> None:
     brokers = [
         BrokerInfo(1, "a", replicas=100, leaders=50),
         BrokerInfo(2, "b", replicas=100, leaders=50),
@@ -137,8 +139,26 @@ def test_new_replicas_go_to_the_brokers_that_have_fewest() -> None:
         BrokerInfo(4, "d"),
     ]
     placement = place_replicas(10, 2, brokers)
-    assert {frozenset(holders) for holders in placement} == {frozenset({3, 4})}
-    assert Counter(holders[0] for holders in placement) == {3: 5, 4: 5}
+    replicas = Counter(broker for holders in placement for broker in holders)
+    assert all(4 <= replicas[broker.id] <= 6 for broker in brokers)
+    assert sorted(Counter(holders[0] for holders in placement).values()) == [2, 2, 3, 3]
+    assert sorted(place_replicas(1, 2, brokers)[0]) == [3, 4]
+
+
+def test_small_topics_that_are_created_during_a_growth_do_not_pile_up_on_the_lowest_ids() -> None:
+    replicas = Counter(dict.fromkeys(range(6), 500))
+    for _ in range(60):
+        brokers = [BrokerInfo(each, f"n{each}", replicas=replicas[each]) for each in range(7)]
+        replicas.update(place_replicas(1, 3, brokers)[0])
+    assert [replicas[each] - 500 for each in range(6)] == [20] * 6
+
+
+def test_a_new_topic_avoids_brokers_without_room_but_gives_up_no_zone_and_no_replica() -> None:
+    brokers = [BrokerInfo(each, f"n{each}", has_room=each != 0) for each in range(4)]
+    assert not any(0 in holders for holders in place_replicas(8, 3, brokers))
+    assert all(0 in holders for holders in place_replicas(8, 4, brokers))
+    in_zones = [BrokerInfo(each, f"n{each}", "abcc"[each], has_room=each != 0) for each in range(4)]
+    assert all(0 in holders for holders in place_replicas(8, 3, in_zones))
 
 
 def test_partitions_share_pairs_of_brokers_evenly_so_that_a_failure_spreads() -> None:

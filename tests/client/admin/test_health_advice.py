@@ -79,7 +79,7 @@ def reports_on_topics(cluster: d.ClusterDescription) -> Iterator[Health]:
         {"leader": None, "faults": dict.fromkeys(range(3), f"{WAITS_FOR_BROKERS} (broker 1)")},
         {"leader": None, "faults": dict.fromkeys(range(3), "damaged")},
         {"pending_losses": pending, "faults": {0: f"{WAITS_FOR_BROKERS} (broker 1)"}},
-        {"lagging": [1], "listed_volumes": 10**7},
+        {"lagging": [1], "listed_volumes": 10**7, "bytes_awaiting_room": 5},
         {"has_overdue_transaction": True, "forgets_task_ids": True},
         {"held_back": 5, "held_back_s": 61.0},
     ):

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
-from raftlog.client.admin.descriptions import BrokerDescription
+from raftlog.client.admin.descriptions import BrokerDescription, PartitionDescription, TopicDescription
 from raftlog.client.admin.health.partitions import missing_records
-from raftlog.client.admin.health.phrases import counted, format_names
+from raftlog.client.admin.health.phrases import brokers_phrase, counted, format_names
 from raftlog.client.admin.health.report import Problem, Severity
 from raftlog.client.admin.health.survey import Survey
 from raftlog.client.admin.reported_phrases import is_disk_full
@@ -43,6 +43,65 @@ def full_or_failed_disks(survey: Survey) -> Iterator[Problem]:
             room = _free_space_remark(broker)
             what = f"the disk of broker {broker.id} will be full in {left} at the current rate{room}"
             yield Problem("filling", "attention", what, f"shorten a retention, {FREE_SPACE_ADVICE}")
+
+
+def full_majorities(survey: Survey) -> Iterator[Problem]:
+    """Report partitions whose leader has room, but rejects records because its followers are full."""
+    # Internal topics are left out, because their followers accept entries on a full disk.
+    unwritable = find_full_majorities(survey.cluster.brokers, survey.topics)
+    if unwritable:
+        causes = sorted(set().union(*unwritable.values()))
+        what = (
+            f"{format_names(unwritable)} cannot be written, because no majority of the replicas has room "
+            f"(the disk is full on {brokers_phrase(causes)})"
+        )
+        yield Problem("disk", "failing", what, FREE_SPACE_ADVICE)
+
+
+def find_full_majorities(
+    brokers: Sequence[BrokerDescription], topics: Sequence[TopicDescription]
+) -> dict[str, set[int]]:
+    """Return the name of each partition that full followers make unwritable, with those followers."""
+    full = {broker.id for broker in brokers if is_disk_full(broker.storage_fault)}
+    running = {broker.id for broker in brokers if broker.state != "lost" or broker.is_unreachable}
+
+    unwritable = {}
+    for topic in topics if full else ():
+        for partition in topic.partitions:
+            replicas = set(partition.replicas)
+            lacks_majority = 2 * len(replicas & running - full) <= len(replicas)
+            # Other rules name the partitions that have no leader, or whose leader is full.
+            if partition.leader not in (None, *full) and replicas & full and lacks_majority:
+                unwritable[f"{topic.name}[{partition.index}]"] = replicas & full
+    return unwritable
+
+
+def copies_awaiting_room(survey: Survey) -> Iterator[Problem]:
+    """Report the repairs and drains that cannot continue, because no broker has room for the replicas."""
+    states = {broker.id: broker.state for broker in survey.cluster.brokers}
+    sizes_by_purpose: dict[str, dict[str, int]] = {}
+    for topic in survey.all_topics:
+        for partition in topic.partitions:
+            if partition.bytes_awaiting_room:
+                sizes = sizes_by_purpose.setdefault(_purpose_of_copy(partition, states), {})
+                sizes[f"{topic.name}[{partition.index}]"] = partition.bytes_awaiting_room
+
+    for purpose, sizes in sizes_by_purpose.items():
+        what = (
+            f"{purpose} is waiting for disk space: no suitable broker has room for the "
+            f"{format_rounded_size(sum(sizes.values()))} of {format_names(sizes)}"
+        )
+        do = "add a node, enlarge a disk, or shorten a retention; the copying then continues by itself"
+        yield Problem("awaiting_room", "attention", what, do)
+
+
+def _purpose_of_copy(partition: PartitionDescription, states: Mapping[int, str]) -> str:
+    """Return a phrase for the reason why the partition needs a new replica, given the brokers' states."""
+    for state, purpose in (("lost", "the replacement"), ("draining", "the drain")):
+        leaving = sorted(broker for broker in partition.replicas if states.get(broker) == state)
+        if leaving:
+            return f"{purpose} of {brokers_phrase(leaving)}"
+    return "a higher replication factor"
 
 
 def _unwritable_disk(broker: BrokerDescription, led_partitions: list[str]) -> Problem:

@@ -7,7 +7,7 @@ from typing import Final
 
 from raftlog.client.admin.descriptions import ClusterDescription, PartitionDescription, TopicDescription
 from raftlog.client.admin.health.brokers import lost_brokers
-from raftlog.client.admin.health.disks import FREE_SPACE_ADVICE, is_nearly_full
+from raftlog.client.admin.health.disks import FREE_SPACE_ADVICE, find_full_majorities, is_nearly_full
 from raftlog.client.admin.health.partitions import recovery_advice
 from raftlog.client.admin.health.phrases import (
     brokers_phrase,
@@ -101,7 +101,14 @@ def _summarize_several_disks(
     faulty = {broker.id: broker.storage_fault for broker in cluster.brokers if broker.storage_fault}
     are_full = all(is_disk_full(fault) for fault in faulty.values())
     unwritable_count = sum(partition.leader in faulty for topic in topics for partition in topic.partitions)
-    what = f"the disks of {brokers_phrase(list(faulty))} {'are full' if are_full else 'cannot be written'}"
+    user_topics = [topic for topic in topics if topic not in cluster.internal]
+    unwritable_count += len(find_full_majorities(cluster.brokers, user_topics))
+    if len(faulty) == 1:
+        what = f"the disk of {brokers_phrase(list(faulty))} {'is full' if are_full else 'cannot be written'}"
+    else:
+        what = (
+            f"the disks of {brokers_phrase(list(faulty))} {'are full' if are_full else 'cannot be written'}"
+        )
     if unwritable_count:
         what += f", and {counted(unwritable_count, 'partition')} cannot be written"
     return f"{what}: {problems[0].do if are_full else 'check these disks'}"
