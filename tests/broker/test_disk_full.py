@@ -78,6 +78,7 @@ def test_disk_full(world: World) -> None:
     make_room(world)
     world.until(lambda: all(task.done() for task in tasks))
     world.until(lambda: all(broker.store.fault is None for broker in world.cluster.brokers.values()))
+    world.until(lambda: not any(broker.full_peers for broker in world.cluster.brokers.values()))
     leader = world.leader()
     connection = world.dial(leader)
     assert world.written(connection, batch(b"after")) >= committed

@@ -68,7 +68,9 @@ class AdminRequests:
 
     def _alter_topic(self, request: AlterTopicRequest, payload: memoryview, reply: Reply) -> None:
         replica = self._broker.metadata.replica
-        decide = partial(self._alter, replica.check_serving(), request)
+        # A lower replication factor frees space, so only more partitions need a disk with room.
+        staged = replica.check_leading() if request.partitions == UNCHANGED else replica.check_serving()
+        decide = partial(self._alter, staged, request)
         check_reserved(request.name, internal=False)
         propose_changes(replica, decide, reply, partial(self._alter_response, request.name))
 
@@ -133,7 +135,8 @@ class AdminRequests:
         Enabling ``unclean_leader_election`` also accepts the loss of the ranges that have been unreadable for
         a long time, so the brokers are first asked for those ranges.
         """
-        staged = self._broker.metadata.replica.check_serving()
+        # A shorter retention frees space, so settings can be changed on a full disk.
+        staged = self._broker.metadata.replica.check_leading()
         # An internal topic has no settings for users, except ``unclean_leader_election``
         # (``_UNCLEAN_LEADER_ELECTION``), with which they accept a loss.
         changes_only_unclean_election = (
@@ -170,7 +173,7 @@ class AdminRequests:
         stored too.
         """
         replica = self._broker.metadata.replica
-        staged = replica.check_serving()
+        staged = replica.check_leading()
         # ``decide`` fills in the topic's resulting settings, so that ``done`` can report them.
         config: dict[str, Any] = {}
 
