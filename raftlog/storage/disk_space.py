@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from math import inf
 from typing import Final
 
 from raftlog.errors import RaftlogError, StorageFailed, StorageFull
@@ -54,6 +55,8 @@ class DiskSpace:
         self._has_reserve = False
         self._appended_bytes = 0
         """The number of bytes accepted since the last check."""
+        self._free_at_last_check = inf
+        """The free space at the last check, less the data that was then waiting to be written."""
         self._write_ran_out_of_space = False
         self._wake = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
@@ -80,8 +83,13 @@ class DiskSpace:
 
     @property
     def margin_bytes(self) -> int:
-        """The free space below which the device counts as full."""
-        return self._margin_bytes
+        """The free space that copies of replicas must leave. At half of it, the device counts as full."""
+        return 2 * self._margin_bytes
+
+    @property
+    def spare_bytes(self) -> float:
+        """An estimate of the free space beyond ``margin_bytes``, once all accepted data is written."""
+        return self._free_at_last_check - self._appended_bytes - self.margin_bytes
 
     def count_appended(self, size: int) -> None:
         """Note that the broker has accepted ``size`` bytes, which are yet to be written."""
@@ -139,9 +147,12 @@ class DiskSpace:
         """
         write_ran_out_of_space = self._write_ran_out_of_space
         self._write_ran_out_of_space = False
+        # If the measurement fails, the bytes appended so far must still count against the previous one.
+        self._free_at_last_check -= self._appended_bytes
         self._appended_bytes = 0
         free = await self._disk.free_bytes()
         free_after_writes = free - self._unwritten_bytes()
+        self._free_at_last_check = free_after_writes + self._appended_bytes
 
         if self._has_reserve:
             if free_after_writes < self._margin_bytes or write_ran_out_of_space:
