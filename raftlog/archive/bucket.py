@@ -18,7 +18,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Sequence
 from typing import NamedTuple, Protocol
 
-from raftlog.errors import DamagedData
+from raftlog.errors import ArchiveRefused, DamagedData
 from raftlog.record.frame import Buffer
 
 
@@ -77,6 +77,11 @@ class Bucket(Protocol):
 
     async def remove(self, names: Sequence[str]) -> None:
         """Remove these objects, ignoring any that do not exist."""
+
+
+def is_in_cold_tier(error: ArchiveRefused) -> bool:
+    """Return whether a read was rejected only because the object is in a cold tier, such as Glacier."""
+    return bool(error.details.get("is_in_cold_tier"))
 
 
 def missing_object_error(error: FileNotFoundError, path: str) -> DamagedData:

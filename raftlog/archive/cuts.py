@@ -511,10 +511,17 @@ class CutIndex:
             DamagedData: A file is damaged or missing, and ``lost`` is None.
             ArchiveUnavailable, ArchiveRefused: A request to the object store failed.
         """
+        return cls.of_indexes(bucket, await read_indexes(bucket, cut.tails), lost)
+
+    @classmethod
+    def of_indexes(
+        cls, bucket: Bucket, indexes: dict[Tail, list[Piece] | None], lost: set[Tail] | None = None
+    ) -> CutIndex:
+        """Build the index like :meth:`read`, from the result of :func:`read_indexes`."""
         index = cls(bucket)
         has_gap = False
         continued: set[Group] = set()  # The groups whose logs have begun again since the last lost file.
-        for tail, pieces in (await read_indexes(bucket, cut.tails)).items():
+        for tail, pieces in indexes.items():
             if pieces is None:
                 if lost is None:
                     raise DamagedData(

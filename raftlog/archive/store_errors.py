@@ -87,6 +87,7 @@ def translate_error(bucket_url: str, name: str, error: Exception) -> RaftlogErro
             f"{location}: {_reason(error)}",
             hint="a life-cycle rule has moved the object to an archive tier: disable the rule, and "
             "restore the objects that it moved",
+            is_in_cold_tier=True,
         )
     if any(code in text for code in _EXPIRED_CODES):
         return ArchiveRefused(

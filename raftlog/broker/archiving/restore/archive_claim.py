@@ -12,12 +12,12 @@ The outcome depends on the arguments of the start:
   mark. The mark cannot come first: the brokers write to the old folder until the move is committed, which
   would supersede it, and a move that then failed would make the disks look like old copies.
 
-If the archive proves that the disks are old copies, the start requires ``take_over``.
+If the archive proves that a majority of the disks are old copies, the start requires ``take_over``.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
@@ -29,7 +29,7 @@ from raftlog.archive.open_bucket import NO_ARCHIVE
 from raftlog.archive.ownership import check_archive_unused, find_cut, take
 from raftlog.archive.point_settings import POINTS, read_policy_or_default, write_policy
 from raftlog.archive.volumes import VOLUMES, parse_volume_name
-from raftlog.broker.archiving.restore.older_disks import find_newer_cut
+from raftlog.broker.archiving.restore.older_disks import Comparison, compare_with_archive
 from raftlog.broker.bootstrap.metadata_logs import MetadataLog, newest
 from raftlog.errors import (
     ArchiveInUse,
@@ -237,20 +237,33 @@ class ArchiveClaim:
         Raises:
             DataDirError: The disks are older.
         """
-        cut = await find_newer_cut(bucket, self._cluster_id, self._logs)
+        comparison = await compare_with_archive(bucket, self._cluster_id, self._logs)
+        warnings = _warn_of_cold_files(bucket, comparison.cold_files)
+        cut = comparison.newer_cut
         if cut is None:
-            return ()
+            return warnings
 
-        what = (
-            f"the brokers' disks are older than the archive {bucket.url}, so they are probably old copies: "
-            f"{_describe_newer(cut)}"
-        )
+        if comparison.behind:
+            what = (
+                f"the disks of brokers {_listed(comparison.behind)} are older than the archive {bucket.url}, "
+                f"so at least one of them is an old copy: {_describe_newer(cut)}"
+            )
+            outcome = "they could outvote the newer disks, and the cluster may lose the newer data"
+            danger = outcome
+        else:
+            what = (
+                f"the brokers' disks are older than the archive {bucket.url}, so they are probably old "
+                f"copies: {_describe_newer(cut)}"
+            )
+            outcome = "the cluster continues without the newer data"
+            danger = "starting on them would lose the newer data"
+
         if self._take_over:
-            return (f"{what}; the cluster continues without the newer data",)
+            return (*warnings, f"{what}; {outcome}")
         raise DataDirError(
-            f"{what}; starting on them would lose the newer data",
-            hint=f"{_how_to_keep_newer_data(cut, self._cluster_name)}; to give up the newer data instead, "
-            f"run {self._start_command(take_over=True)}",
+            f"{what}; {danger}",
+            hint=f"{_how_to_keep_newer_data(cut, comparison, self._cluster_name)}; to give up the newer data "
+            f"instead, run {self._start_command(take_over=True)}",
         )
 
     async def _check_copy_is_complete(
@@ -336,8 +349,29 @@ def _describe_newer(cut: Cut) -> str:
     return f"its restore point {cut.number} of {cut.time} has data that they lack"
 
 
-def _how_to_keep_newer_data(cut: Cut, cluster_name: str) -> str:
-    """Return the advice for continuing with the newer data instead of the disks'."""
+def _listed(items: Iterable[object]) -> str:
+    return " and ".join(map(str, items))
+
+
+def _warn_of_cold_files(bucket: Bucket, names: Sequence[str]) -> tuple[str, ...]:
+    if not names:
+        return ()
+    others = f" and {len(names) - 1:,} more" if len(names) > 1 else ""
+    return (
+        f"the check for old copies of the disks has skipped the archived file "
+        f"{bucket.url}/{names[0]}{others}, which a life-cycle rule has moved to a cold tier: disable the "
+        "rule, and restore the objects that it moved",
+    )
+
+
+def _how_to_keep_newer_data(cut: Cut, comparison: Comparison, cluster_name: str) -> str:
+    """Return the advice for continuing with the newer data instead of the old disks'."""
+    if comparison.to_leave_out:
+        folders = _listed(f"broker-{broker_id}" for broker_id in comparison.to_leave_out)
+        return (
+            f"to keep the data of the newer disks, move {folders} out of the data directory, without "
+            "deleting anything, and start again; the other brokers then catch up from the newer disks"
+        )
     if cut.moved_to == NO_ARCHIVE:
         return "bring back the newer disks"
 
