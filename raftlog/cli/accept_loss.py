@@ -61,7 +61,7 @@ def _say(text: str) -> None:
 def _describe(loss: PendingLoss) -> str:
     """Return one line that says which records of a partition cannot be read, and why."""
     from raftlog.client.admin.health.phrases import brokers_phrase
-    from raftlog.client.admin.pending_losses import ARCHIVE, UNPROVEN, UNREADABLE
+    from raftlog.client.admin.pending_losses import ABSENT, ARCHIVE, UNPROVEN, UNREADABLE
     from raftlog.client.cluster.coordinators import GROUPS_TOPIC, TRANSACTIONS_TOPIC
     from raftlog.record.consents import name_ranges
 
@@ -83,6 +83,8 @@ def _describe(loss: PendingLoss) -> str:
         return f"{name}, {offsets}: no disk can read the records, but they may be intact"
     if loss.cause == UNPROVEN:
         return f"{name}, {offsets}: some of the records may be intact, but cannot be verified"
+    if loss.cause == ABSENT:
+        return f"{name}, {offsets}: no replica has the file, which can no longer be put back afterwards"
     if loss.cause == ARCHIVE:
         return f"{name}, {offsets}: the archive has the only copy, which is missing or damaged"
     return (

@@ -60,8 +60,10 @@ class BlockedRange(msgspec.Struct, frozen=True, array_like=True):
     age_s: int
     """For how many seconds this replica has been waiting for the range."""
     is_unproven: bool = False
-    """True if the range has valid batches between two corrupt places, which may belong to another log. If
-    this is False and there are no ``brokers``, the range is unreadable.
+    """True if the range has valid batches between two corrupt places, which may belong to another log."""
+    is_absent: bool = False
+    """True if no replica has the range's file, which may still return. If neither this nor ``is_unproven`` is
+    set, and there are no ``brokers``, the range is unreadable.
     """
 
 

@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from typing import Final
 
-from raftlog.broker.partitions.other_copies import BlockedRanges, check_accepted, check_unproven
+from raftlog.broker.partitions.other_copies import BlockedRanges, check_absent, check_accepted, check_unproven
 from raftlog.broker.partitions.record_replica import RecordReplica
 from raftlog.errors import Busy, DamagedData, RaftlogError
 from raftlog.record.consents import KnownLoss
@@ -88,6 +88,7 @@ class LossGuard:
             if scan.is_unreadable:
                 check_accepted(host, log.spec, [part.span(log.spec) for part in segment.missing])
             check_unproven(host, log.spec, scan.unproven)
+            check_absent(host, log.spec, scan.absent)
         except RaftlogError as error:
             if _is_blocked_by_unreadable_disk(error):
                 # The repair takes over. It reports the unreadable records, and keeps readers from skipping
@@ -117,10 +118,12 @@ class LossGuard:
     def postpone(self, error: RaftlogError) -> None:
         """Record why damaged records cannot be given up now."""
         is_unproven = "is_unproven" in error.details
-        # A replica with a note counts as out of sync. With unproven records, that would block the rolling
-        # upgrade to the feature level at which their loss can be accepted.
-        self.note = "" if is_unproven else f"cannot be repaired now: {error}"
+        is_absent = "is_absent" in error.details
+        # A replica with a note counts as out of sync. With unproven or absent records, that would block the
+        # rolling upgrade to the feature level at which their loss can be accepted.
+        self.note = "" if is_unproven or is_absent else f"cannot be repaired now: {error}"
         if "blocked" in error.details:
+            self._partition.absent_ranges = tuple(error.blocked) if is_absent else ()
             self.blocked = self.blocked or BlockedRanges(self._partition.host)
             self.blocked.note(error)
             delay_ms = _RECHECK_UNPROVEN_MS if is_unproven else _RECHECK_MS
@@ -131,13 +134,15 @@ class LossGuard:
         """Forget the last fault, because it has passed or its records have been given up."""
         self.note = ""
         self.blocked = None
+        self._partition.absent_ranges = ()
         self._next_check_ms = 0
 
 
 def _is_blocked_by_unreadable_disk(error: RaftlogError) -> bool:
     """Return whether damaged ranges must not be given up because a disk cannot read them.
 
-    That cause has no detail of its own in the error, so it is recognised by the absence of the other two: a
-    broker that may have a copy has not responded, or the ranges have unproven records.
+    That cause has no detail of its own in the error, so it is recognised by the lack of the others: a
+    broker that may have a copy has not responded, the ranges have unproven records, or their file is absent.
     """
-    return "blocked" in error.details and not error.brokers and "is_unproven" not in error.details
+    has_other_cause = "is_unproven" in error.details or "is_absent" in error.details
+    return "blocked" in error.details and not error.brokers and not has_other_cause

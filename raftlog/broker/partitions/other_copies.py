@@ -3,7 +3,8 @@
 Two things must hold. Every replica that may have the records has responded, or is permanently gone. And all
 copies are known to be corrupt, or else a user has accepted the loss of exactly these records: a copy that a
 disk merely cannot read may be intact, and so may the unproven records between two corrupt places
-(:mod:`raftlog.storage.repair.missing_records`).
+(:mod:`raftlog.storage.repair.missing_records`). A file that is *absent*, as in an unfinished copy of a data
+directory, may still return.
 
 Records below the partition's log start offset count as given up, because no reader can get them any more.
 
@@ -55,6 +56,20 @@ def check_unproven(host: PartitionHost, spec: ReplicaSpec, unproven: Sequence[tu
     if blocked:
         message = f"the damage at {name_ranges(blocked)} surrounds records that may be intact"
         raise Busy(message, blocked=blocked, brokers=(), is_unproven=True)
+
+
+def check_absent(host: PartitionHost, spec: ReplicaSpec, absent: Sequence[tuple[int, int]]) -> None:
+    """Raise Busy, unless a user has given up all these ranges, whose files no replica has."""
+    topic = host.image.topic_by_id(spec.topic_id)
+    if topic is not None and topic.config.get("unclean_leader_election"):
+        return
+
+    given_up = accepted_ranges(host.image, spec)
+    remaining = Runs(_not_deleted(host, spec, absent))
+    blocked = [(start, end) for start, end in remaining if not covers(given_up, start, end)]
+    if blocked:
+        message = f"no replica has the file with the records at {name_ranges(blocked)}"
+        raise Busy(message, blocked=blocked, brokers=(), is_absent=True)
 
 
 def check_responded(
@@ -114,6 +129,7 @@ class BlockedRanges:
         self._host = host
         self._brokers: tuple[int, ...] = ()
         self._is_unproven = False
+        self._is_absent = False
         self._since_ms: dict[tuple[int, int], int] = {}
 
     def note(self, error: RaftlogError) -> None:
@@ -123,6 +139,7 @@ class BlockedRanges:
             earlier = self._since_ms if error.brokers == self._brokers else {}
             self._brokers = error.brokers
             self._is_unproven = "is_unproven" in error.details
+            self._is_absent = "is_absent" in error.details
             self._since_ms = {span: _find_since_ms(span, earlier.items(), now_ms) for span in error.blocked}
 
     def describe(self) -> Iterator[BlockedRange]:
@@ -130,7 +147,12 @@ class BlockedRanges:
         for (start, end), since_ms in self._since_ms.items():
             age_s = (self._host.now_ms() - since_ms) // 1000
             yield BlockedRange(
-                start=start, end=end, brokers=self._brokers, age_s=age_s, is_unproven=self._is_unproven
+                start=start,
+                end=end,
+                brokers=self._brokers,
+                age_s=age_s,
+                is_unproven=self._is_unproven,
+                is_absent=self._is_absent,
             )
 
 

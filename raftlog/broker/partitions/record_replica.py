@@ -36,6 +36,8 @@ class RecordReplica(AssignedReplica[PartitionState]):
     """The lost ranges that readers have skipped, until ``hosting/loss_reports.py`` has reported them."""
     archive_faults: frozenset[tuple[int, int]] = frozenset()
     """The ranges that reads have found missing or damaged in the archive, until they are readable again."""
+    absent_ranges: tuple[tuple[int, int], ...] = ()
+    """The ranges whose files no replica has, and which this leader keeps until a user gives them up."""
 
     @property
     def known_losses(self) -> tuple[KnownLoss, ...]:
@@ -52,6 +54,11 @@ class RecordReplica(AssignedReplica[PartitionState]):
                 is_in_doubt = self._awaits_repair_at(offset)
                 if is_in_doubt and not self.is_loss_accepted(start, end):
                     return None
+                return (start, end)
+
+        # Readers may skip an absent volume file like an absent segment, so that queues keep working.
+        for start, end in self.absent_ranges:
+            if start <= offset < end:
                 return (start, end)
 
         # The local log has no lost range here, so check whether the archive has failed to supply the records.

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from functools import partial
 
 from raftlog.archive.volumes import volume_name
-from raftlog.broker.partitions.other_copies import check_accepted, check_responded
+from raftlog.broker.partitions.other_copies import check_absent, check_accepted, check_responded
 from raftlog.broker.partitions.record_replica import RecordReplica
 from raftlog.broker.partitions.volume_transfer import VolumeTransfer
 from raftlog.errors import ArchiveUnavailable, RaftlogError
@@ -27,7 +27,7 @@ async def salvage_volumes(partition: RecordReplica, transfer: VolumeTransfer) ->
 
     Raises:
         RaftlogError: The archive, or a replica that may have the records, does not respond. Or some disk
-            cannot read its copy, and no user has accepted the loss.
+            cannot read its copy, or no replica has the file, and no user has accepted the loss.
     """
     host = partition.host
     spec = partition.log.spec
@@ -54,6 +54,10 @@ async def salvage_volumes(partition: RecordReplica, transfer: VolumeTransfer) ->
     # all volumes before any is rewritten, so that their unreadable ranges are reported together.
     check_loss_accepted = partial(check_accepted, host, spec)
     check_loss_accepted(unreadable)
+    absent = [
+        span for volume, sources in unrestored.items() for span in await volumes.find_absent(volume, sources)
+    ]
+    check_absent(host, spec, absent)
 
     result: list[Volume] = []
     for volume in volumes.listed:

@@ -83,6 +83,6 @@ async def find_lasting_faults(router: LeaderRouter, topic: Topic) -> list[KnownL
 
 
 def _has_long_been_unreadable(blocked: BlockedRange) -> bool:
-    # A blocked range is merely unreadable if it neither waits for unresponsive brokers nor has
-    # valid batches whose origin is unproven.
-    return not (blocked.brokers or blocked.is_unproven) and blocked.age_s >= LASTING_S
+    # A blocked range is merely unreadable if it does not wait for unresponsive brokers, has no valid batches
+    # whose origin is unproven, and its file exists.
+    return not (blocked.brokers or blocked.is_unproven or blocked.is_absent) and blocked.age_s >= LASTING_S

@@ -14,6 +14,7 @@ from raftlog.record.runs import Runs
 
 UNREADABLE: Final = "unreadable"
 UNPROVEN: Final = "unproven"
+ABSENT: Final = "absent"
 CORRUPT: Final = "corrupt"
 DRAINED: Final = "drained"
 ARCHIVE: Final = "archive"
@@ -31,6 +32,7 @@ class PendingLoss(Description, frozen=True):
 
     - "unreadable": no disk can read them, but they may be intact.
     - "unproven": some may be intact, but corruption on both sides of them prevents their verification.
+    - "absent": no replica has their file, but it may still be put back.
     - "corrupt": every copy of them is corrupt.
     - "drained": only drained brokers that do not respond may still have them.
     - "archive": only the archive has them, and its object is missing or damaged.
@@ -125,8 +127,9 @@ def _corrupt_ranges(
     no_drained_brokers = ()
     unreadable = blocked.get((UNREADABLE, no_drained_brokers), ())
     unproven = blocked.get((UNPROVEN, no_drained_brokers), ())
+    absent = blocked.get((ABSENT, no_drained_brokers), ())
     missing = Runs(span for row in rows for span in row.missing)
-    return _not_covered(missing, Runs([*accepted, *unreadable, *unproven]))
+    return _not_covered(missing, Runs([*accepted, *unreadable, *unproven, *absent]))
 
 
 def _awaits_consent_after_power_loss(
@@ -156,6 +159,8 @@ def _blocked_ranges(
                 cause = DRAINED
             elif blocked.is_unproven:
                 cause = UNPROVEN
+            elif blocked.is_absent:
+                cause = ABSENT
             else:
                 cause = UNREADABLE
             by_cause.setdefault((cause, blocked.brokers), Runs()).add(blocked.start, blocked.end)

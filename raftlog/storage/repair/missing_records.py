@@ -18,6 +18,9 @@ A range that the disk cannot read may be intact, so it is skipped only if the us
 skipped range stays in its file, and is checked again by each restart and scrub, and before the segment is
 converted to a volume.
 
+A segment whose file is *absent* gets a placeholder of zeros, and is skipped as a whole. The operator may
+still put the file back, so the segment is converted to a volume only if the user has accepted the loss.
+
 The missing ranges are listed in the file ``MISSING`` in the broker's directory.
 """
 
@@ -118,6 +121,8 @@ class SegmentScan(NamedTuple):
     """True if the disk could not read some pages, so that those ranges may be intact."""
     unproven: list[tuple[int, int]]
     """The start and end offsets of the missing ranges that have unproven records."""
+    absent: list[tuple[int, int]]
+    """The start and end offsets of the missing range, if it is the placeholder for an absent file."""
 
     def check(self, on_unreadable: OnUnreadable) -> None:
         """Call ``on_unreadable`` if the ranges without valid entries may be intact."""
@@ -330,9 +335,22 @@ async def _scan_for_lost_ranges(disk: Disk, segment: Segment, end: _SegmentEnd) 
                 break
             if await _skip_lost_range(disk, file, segment=scanned, end=end, known_crcs=known_crcs):
                 unproven.append(scanned.missing[-1].span(segment.spec))
+        absent = [scanned.missing[0].span(segment.spec)] if await _is_placeholder(file, scanned) else []
 
     scanned.append_position = scanned.end_position
-    return SegmentScan(scanned, file.is_unreadable, unproven)
+    return SegmentScan(scanned, file.is_unreadable, unproven, absent)
+
+
+async def _is_placeholder(file: DiskFile, scanned: Segment) -> bool:
+    """Return whether the segment begins with a missing range that has no bytes other than zeros."""
+    if not scanned.missing or scanned.missing[0].position != SEGMENT_HEADER_BYTES:
+        return False
+    assert scanned.index is not None
+    # The file may have received further entries since it went missing. They follow the range.
+    later_positions = (position for position in scanned.index.positions if position > SEGMENT_HEADER_BYTES)
+    end = next(later_positions, scanned.end_position)
+    data = await file.read(SEGMENT_HEADER_BYTES, min(end - SEGMENT_HEADER_BYTES, READ_BYTES))
+    return data.count(0) == len(data)
 
 
 async def _indexed_crcs(disk: Disk, segment: Segment) -> dict[int, int]:

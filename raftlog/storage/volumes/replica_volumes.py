@@ -16,6 +16,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Sequence
 from dataclasses import replace
+from hashlib import sha256
 from typing import Final
 
 from raftlog.errors import DamagedData
@@ -25,7 +26,7 @@ from raftlog.record.volume import Volume
 from raftlog.storage.config import ReplicaSpec, StorageConfig
 from raftlog.storage.disk import Disk
 from raftlog.storage.segments.missing import OnUnreadable
-from raftlog.storage.segments.segment import Segment, replica_folder
+from raftlog.storage.segments.segment import Segment, batch_fields, replica_folder
 from raftlog.storage.volumes import compaction
 from raftlog.storage.volumes.bundles import entry_at, position_of
 from raftlog.storage.volumes.reader import VolumeReader
@@ -36,6 +37,7 @@ from raftlog.storage.volumes.volume_file import ReadPart, is_volume_name, volume
 from raftlog.storage.volumes.volume_list import store_volume_list
 
 _VOLUMES_PER_YIELD: Final = 2000
+_HASHED_BYTES_PER_YIELD: Final = 1 << 20
 
 
 class VolumeFrames(list[Buffer]):
@@ -515,10 +517,22 @@ class ReplicaVolumes:
             await self.remove(volumes)
 
     async def read_file(self, volume: Volume) -> bytes:
-        """Return the whole content of a volume file on this disk."""
-        return await read_volume_chunk(
-            self._disk, self._spec.replica_id, volume, position=0, size=volume.length
-        )
+        """Return the whole content of a volume file on this disk.
+
+        Raises:
+            DamagedData: The file is missing, or does not match the volume's SHA-256.
+        """
+        data = await self.read_chunk(volume, position=0, size=volume.length)
+        digest = sha256()
+        for start in range(0, len(data), _HASHED_BYTES_PER_YIELD):
+            if start:
+                await asyncio.sleep(0)
+            digest.update(memoryview(data)[start : start + _HASHED_BYTES_PER_YIELD])
+
+        if digest.digest() != volume.sha256:
+            path = volume_path(self._spec.replica_id, volume)
+            raise DamagedData(f"{path}: the volume file is missing or damaged", path=path, position=0)
+        return data
 
     # -- between brokers -------------------------------------------------------------------------------------
 
@@ -543,6 +557,25 @@ class ReplicaVolumes:
         ):
             pass
         return unreadable
+
+    async def find_absent(self, volume: Volume, sources: Sequence[ReadPart]) -> list[tuple[int, int]]:
+        """Return the ranges that :meth:`salvage` would leave out because the file is missing or too short.
+
+        Such a file may be part of a directory whose copy is unfinished, and may still return.
+        """
+        if await has_volume(self._disk, self._spec.replica_id, volume):
+            return []
+
+        absent = []
+        intact_end = volume.base_offset
+        async for remains in read_remains(
+            self._disk, self._spec, volume, sources=sources, on_unreadable=lambda _: None
+        ):
+            if not isinstance(remains, int):
+                intact_end, _ = batch_fields(remains)
+            elif remains > intact_end:
+                absent.append((intact_end, remains))
+        return absent
 
     async def salvage(
         self, volume: Volume, sources: Sequence[ReadPart], now_ms: int, on_unreadable: OnUnreadable

@@ -75,7 +75,7 @@ def test_cuts_continue_despite_damaged_records(files: slice, is_running: bool) -
     other.cluster.close()
 
 
-def test_cuts_continue_when_a_segment_is_missing() -> None:
+def test_a_partition_whose_segment_is_missing_is_archived_again_once_the_loss_is_accepted() -> None:
     host = Alone(52)
     path = paths_of(host, 0)[1]
     host.cluster.kill_broker(0)
@@ -84,6 +84,14 @@ def test_cuts_continue_when_a_segment_is_missing() -> None:
     host.wait(lambda: host.leader_id == 0)
     host.cluster.store.is_away = False
     host.produce(3)
+    host.wait(lambda: bool(host.leader.absent_ranges), 60.0)
+
+    async def accept_loss() -> None:
+        log = aio.Log(host.cluster.bootstrap, lambda _: host.cluster.client("operator"))
+        await log.accept_loss(TOPIC)
+        await log.close()
+
+    host.cluster.run(accept_loss(), node="operator")
     host.wait_for_cut(200.0)
     host.close()
 

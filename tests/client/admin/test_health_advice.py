@@ -73,7 +73,9 @@ def reports_on_brokers(cluster: d.ClusterDescription) -> Iterator[Health]:
 
 
 def reports_on_topics(cluster: d.ClusterDescription) -> Iterator[Health]:
-    pending = [PendingLoss(TOPIC.name, "t", 0, each, 1, 5) for each in ("unreadable", "corrupt", "drained")]
+    pending = [
+        PendingLoss(TOPIC.name, "t", 0, each, 1, 5) for each in ("unreadable", "corrupt", "drained", "absent")
+    ]
     for fields in (
         {"leader": None, "faults": dict.fromkeys(range(3), AMNESIAC)},
         {"leader": None, "faults": dict.fromkeys(range(3), f"{WAITS_FOR_BROKERS} (broker 1)")},

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Final
 
@@ -12,7 +12,7 @@ from raftlog.archive.ownership import check_owner
 from raftlog.archive.volumes import VOLUMES, volume_name
 from raftlog.broker.archiving.access.chunks import ArchivedFile, ChunkCache
 from raftlog.broker.archiving.access.losses import MissingObjects
-from raftlog.errors import ArchiveRefused, ArchiveTaken, ArchiveUnavailable, DamagedData
+from raftlog.errors import ArchiveRefused, ArchiveTaken, ArchiveUnavailable, DamagedData, RaftlogError
 from raftlog.record.frame import Buffer
 from raftlog.record.volume import Volume
 from raftlog.storage.config import ReplicaSpec
@@ -42,6 +42,10 @@ class Archive:
         """Maps each kind of operation (VOLUMES, CUTS or REMOVALS) whose last attempt failed to the error
         message.
         """
+        self._group_of_failed_upload: tuple[bytes, int] | None = None
+        """The (topic id, partition) of the volume file whose upload failed last."""
+        self._led_groups: frozenset[tuple[bytes, int]] = frozenset()
+        """The Raft groups that this broker led at the last cut (cluster snapshot)."""
         self.taken_by = ""
         """The id of the cluster that has taken over the archive, or an empty string if none has."""
         self.bytes_written = 0
@@ -76,11 +80,15 @@ class Archive:
             )
 
         now = asyncio.get_running_loop().time()
-        with self.tracking_faults(VOLUMES):
-            if now >= self._next_owner_check_s:
-                await self.check_owner()
-                self._next_owner_check_s = now + OWNER_CHECK_S
-            await self.bucket.put(volume_name(spec.topic_id, spec.partition, volume), *data)
+        try:
+            with self.tracking_faults(VOLUMES):
+                if now >= self._next_owner_check_s:
+                    await self.check_owner()
+                    self._next_owner_check_s = now + OWNER_CHECK_S
+                await self.bucket.put(volume_name(spec.topic_id, spec.partition, volume), *data)
+        except RaftlogError:
+            self._group_of_failed_upload = spec.topic_id, spec.partition
+            raise
         self.bytes_written += volume.length
 
     @property
@@ -121,6 +129,19 @@ class Archive:
         up to date.
         """
         self._faults.pop(what, None)
+
+    def clear_faults_of_former_leader(self, led_groups: Iterable[tuple[bytes, int]]) -> None:
+        """Clear the errors of work that another broker has taken over, and that this one will never repeat.
+
+        Call this when a cut has completed, with the Raft groups that this broker still leads.
+        """
+        led_before = self._led_groups
+        self._led_groups = frozenset(led_groups)
+        if self._group_of_failed_upload not in self._led_groups:
+            self.clear_fault(VOLUMES)
+        # If the failed removal was for a group that this broker still leads, its next attempt fails again.
+        if led_before - self._led_groups:
+            self.clear_fault(REMOVALS)
 
     def clear_all_faults(self) -> None:
         """Clear the recorded errors of all kinds."""

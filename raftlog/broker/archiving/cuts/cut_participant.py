@@ -335,6 +335,10 @@ class CutParticipant:
         if self._host.archive is not None:
             # Other brokers may have uploaded what this broker could not.
             self._host.archive.clear_fault(CUTS)
+            specs = [replica.log.spec for replica in self._replicas if replica.staged is not None]
+            self._host.archive.clear_faults_of_former_leader(
+                (spec.topic_id, spec.partition) for spec in specs
+            )
 
         # An idle cluster only confirms its previous cut. The logs are then known to be archived up to a
         # later time, although the newest cut is no younger than before.
@@ -425,6 +429,9 @@ async def _read_unarchived_log(mark: _RecordedPosition, wanted: WantedPiece) -> 
     """
     replica = mark.replica
     if isinstance(replica, PartitionReplica) and not replica.archiving.upkeep.has_copies(mark.volumes):
+        if replica.absent_ranges:
+            # The upload waits for an operator, which must not stop the restore points of all other topics.
+            raise DamagedData("a volume file is missing on every replica, and the archive has no copy of it")
         raise Busy(
             "cannot take a restore point yet: some files with older records of "
             f"{mark.replica.name} are not in the archive"

@@ -11,6 +11,7 @@ from raftlog.client.admin.descriptions import ClusterDescription
 from raftlog.client.admin.health.phrases import brokers_phrase, counted, format_names
 from raftlog.client.admin.health.report import Problem, Severity
 from raftlog.client.admin.health.survey import Survey
+from raftlog.client.admin.pending_losses import ABSENT
 from raftlog.record.volume import LISTED_VOLUMES_MAX, LISTED_VOLUMES_WARNING
 from raftlog.util.units import format_rounded_duration
 from raftlog.util.visible import visible
@@ -35,13 +36,15 @@ def archive_faults(survey: Survey) -> Iterator[Problem]:
         )
         return
 
-    yield from _archive_lag(cluster)
+    yield from _archive_lag(survey)
     yield from _archive_losses(cluster)
     yield from _archive_write_errors(cluster)
 
 
-def _archive_lag(cluster: ClusterDescription) -> Iterator[Problem]:
+def _archive_lag(survey: Survey) -> Iterator[Problem]:
     """Report acknowledged records that have not reached the archive."""
+    cluster = survey.cluster
+    absent_files = _absent_files_advice(survey)
     # This is how many seconds of acknowledged writes the archive lacks, or None if there is no archive.
     lacking_s = unsaved_s(cluster)
     if lacking_s is not None and lacking_s > UNSAVED_MAX_S:
@@ -50,12 +53,8 @@ def _archive_lag(cluster: ClusterDescription) -> Iterator[Problem]:
             f"{_takeover_warning(cluster)}"
         )
         severity: Severity = "failing" if lacking_s > UNSAVED_FAILING_S else "attention"
-        yield Problem(
-            "archive",
-            severity,
-            what,
-            "these records would be lost if all disks failed; see the brokers' logs for the cause",
-        )
+        cause = absent_files or "see the brokers' logs for the cause"
+        yield Problem("archive", severity, what, f"these records would be lost if all disks failed; {cause}")
 
     partitions_left_out = max((broker.left_out for broker in cluster.brokers), default=0)
     if partitions_left_out:
@@ -63,7 +62,25 @@ def _archive_lag(cluster: ClusterDescription) -> Iterator[Problem]:
             f"the archive lacks the newest records of {counted(partitions_left_out, 'partition')} "
             "with no leader or with a damaged log"
         )
-        yield Problem("archive", "attention", what, "bring back their brokers, or resolve the damage")
+        yield Problem(
+            "archive", "attention", what, absent_files or "bring back their brokers, or resolve the damage"
+        )
+
+
+def _absent_files_advice(survey: Survey) -> str:
+    """Return the advice for partitions whose archiving waits for an absent file, or an empty string."""
+    names = [
+        f"{topic.name}[{partition.index}]"
+        for topic in survey.topics
+        for partition in topic.partitions
+        if any(loss.cause == ABSENT for loss in partition.pending_losses)
+    ]
+    if not names:
+        return ""
+    return (
+        f"archiving is waiting for a file of {format_names(names)} that no replica has, so put the file "
+        f"back, or give up its records with {survey.command('raftlog accept-loss')}"
+    )
 
 
 def _archive_write_errors(cluster: ClusterDescription) -> Iterator[Problem]:

@@ -9,7 +9,7 @@ from raftlog.client.admin.health.archive import unsaved_s
 from raftlog.client.admin.health.phrases import brokers_phrase, counted, format_names, is_or_are, nodes_phrase
 from raftlog.client.admin.health.report import Problem
 from raftlog.client.admin.health.survey import Survey
-from raftlog.client.admin.pending_losses import ARCHIVE, CORRUPT, DRAINED, UNPROVEN, UNREADABLE
+from raftlog.client.admin.pending_losses import ABSENT, ARCHIVE, CORRUPT, DRAINED, UNPROVEN, UNREADABLE
 from raftlog.client.admin.reported_phrases import BlockedRepairs, find_blocked_repairs
 from raftlog.client.cluster.leaderless import (
     POWER_LOSS_CAUSE,
@@ -171,6 +171,8 @@ def _blocked_repairs_of(
     # UNPROVEN records lie amid damage. They may be intact, but cannot be verified.
     if lost_offsets := _describe_lost_offsets(survey, topic, partition, UNPROVEN):
         yield _unproven_records(survey, topic, partition.index, lost_offsets)
+    if lost_offsets := _describe_lost_offsets(survey, topic, partition, ABSENT):
+        yield _absent_records(survey, topic, partition.index, lost_offsets)
 
     # A replica's repair waits for the archive, which may only be unreachable.
     if blocked.archive_fault:
@@ -257,6 +259,18 @@ def _unproven_records(survey: Survey, topic: TopicDescription, index: int, lost_
         "there",
         f"{skip} reads the remaining records; to examine the others, copy the file that a broker's log "
         f'names after "continues without some records"; {accept} then gives them up',
+    )
+
+
+def _absent_records(survey: Survey, topic: TopicDescription, index: int, lost_offsets: str) -> Problem:
+    accept = accept_loss_command(topic.name, survey.cluster.name)
+    return Problem(
+        "repair",
+        "attention",
+        f"no replica has the file with the records of {visible(topic.name)}[{index}] at {lost_offsets}; "
+        "consumers, compaction, archiving and new replicas stop there",
+        f"if a data directory was copied incompletely, stop its broker, put the file back and start the "
+        f"broker again; if the file is gone for good, {accept} gives up these records",
     )
 
 
