@@ -227,7 +227,9 @@ class PartitionArchiving:
         # anyway.
         if archived_count and not droppable_index:
             middle = segments[(archived_count - 1) // 2]
-            if await self._host.store.disk_used_fraction() > DISK_FULL_FRACTION:
+            # A full broker has released its reserve, so its disk may look emptier than the threshold.
+            store = self._host.store
+            if store.fault is not None or await store.disk_used_fraction() > DISK_FULL_FRACTION:
                 droppable_index = middle.last_index
         return droppable_index
 
