@@ -23,6 +23,10 @@ from raftlog.storage.disk import Disk
 RESERVE_PATH: Final = "RESERVE"
 _CHECK_INTERVAL_S: Final = 5.0
 """How often to check the free space, which other programs may use up or release at any time."""
+_COUNTS_PER_BYTE: Final = 3
+"""How often a check may count one appended byte: as missing from the free space, as waiting for the journal
+(WAL), and as waiting for a flush.
+"""
 
 
 class DiskSpace:
@@ -55,8 +59,8 @@ class DiskSpace:
         self._has_reserve = False
         self._appended_bytes = 0
         """The number of bytes accepted since the last check."""
-        self._free_at_last_check = inf
-        """The free space at the last check, less the data that was then waiting to be written."""
+        self._free_for_copies = inf
+        """The free space that the last check has found, less the copies that have been admitted since."""
         self._write_ran_out_of_space = False
         self._wake = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
@@ -86,10 +90,17 @@ class DiskSpace:
         """The free space that copies of replicas must leave. At half of it, the device counts as full."""
         return 2 * self._margin_bytes
 
-    @property
-    def spare_bytes(self) -> float:
-        """An estimate of the free space beyond ``margin_bytes``, once all accepted data is written."""
-        return self._free_at_last_check - self._appended_bytes - self.margin_bytes
+    def admit_copy(self, size: int, headroom_bytes: float) -> bool:
+        """Return whether a replica that is being copied may append ``size`` more bytes, and count them if so.
+
+        Args:
+            headroom_bytes: The free space that copies must leave in addition to ``margin_bytes``.
+        """
+        if self._free_for_copies <= self.margin_bytes + headroom_bytes:
+            self._wake.set()  # The estimate errs on the low side, so a new measurement may find room.
+            return False
+        self._free_for_copies -= _COUNTS_PER_BYTE * size
+        return True
 
     def count_appended(self, size: int) -> None:
         """Note that the broker has accepted ``size`` bytes, which are yet to be written."""
@@ -147,12 +158,10 @@ class DiskSpace:
         """
         write_ran_out_of_space = self._write_ran_out_of_space
         self._write_ran_out_of_space = False
-        # If the measurement fails, the bytes appended so far must still count against the previous one.
-        self._free_at_last_check -= self._appended_bytes
         self._appended_bytes = 0
         free = await self._disk.free_bytes()
         free_after_writes = free - self._unwritten_bytes()
-        self._free_at_last_check = free_after_writes + self._appended_bytes
+        self._free_for_copies = free_after_writes
 
         if self._has_reserve:
             if free_after_writes < self._margin_bytes or write_ran_out_of_space:

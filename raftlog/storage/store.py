@@ -299,6 +299,12 @@ class BrokerStore:
         journal_files_to_come = max(0, _USUAL_JOURNAL_FILES - len(self._journal.files.on_disk))
         return self._disk_space.margin_bytes + journal_files_to_come * self._config.journal_bytes
 
+    def admit_copy(self, size: int, headroom_bytes: float) -> bool:
+        """Return whether a replica that is being copied may append ``size`` more bytes. See
+        :meth:`~raftlog.storage.disk_space.DiskSpace.admit_copy`.
+        """
+        return self._disk_space.admit_copy(size, headroom_bytes)
+
     @property
     def should_hand_over(self) -> bool:
         """True if this broker should transfer its leaderships to other brokers, because it cannot write to

@@ -46,6 +46,7 @@ class Host(CutMakerHost, Protocol):
     runtime: Runtime
     store: BrokerStore
     gone_brokers: list[int]
+    stored_bytes: int
     nearly_full_brokers: list[int]
     bytes_awaiting_room: dict[int, int]
 
@@ -157,6 +158,7 @@ class ControllerRequests:
 
         broker = self._broker
         stored_bytes, received_bytes = self._count_bytes()
+        broker.stored_bytes = stored_bytes
         if self._disk_measurement_task is None or self._disk_measurement_task.done():
             self._disk_measurement_task = broker.spawn(self._measure_capacity(stored_bytes))
 
