@@ -85,6 +85,7 @@ EVENTS_EXPECTED: Final = (
     "damaged records deleted",
     "transactions aborted beside a recreated topic",
     "volumes",
+    "outages of full disks",
     "Kafka sends ok",
     "Kafka records polled",
     "Kafka members joined",

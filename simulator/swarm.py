@@ -20,6 +20,7 @@ from simulator.faults.archive import ARCHIVE_FAULTS, draw_archive
 from simulator.faults.clocks import draw_clocks
 from simulator.kafka.profile import KafkaProfile, draw_kafka
 from simulator.life.profile import LifeProfile, draw_life
+from simulator.small_disks.profile import SmallDisksProfile, draw_small_disks
 from simulator.workloads.bounded_reads import ReadsProfile, draw_reads
 from simulator.workloads.compacted_topic import CompactedProfile, draw_compacted
 from simulator.workloads.late_calls import LateCallsProfile, draw_late_calls
@@ -189,6 +190,9 @@ class Profile:
     life: LifeProfile | None = None
     """The settings of the lifecycle run, if there is one. It uses a separate cluster, before the main run.
     Its steps are numbered after the faults."""
+    small_disks: SmallDisksProfile | None = None
+    """The settings of the run on small and unequal disks, if there is one. It uses a separate cluster, before
+    the main run."""
     year: YearProfile | None = None
     """If this is set, the run is a simulated year instead, and only ``seed`` applies to it."""
     skip: frozenset[int] = frozenset()
@@ -344,7 +348,7 @@ def draw(seed: int) -> Profile:
         )
     if random.Random(f"total loss {seed}").random() < TOTAL_LOSS:
         profile = replace(profile, total_loss=True)
-    profile = replace(profile, life=draw_life(seed))
+    profile = replace(profile, life=draw_life(seed), small_disks=draw_small_disks(seed))
     drops = profile.has_retention or archive is not None
     profile = replace(profile, large_values=0.4) if drops else profile
     return _enlarged(profile) if is_large(seed) else profile

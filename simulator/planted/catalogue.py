@@ -25,6 +25,7 @@ from simulator.planted.bugs_losses import LOSSES
 from simulator.planted.bugs_permissions import PERMISSIONS
 from simulator.planted.bugs_processing import PROCESSING
 from simulator.planted.bugs_queues import QUEUES
+from simulator.planted.bugs_small_disks import SMALL_DISKS
 from simulator.planted.bugs_year import YEAR
 from simulator.planted.mutation import Mutation
 from simulator.swarm import PASSING_READ_ERRORS, SEGMENT_BYTES_MIN, SMALL_UNCOMMITTED_LIMIT, Profile
@@ -389,6 +390,7 @@ MUTATIONS: Final = (
     *QUEUES,
     *LIFE,
     *PROCESSING,
+    *SMALL_DISKS,
     *YEAR,
 )
 
@@ -427,8 +429,8 @@ def shaped(mutation: Mutation, profile: Profile) -> Profile:
     """Give a profile the faults and settings that reveal a rare bug.
 
     Kafka clients, queues, lifecycle runs, ``log.process``, ``log.once``, late calls, bounded reads,
-    deletions and the ``last_voters`` scenario are included only if the bug's own profile requests them, and
-    so are passing read errors. A simulated year replaces the whole run.
+    deletions, small disks and the ``last_voters`` scenario are included only if the bug's own profile
+    requests them, and so are passing read errors. A simulated year replaces the whole run.
     """
     kafka, queue = mutation.profile.get("kafka"), mutation.profile.get("queue")
     profile = replace(profile, kafka=kafka, queue=queue, life=None, last_voters=False, unflushed_bytes_max=0)
@@ -441,6 +443,7 @@ def shaped(mutation: Mutation, profile: Profile) -> Profile:
         shared_reads=mutation.profile.get("shared_reads"),
         deleted_damage=mutation.profile.get("deleted_damage"),
         recreates_topic=mutation.profile.get("recreates_topic", False),
+        small_disks=mutation.profile.get("small_disks"),
         year=mutation.profile.get("year"),
     )
     if not mutation.faults:

@@ -39,6 +39,9 @@ from simulator.faults.last_voters import LastVoters
 from simulator.faults.nemesis import Nemesis
 from simulator.faults.total_loss import TotalLoss
 from simulator.life.profile import LifeProfile
+from simulator.small_disks.profile import SmallDisksProfile
+from simulator.small_disks.run import run_on_small_disks
+from simulator.small_disks.site import Site as SmallDisksSite
 from simulator.swarm import HALF_WORKING, PASSING_READ_ERRORS, Profile
 from simulator.workloads.bounded_reads import TOPIC as BOUNDED
 from simulator.workloads.bounded_reads import BoundedReads
@@ -194,6 +197,8 @@ class Workload:
         if profile.is_large:
             cluster.zones = {broker_id: f"zone-{broker_id // 2 % 3}" for broker_id in cluster.disks}
             cluster.transient = set(range(1, profile.brokers, 3))
+        if profile.small_disks is not None:
+            self._run_on_small_disks(profile.small_disks)
         if profile.life is not None:
             self._live(profile.life)
         if profile.total_loss:
@@ -286,6 +291,18 @@ class Workload:
             self.shown.close()
         self.shown = self.cluster
         self.cluster.invariants.counts["damaged records deleted"] += 1
+
+    def _run_on_small_disks(self, profile: SmallDisksProfile) -> None:
+        site = SmallDisksSite(self.profile.seed, profile)
+        try:
+            self.cluster.invariants.counts.update(run_on_small_disks(site))
+        except BaseException:
+            self.shown = site.cluster
+            self.nemesis.fault_log += site.log
+            raise
+        finally:
+            self.cluster.loop.note(b"%d" % site.loop.trace)
+            site.cluster.close()
 
     def _live(self, profile: LifeProfile) -> None:
         # Imported late, because lifecycle runs use the product's startup plan, which imports Ray.
