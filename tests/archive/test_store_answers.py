@@ -14,6 +14,7 @@ import pytest
 
 from raftlog.archive import object_store
 from raftlog.archive.bandwidth import BandwidthEstimator
+from raftlog.archive.bucket import is_in_cold_tier
 from raftlog.archive.object_store import ObjectStoreBucket
 from raftlog.archive.store_check import Step, check_bucket
 from raftlog.errors import ArchiveRefused, ArchiveUnavailable, RaftlogError
@@ -211,8 +212,12 @@ def test_an_object_in_an_archive_tier_is_reported_as_such(
 ) -> None:
     store = kind()
     store.rule = lambda request: answer
-    with serving(store, monkeypatch) as bucket, pytest.raises(ArchiveRefused, match="life-cycle rule"):
+    with (
+        serving(store, monkeypatch) as bucket,
+        pytest.raises(ArchiveRefused, match="life-cycle rule") as caught,
+    ):
         asyncio.run(bucket.read("a"))
+    assert is_in_cold_tier(caught.value)
 
 
 def test_a_versioned_bucket_is_noticed(s3: S3, s3_bucket: ObjectStoreBucket) -> None:

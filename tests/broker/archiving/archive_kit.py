@@ -54,8 +54,12 @@ class Site:
         store: SimStore | None = None,
         url: str = "sim://a",
         storage: Any = None,
+        *,
+        has_archive: bool = True,
     ) -> None:
-        config = BrokerConfig(archive=url, archive_interval_ms=1000, internal_partitions=1)
+        config = BrokerConfig(
+            archive=url if has_archive else None, archive_interval_ms=1000, internal_partitions=1
+        )
         self.cluster, self.url = SimCluster(seed, brokers, config=config), url
         self.cluster.storage = replace(self.cluster.storage, **(storage or {}))
         # Disable the simulator's invariant checks, because these tests lose data on purpose.

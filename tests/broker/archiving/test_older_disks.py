@@ -1,16 +1,19 @@
-"""A start on old copies of all disks is rejected, but no legitimate way to be behind the archive is."""
+"""A start on old copies of most disks is rejected, but no legitimate way to be behind the archive is."""
 
 from __future__ import annotations
 
 import asyncio
+import re
 from functools import partial
 
 import pytest
 
 from raftlog import aio
 from raftlog.archive.ownership import take
+from raftlog.archive.store_errors import translate_error
 from raftlog.broker.bootstrap.forced_recovery import examine, force_recovery
-from raftlog.errors import DataDirError
+from raftlog.errors import ArchiveRefused, ArchiveUnavailable, DataDirError
+from simulator.environment.bucket import SimBucket
 from simulator.environment.disk import CrashMode, SimDisk
 from tests.broker.archiving.archive_kit import Site, close_clusters
 from tests.broker.archiving.claim_kit import claim, copy, start
@@ -107,6 +110,104 @@ def test_one_lagging_disk_is_accepted(lagging: int, copied: str) -> None:
     site.cluster.disks[lagging] = old[lagging]
     assert start_from_disks(site) == ()
     assert site.read("orders") == ([*EARLY, *LATE], [])
+
+
+@pytest.mark.quick_cases("0-stopped")
+@pytest.mark.parametrize("copied", ["stopped", "running"])
+@pytest.mark.parametrize("current", [0, 1, 2])
+def test_two_old_disks_of_three_are_rejected_and_the_advice_keeps_the_third(
+    current: int, copied: str
+) -> None:
+    site, old = outdated(3, copied)
+    first, second = sorted(old.keys() - {current})
+    site.cluster.disks |= {first: old[first], second: old[second]}
+    with pytest.raises(DataDirError, match=f"disks of brokers {first} and {second} are older") as caught:
+        start_from_disks(site)
+
+    (left_out,) = map(int, re.findall(r"move broker-(\d) out of", str(caught.value)))
+    set_aside = site.cluster.disks.pop(left_out)
+    assert start_from_disks(site) == ()
+    assert site.read("orders") == ([*EARLY, *LATE], [])
+
+    # Once the other old disk has caught up, the folder may return.
+    site.save()
+    site.kill()
+    site.cluster.disks[left_out] = set_aside
+    assert start_from_disks(site) == ()
+    assert site.read("orders") == ([*EARLY, *LATE], [])
+
+
+@pytest.mark.slow
+def test_one_restored_disk_beside_one_that_was_down_is_rejected_and_the_advice_works() -> None:
+    site = with_early_records(3)
+    site.shut_down()
+    restored = site.cluster.disks[0].copy()
+    start_from_disks(site)
+    site.cluster.stop_broker(1)
+    site.write("orders", LATE)
+    site.save()
+    site.kill()
+    site.cluster.disks[0] = restored
+    with pytest.raises(DataDirError, match=r"disks of brokers 0 and 1 are older.*move broker-0 out"):
+        start_from_disks(site)
+
+    del site.cluster.disks[0]
+    start_from_disks(site)
+    assert site.read("orders") == ([*EARLY, *LATE], [])
+
+
+def fail_reads_of(name: str, error: Exception, monkeypatch: pytest.MonkeyPatch) -> None:
+    read = SimBucket.read
+
+    async def failing_read(self, wanted, *arguments):
+        if wanted == name:
+            raise error
+        return await read(self, wanted, *arguments)
+
+    monkeypatch.setattr(SimBucket, "read", failing_read)
+
+
+COLD = translate_error("sim://a", "a tail", Exception("InvalidObjectState"))
+
+
+@pytest.mark.quick_cases("0")
+@pytest.mark.parametrize("position", [0, -1])
+def test_a_file_in_a_cold_tier_is_skipped_with_a_warning(position: int, monkeypatch) -> None:
+    site = with_early_records(1)
+    site.kill()
+    name = site.newest().tails[position].name
+    fail_reads_of(name, COLD, monkeypatch)
+    (warning,) = start_from_disks(site)
+    assert f"{name}, which a life-cycle rule has moved to a cold tier" in warning
+    assert site.read("orders") == ([*EARLY], [])
+
+
+@pytest.mark.slow
+def test_old_disks_are_rejected_although_the_oldest_file_is_in_a_cold_tier(monkeypatch) -> None:
+    site = with_early_records(3)
+    site.kill()
+    old = copies_of(site)
+    start_from_disks(site)
+    site.write("orders", LATE)
+    site.save()
+    site.kill()
+    site.cluster.disks = old
+    oldest, *newer = site.newest().tails
+    assert newer
+    fail_reads_of(oldest.name, COLD, monkeypatch)
+    with pytest.raises(DataDirError, match="older than the archive"):
+        start_from_disks(site)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("code", ["AccessDenied", "ExpiredToken", "timed out"])
+def test_any_other_failure_to_read_a_file_rejects_the_start(code: str, monkeypatch) -> None:
+    site = with_early_records(1)
+    site.kill()
+    error = translate_error("sim://a", "a tail", Exception(code))
+    fail_reads_of(site.newest().tails[0].name, error, monkeypatch)
+    with pytest.raises((ArchiveRefused, ArchiveUnavailable), match=code):
+        start_from_disks(site)
 
 
 @pytest.mark.slow
