@@ -29,7 +29,7 @@ from raftlog.client.cluster.retry import BACKOFF
 from raftlog.client.consumer.offsets import OffsetFinder, check_count
 from raftlog.client.producer.aio_producer import Producer, Transaction
 from raftlog.client.producer.delivery import Delivery
-from raftlog.client.producer.transaction_manager import FinishedTasks, TaskOwner
+from raftlog.client.producer.transaction_inputs import FinishedTasks, TaskOwner
 from raftlog.client.work.dead_letters import (
     added_headers,
     dead_letter_headers,

@@ -17,7 +17,7 @@ from raftlog.client.cluster.metadata_cache import PartitionView, TopicView
 from raftlog.client.cluster.outages import inherits_deadline, no_deadline
 from raftlog.client.cluster.retry import retry
 from raftlog.client.consumer.offsets import check_timeout
-from raftlog.client.producer.transaction_manager import TaskOwner
+from raftlog.client.producer.transaction_inputs import TaskOwner
 from raftlog.client.work.work import Output
 from raftlog.compat.deprecation import warn_deprecated
 from raftlog.errors import (

@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from raftlog.client.admin.transactions import TransactionAdmin
 from raftlog.client.cluster.metadata_cache import TopicView
-from raftlog.client.producer.transaction_manager import TaskOwner
+from raftlog.client.producer.transaction_inputs import TaskOwner
 from raftlog.client.work.dead_letters import (
     dead_letter_topic_for,
     format_error,

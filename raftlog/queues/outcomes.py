@@ -20,7 +20,7 @@ from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.metadata_cache import TopicView
 from raftlog.client.cluster.retry import BACKOFF
 from raftlog.client.producer.aio_producer import Producer, Transaction
-from raftlog.client.producer.transaction_manager import FinishedTasks, TaskOwner
+from raftlog.client.producer.transaction_inputs import FinishedTasks, TaskOwner
 from raftlog.client.work.dead_letters import DeadLetterTopics
 from raftlog.client.work.work import Output
 from raftlog.config import ProducerConfig

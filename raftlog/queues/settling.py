@@ -17,7 +17,7 @@ from typing import Any, Final
 import msgspec
 
 from raftlog.client.cluster.metadata_cache import TopicView
-from raftlog.client.producer.transaction_manager import FinishedTasks
+from raftlog.client.producer.transaction_inputs import FinishedTasks
 from raftlog.client.work.counted_retries import judge_task, retry_delay_s
 from raftlog.client.work.dead_letters import (
     format_error,

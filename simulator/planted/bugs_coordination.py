@@ -334,10 +334,10 @@ COORDINATION: Final = (
     ),
     _planted(
         "a client writes before adding the partition to its transaction",
-        "raftlog.client.producer.transaction_manager",
-        "        if view not in self._enlisted_partitions:\n            return None\n"
-        "        self._written_partitions",
-        "        self._written_partitions",
+        "raftlog.client.producer.enlistments",
+        "        if view not in self._enlisted_partitions:\n            return False\n"
+        "        self.written_partitions",
+        "        self.written_partitions",
     ),
     _planted(
         "a fetch session forgets quiet partitions after an answer",

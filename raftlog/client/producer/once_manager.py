@@ -161,7 +161,7 @@ class OnceManager(TransactionManager):
             raise for_cluster(too_old, self._cluster.name) from error
 
         if response.identity is not None:
-            self._identity = Identity(*response.identity)
+            self._session.identity = Identity(*response.identity)
             self._must_release = True
             return
 
@@ -227,13 +227,13 @@ class OnceManager(TransactionManager):
             return
 
         # An enlistment without partitions changes nothing, but is rejected with the reason for the abort.
-        place = self._coordinator
+        place = self._session.coordinator
         request = EnlistRequest(
             topic_id=place.topic_id,
             partition=place.index,
             transactional_id=self.transactional_id,
-            producer_id=self._identity.producer_id,
-            epoch=self._identity.epoch,
+            producer_id=self._session.identity.producer_id,
+            epoch=self._session.identity.epoch,
             partitions=[],
             groups=[],
         )

@@ -20,7 +20,7 @@ from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.metadata_cache import PartitionView
 from raftlog.client.consumer.offsets import LOOKUP_TIMEOUT_S
 from raftlog.client.producer.aio_producer import Producer
-from raftlog.client.producer.transaction_manager import FinishedTasks, TaskOwner
+from raftlog.client.producer.transaction_inputs import FinishedTasks, TaskOwner
 from raftlog.client.work.dead_letters import TIMER_HEADER, TIMER_OFFSET
 from raftlog.client.work.retries import WINDOW_KEY_HEADER, retried_record, timer_kind_of
 from raftlog.client.work.work import Work
