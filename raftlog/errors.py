@@ -648,13 +648,19 @@ class TransactionAborted(RaftlogError):
     """
 
     abortable = True
-    hint = "abort the transaction in this producer too, and redo its work in a new one"
+    hint = (
+        "abort the transaction in this producer too, and redo its work in a new one; a loop that reads with "
+        "a consumer must first call consumer.seek_to_committed()"
+    )
 
 
 class TransactionTimedOut(TransactionAborted, TimeoutError):
     """The transaction was aborted because it was open for longer than its timeout."""
 
-    hint = "redo its work in a new transaction; raise transaction_timeout_ms to allow more time"
+    hint = (
+        "redo its work in a new transaction, after consumer.seek_to_committed() if it reads with a consumer; "
+        "raise transaction_timeout_ms to allow more time"
+    )
 
 
 class CommitInDoubt(RaftlogError, TimeoutError):
@@ -665,6 +671,15 @@ class CommitInDoubt(RaftlogError, TimeoutError):
     retriable = True
     indeterminate = True
     hint = "call txn.commit() again: it either commits or reports that the transaction was aborted"
+
+
+class AlreadyCommitted(RaftlogError):
+    """A transaction has committed, although its commit was interrupted or raised CommitInDoubt. Its ``abort``
+    raises this error, and otherwise the next ``begin`` does so once. The call has changed nothing, and the
+    producer stays usable.
+    """
+
+    hint = "do not repeat the transaction's work"
 
 
 class UnknownTransactionalId(RaftlogError):
@@ -707,8 +722,8 @@ class StaleMember(RaftlogError):
 
     abortable = True
     hint = (
-        "discard the work on lost partitions, which their new owner redoes; the consumer rejoins "
-        "automatically"
+        "abort any open transaction, discard all uncommitted work, and call consumer.seek_to_committed(); "
+        "the consumer rejoins automatically"
     )
 
 

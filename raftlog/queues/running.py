@@ -20,7 +20,7 @@ import threading
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any, Final, TypeAlias
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, WeakValueDictionary
 
 from raftlog.client.cluster.waiting import Call, Waiters
 from raftlog.client.consumer.offsets import check_count, check_timeout
@@ -34,6 +34,7 @@ from raftlog.queues.receiver import TaskReceiver
 from raftlog.queues.task import ACTIVE, Task
 from raftlog.queues.task_function import Function, check_function, is_constructed_once
 from raftlog.queues.task_judge import TaskJudge
+from raftlog.record.types import Record
 from raftlog.util.units import Span, seconds_of
 
 log = logging.getLogger("raftlog.client")
@@ -142,6 +143,10 @@ class RunningTasks:
         self._task_running_alone: Task | None = None
         self._abandoned: set[Task] = set()
         """The tasks whose threads were replaced, until their functions return."""
+        self._left_to_transactions: WeakValueDictionary[tuple[int, int], Task] = WeakValueDictionary()
+        """The tasks whose functions have returned while their transactions were open, by partition and
+        offset.
+        """
         self._first_seen: WeakKeyDictionary[Task, float] = WeakKeyDictionary()
 
     @contextmanager
@@ -321,6 +326,11 @@ class RunningTasks:
         """
         return len(self._tasks) <= 1 or task.is_lost or self.is_stopped()
 
+    def is_left_to_transaction(self, record: Record) -> bool:
+        """Return whether the function has finished this task in a transaction that may still commit."""
+        task = self._left_to_transactions.get((record.partition, record.offset))
+        return task is not None and task._transaction is not None and not task._transaction.is_aborted
+
     def is_empty(self) -> bool:
         """Return whether no tasks are running."""
         return not self._tasks
@@ -355,7 +365,12 @@ class RunningTasks:
 
         Return True if the calling thread was abandoned, and must therefore exit.
         """
-        _release(task)
+        # A transaction that outlives the function settles the task when it ends.
+        if task._transaction is None or task._transaction.is_aborted:
+            _release(task)
+        elif not task.is_over:
+            self._left_to_transactions[task.partition, task.offset] = task
+
         with self._lock:
             if task in self._abandoned:
                 self._abandoned.remove(task)
@@ -411,9 +426,11 @@ class RunningTasks:
             self._on_function_raised(task, result.error)
             release_frames(result.error)
             return
-        with suppress(Closed), task:  # if the queue is closed, the task has already been released
-            if result is not None:
-                task.result = result
+        if result is not None:
+            task.result = result
+        if not task.is_over:
+            with suppress(Closed):  # if the queue is closed, the task has already been released
+                task._end_work()
 
     def _on_function_raised(self, task: Task, error: BaseException) -> None:
         """Handle an exception from the task's function.

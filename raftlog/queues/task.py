@@ -14,6 +14,7 @@ from typing import Any, Final, NamedTuple, Self
 
 import msgspec
 
+from raftlog.client.producer.transaction_lifecycle import TransactionStatus
 from raftlog.client.work.runner import is_interruption
 from raftlog.compat.former_paths import pickled_under_original_path, register_original_path
 from raftlog.errors import Closed, ConfigError, InvalidRecord, RecordTooLarge, SerializationError, UnknownTask
@@ -148,7 +149,8 @@ class Task(Record[RecordT], frozen=False, eq=False, weakref=True, gc=True):  # t
     """A record that represents work to be done once.
 
     Use it in a ``with`` or ``async with`` block. The task is done when the block ends, and is retried if the
-    block raises. Any thread may settle a task.
+    block raises. After :meth:`Transaction.finish`, it is done if that transaction commits, and is retried
+    if it aborts. Any thread may settle a task.
 
     The block catches the exceptions of its body, except those that end a program or a coroutine, such as
     KeyboardInterrupt, SystemExit and CancelledError. If the program ends in good order, as with
@@ -187,6 +189,8 @@ class Task(Record[RecordT], frozen=False, eq=False, weakref=True, gc=True):  # t
     _state: TaskState = STARTED
     _lost_workers: int = 0
     """How many of the failed attempts ended with the loss of the worker."""
+    _transaction: TransactionStatus | None = None
+    """The latest transaction whose ``finish`` was called with this task."""
 
     def _settle(self) -> None:
         # Call no function between the check and the assignment, because the event loop's thread could then
@@ -272,6 +276,9 @@ class Task(Record[RecordT], frozen=False, eq=False, weakref=True, gc=True):  # t
 
     def __enter__(self) -> Self:
         self._entered_by = current_execution_id()
+        # A new block after an aborted transaction is a new attempt, which may settle the task in any way.
+        if self._transaction is not None and self._transaction.is_aborted:
+            self._transaction = None
         return self
 
     def __exit__(
@@ -282,11 +289,7 @@ class Task(Record[RecordT], frozen=False, eq=False, weakref=True, gc=True):  # t
             return False
 
         if error is None:
-            try:
-                self.done()
-            except (InvalidRecord, SerializationError, RecordTooLarge) as unwritable:
-                # The work is done, and a retry would repeat it only to produce the same kind of result.
-                self._owner.fail_with_unwritable_result(self, unwritable)
+            self._end_work()
             return False
 
         # The program or the asyncio task is ending, which is not the task's fault, so it is released.
@@ -303,6 +306,23 @@ class Task(Record[RecordT], frozen=False, eq=False, weakref=True, gc=True):  # t
         # cancelled.
         self._owner.raised(self, error)
         return not isinstance(error, _EXIT_EXCEPTIONS)
+
+    def _end_work(self) -> None:
+        """Settle a task whose block or function has ended without an exception."""
+        if self._transaction is not None:
+            # Only the transaction's commit may mark the task as done, or an abort would lose its results.
+            self._transaction.when_aborted(self._retry_quietly)
+            return
+
+        try:
+            self.done()
+        except (InvalidRecord, SerializationError, RecordTooLarge) as unwritable:
+            # The work is done, and a retry would repeat it only to produce the same kind of result.
+            self._owner.fail_with_unwritable_result(self, unwritable)
+
+    def _retry_quietly(self) -> None:
+        with suppress(Closed):  # if the queue is closed, the task has already been released
+            self.retry()
 
     async def __aenter__(self) -> Self:
         return self.__enter__()

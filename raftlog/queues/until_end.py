@@ -21,6 +21,7 @@ from raftlog.queues.context import QueueContext
 from raftlog.queues.core import QueueCore
 from raftlog.queues.running import RunningTasks
 from raftlog.record.task_records import due_ms
+from raftlog.record.types import Record
 
 log = logging.getLogger("raftlog.client")
 
@@ -33,7 +34,7 @@ async def wait_for_end(core: QueueCore, running: RunningTasks) -> bool:
     Raises:
         ProcessingFailed: the function has never worked, or its service is down.
     """
-    waiting = core.context.cluster.spawn(_wait_for_due_tasks(core))
+    waiting = core.context.cluster.spawn(_wait_for_due_tasks(core, running))
     try:
         while not (waiting.done() or running.is_stopped()):
             running.judge.raise_if_stalled(running.longest_running_s)
@@ -50,7 +51,7 @@ async def wait_for_end(core: QueueCore, running: RunningTasks) -> bool:
         waiting.cancel()
 
 
-async def _wait_for_due_tasks(core: QueueCore) -> None:
+async def _wait_for_due_tasks(core: QueueCore, running: RunningTasks) -> None:
     context = core.context
     began_ms = core.context.now_ms()
     with no_deadline():
@@ -60,12 +61,21 @@ async def _wait_for_due_tasks(core: QueueCore) -> None:
         ends = await asyncio.gather(*(find(view, OFFSET_LATEST) for view in views))
         for view, end in zip(views, ends, strict=True):
             partition = QueuePartition(context.cluster, view, context.config.group)
-            await _wait_in(context, partition, end, began_ms)
+            await _wait_in(context, running, partition, end, began_ms)
 
 
 @inherits_deadline
-async def _wait_in(context: QueueContext, partition: QueuePartition, end: int, began_ms: int) -> None:
+async def _wait_in(
+    context: QueueContext, running: RunningTasks, partition: QueuePartition, end: int, began_ms: int
+) -> None:
     """Wait for the tasks of one partition that precede the offset ``end``, and were due at ``began_ms``."""
+
+    async def unfinished(records: list[Record]) -> list[Record]:
+        # The program may commit its transaction only after ``work`` has returned, so waiting for the tasks in
+        # it would never end.
+        found = await partition.unfinished(records)
+        return [record for record, _ in found if not running.is_left_to_transaction(record)]
+
     held_up_keys: set[bytes] = set()
     async with aclosing(partition.pages(0, end)) as pages:
         async for page in pages:
@@ -78,8 +88,8 @@ async def _wait_in(context: QueueContext, partition: QueuePartition, end: int, b
                     held_up_keys.add(record.key)
 
             # Tasks end roughly in order, so asking only for the last one keeps the polls small.
-            while due := [record for record, _ in await partition.unfinished(due)]:
-                while await partition.unfinished(due[-1:]):  # noqa: ASYNC110  the leader sends no event
+            while due := await unfinished(due):
+                while await unfinished(due[-1:]):  # noqa: ASYNC110  the leader sends no event
                     await asyncio.sleep(_POLL_S)
 
 

@@ -55,11 +55,14 @@ class Handle:
         if self._usable:
             note_call()
             return
+        self._check_process()
+        raise Closed(f"the {self._kind} is closed")
+
+    def _check_process(self) -> None:
         if self._pid != os.getpid():
             raise UseAfterFork(
                 f"this {self._kind} belongs to process {self._pid}, from which this one was forked"
             )
-        raise Closed(f"the {self._kind} is closed")
 
     def _is_of_this_process(self) -> bool:
         return self._pid == os.getpid()

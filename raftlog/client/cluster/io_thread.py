@@ -21,13 +21,17 @@ from typing import Any, Final, Generic, TypeVar
 from raftlog.client.cluster import ending
 from raftlog.client.cluster.inbox import acquire_within
 from raftlog.client.cluster.user_calls import note_call
-from raftlog.errors import Closed, ConfigError, RaftlogError
+from raftlog.errors import Closed, ConfigError, RaftlogError, UseAfterFork
 
 log = logging.getLogger("raftlog.client")
 
 T = TypeVar("T")
 
 _JOIN_S: Final = 2.0
+
+
+class CallTimeout(TimeoutError):
+    """The caller has stopped waiting for a coroutine. A timeout inside the coroutine has another type."""
 
 
 class IoThread:
@@ -63,7 +67,12 @@ class IoThread:
         return True
 
     def call(
-        self, work: Coroutine[Any, Any, T], timeout: float | None = None, *, survives_interrupt: bool = False
+        self,
+        work: Coroutine[Any, Any, T],
+        timeout: float | None = None,
+        *,
+        survives_interrupt: bool = False,
+        extend: Callable[[], float] | None = None,
     ) -> T:
         """Run a coroutine on the loop and block until it is done.
 
@@ -76,11 +85,16 @@ class IoThread:
             timeout: The timeout in seconds.
             survives_interrupt: Whether the coroutine continues if the caller is interrupted. By default it is
                 cancelled.
+            extend: Called whenever the timeout expires. It returns how many more seconds to wait, or 0.
 
         Raises:
-            TimeoutError: The coroutine did not finish within ``timeout`` seconds, and was cancelled.
+            UseAfterFork: The thread belongs to the parent process, and does not run in this one.
+            CallTimeout: The coroutine did not finish within ``timeout`` seconds, and was cancelled.
             RuntimeError: The caller is running on the I/O thread, and would deadlock.
         """
+        if self.pid != os.getpid():
+            work.close()
+            raise UseAfterFork(f"this handle belongs to process {self.pid}, from which this one was forked")
         if self.is_current():
             work.close()
             raise RuntimeError(
@@ -97,6 +111,9 @@ class IoThread:
             self.loop.call_soon_threadsafe(running.start)
             if acquire_within(running.ended, timeout):
                 return running.result()
+            while extend is not None and (more_s := extend()) > 0:
+                if acquire_within(running.ended, more_s):
+                    return running.result()
         except BaseException:  # such as Ctrl-C; re-raised below
             # If the interrupt came before ``start`` was scheduled, the coroutine will never run. It is then
             # closed, even with ``survives_interrupt``.
@@ -104,7 +121,7 @@ class IoThread:
             raise
 
         self.call_soon(running.cancel)
-        raise TimeoutError
+        raise CallTimeout
 
     def is_current(self) -> bool:
         """Return whether the caller is running on the I/O thread, and therefore must not block on it."""

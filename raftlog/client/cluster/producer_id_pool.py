@@ -50,7 +50,8 @@ class Lease:
 class Transactional(Protocol):
     """A producer's manager of transactions."""
 
-    _identity: Identity
+    @property
+    def _identity(self) -> Identity: ...
 
 
 class ProducerIdPool:

@@ -20,6 +20,7 @@ from typing import Any, Final, TypeAlias
 
 from raftlog.client.cluster.metadata_cache import PartitionView
 from raftlog.client.consumer.offsets import UNKNOWN_TERM
+from raftlog.client.consumer.open_records import OpenRecords
 from raftlog.errors import CorruptBatch, CorruptFrame
 from raftlog.record.batch import BatchHeader
 from raftlog.record.control import is_aborted
@@ -136,12 +137,15 @@ class AssignedPartition:
         reset: Where to start reading. See :class:`FetchBuffer`.
         changed: The fetcher's set of changed partitions, to which this partition adds itself when it needs
             attention.
+        tracks_open_records: Whether the consumer commits records after it has returned them.
     """
 
     __slots__ = (
         "_batches",
+        "_counted_until_index",
         "_decoded_term",
         "_offsets",
+        "_open_records",
         "_partitions_to_reexamine",
         "_term_before",
         "awaits_on_assigned",
@@ -162,7 +166,12 @@ class AssignedPartition:
     )
 
     def __init__(
-        self, view: PartitionView, reset: int | None, changed: dict[AssignedPartition, None]
+        self,
+        view: PartitionView,
+        reset: int | None,
+        changed: dict[AssignedPartition, None],
+        *,
+        tracks_open_records: bool = False,
     ) -> None:
         self.view = view
         # This is the fetcher's ordered set of partitions to re-examine, to which this partition adds itself.
@@ -185,7 +194,34 @@ class AssignedPartition:
         """True once this consumer has sent a commit. A group that starts at the end (LATEST_AND_COMMIT)
         looks up that offset and commits it, but must not overwrite a commit that was sent in the meantime.
         """
+        self._open_records: OpenRecords | None = None
         self.jump(None, reset)
+        if tracks_open_records:
+            self._open_records = OpenRecords()
+
+    @property
+    def open_records(self) -> OpenRecords:
+        """The records that the user has received, and has neither committed nor rewound."""
+        open_records = self._open_records
+        if open_records is None:
+            return OpenRecords()
+
+        self._count_returned(open_records)
+        if self.committed is not None:
+            open_records.note_committed(self.committed)
+        return open_records
+
+    def _count_returned(self, open_records: OpenRecords) -> None:
+        """Add the records that were returned from ``decoded`` since the last call.
+
+        Counting them only when they are needed or replaced keeps the work out of polls and iterators.
+        """
+        cursor = self.cursor
+        if cursor > self._counted_until_index:
+            open_records.end = self.offset_at(cursor - 1) + 1
+            if open_records.start is None:
+                open_records.start = self.offset_at(self._counted_until_index)
+            self._counted_until_index = cursor
 
     def jump(
         self,
@@ -202,6 +238,10 @@ class AssignedPartition:
         """
         buffer = FetchBuffer(offset, reset, last_term, error)
         buffer.is_new_read = is_new_read
+        if self._open_records is not None:
+            self._count_returned(self._open_records)
+            if offset is not None:
+                self._open_records.note_rewound(offset)
 
         # No function calls follow, so a signal handler can neither see nor leave behind a half-finished jump.
         self.unchecked_until_index = 0
@@ -220,6 +260,8 @@ class AssignedPartition:
         """The decoded records of one batch, or of several joined ones, as a list or as Arrow columns."""
         self.cursor = 0
         """The index in ``decoded`` of the next record to return."""
+        self._counted_until_index: int = 0
+        """The index in ``decoded`` up to which returned records are in ``_open_records``."""
         self.first_offset: int | None = None
         """The offset of the first record in ``decoded``, or None if nothing has been decoded since the last
         seek.
@@ -423,10 +465,14 @@ class AssignedPartition:
         if term_before != term and first != self.position:
             term_before = UNKNOWN_TERM  # compaction removed the preceding record
 
+        if self._open_records is not None:
+            self._count_returned(self._open_records)
+
         self._term_before = term_before
         self._decoded_term = term
         # These four fields together are the position, so an interrupt must not come between them.
         self.decoded, self.first_offset, self.cursor, self._offsets = decoded, first, 0, offsets
+        self._counted_until_index = 0
 
 
 def offsets_of(decoded: Sequence[Any]) -> list[int]:

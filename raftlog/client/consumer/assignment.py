@@ -67,6 +67,7 @@ class Assignment:
         self._cluster = cluster
         self._isolation = ISOLATIONS[config.isolation]
         self._in_group = config.group is not None
+        self._tracks_open_records = self._in_group and not config.enable_auto_commit
         self._reset = COMMITTED if self._in_group else RESETS[config.auto_offset_reset]
         self._fetcher = fetcher
         self._raise_or_reset = raise_or_reset
@@ -125,7 +126,12 @@ class Assignment:
         """
         reset = OFFSET_EARLIEST if from_beginning else self._reset
         for view in views:
-            partition = AssignedPartition(view, reset, self._fetcher.partitions_to_reexamine)
+            partition = AssignedPartition(
+                view,
+                reset,
+                self._fetcher.partitions_to_reexamine,
+                tracks_open_records=self._tracks_open_records,
+            )
             partition.awaits_on_assigned = self._in_group
             existing = self.partitions.get(partition.name)
             # A different view under the same name belongs to a topic that was deleted and recreated.

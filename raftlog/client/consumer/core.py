@@ -547,14 +547,14 @@ class ConsumerCore:
         if self.rebalance is None or not self.rebalance.auto_commits:
             return
         self.assignment.mark_finished()
-        if self._clock() >= self._next_auto_commit_at:
+        if self._clock() >= self._next_auto_commit_at and self.rebalance.commits_while_reading:
             self._next_auto_commit_at = self._clock() + AUTO_COMMIT_S
             yield from self.rebalance.commit_processed()
 
     def wait_s(self, deadline: Deadline) -> float | None:
         """Return how long to wait for records: until the deadline, or until the next automatic commit."""
         left_s = deadline.left()
-        if self.rebalance is None or not self.rebalance.auto_commits:
+        if self.rebalance is None or not self.rebalance.commits_while_reading:
             return left_s
         commit_in_s = max(self._next_auto_commit_at - self._clock(), _COMMIT_WAIT_S_MIN)
         return commit_in_s if left_s is None else min(left_s, commit_in_s)
@@ -731,11 +731,18 @@ class ConsumerCore:
         if not is_offset(offset):
             raise ConfigError(f"an offset to seek to must be an integer from 0 to 2^63 - 1, got {offset!r}")
         self.assignment.jump(self.assignment.find(place), offset)
+        self._note_seek()
+
+    def _note_seek(self) -> None:
+        if self.rebalance is not None:
+            self.rebalance.note_seek()
 
     def seek_to_beginning(self, places: Sequence[PartitionNames]) -> None:
         """Continue reading at the first record, whose offset is looked up lazily."""
         for partition in self.assignment.select(places):
             self.assignment.jump(partition, offset=None, reset=OFFSET_EARLIEST)
+            partition.open_records.note_rewound(0)
+        self._note_seek()
 
     def seek_to_end(self, places: Sequence[PartitionNames]) -> None:
         """Continue reading after the last record, whose offset is looked up lazily."""
@@ -747,6 +754,7 @@ class ConsumerCore:
         offsets = yield self.find_time(when, places)
         for partition, offset in offsets:
             self.assignment.jump(partition, offset, is_new_read=True)
+        self._note_seek()
 
     def pause(self, places: Sequence[PartitionNames]) -> None:
         """Stop returning records from these partitions until they are resumed."""

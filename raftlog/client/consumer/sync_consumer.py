@@ -31,6 +31,7 @@ from raftlog.client.consumer.offsets import (
     check_count,
     check_timeout,
 )
+from raftlog.client.consumer.open_records import Transaction
 from raftlog.config import ConsumerConfig
 from raftlog.errors import Closed, ConcurrentUse
 from raftlog.record.types import Record, TopicPartition
@@ -115,8 +116,17 @@ class Consumer(Handle, Generic[ValueT]):
         )
         self._assignment = self._core.assignment
         self._use = ExclusiveUse()
-        io.call(self._core.start())
-        self._dependents.add(self._core)
+
+        try:
+            self._dependents.add(self._core)
+            io.call(self._core.start())
+            client.handles.add(self)
+        except BaseException:  # such as Ctrl-C; re-raised below
+            # The consumer may already be joining its group. The program cannot close it, and the exception's
+            # traceback keeps it from being garbage-collected, so it would hold its partitions for ever.
+            self._begin_close()
+            io.call_soon(self._dependents.close_soon, self._core)
+            raise
 
     def poll(self, timeout: float = 1.0, max_records: int | None = None) -> list[Record[ValueT]]:
         """Return the next records as soon as there are any, or an empty list after ``timeout`` seconds.
@@ -370,7 +380,8 @@ class Consumer(Handle, Generic[ValueT]):
         """Continue reading at the group's committed offsets in these partitions (default: all assigned
         partitions).
 
-        Records that were returned since the last commit are returned again.
+        Records that were returned since the last commit are returned again. Call this after each aborted
+        transaction, and discard your results for those records.
 
         Raises:
             ConfigError: The consumer has no group.
@@ -392,7 +403,7 @@ class Consumer(Handle, Generic[ValueT]):
 
         Raises:
             StaleMember: Partitions moved to another member, which resumes at the previously committed
-                offsets. Discard the records that you hold from these partitions, and keep polling.
+                offsets. Discard the records that you hold, call :meth:`seek_to_committed`, and keep polling.
             ConfigError: The consumer has no group, or the offsets are invalid.
             RequestTimeout, ConnectionLost: The offsets may have been committed. Commit again.
         """
@@ -436,6 +447,10 @@ class Consumer(Handle, Generic[ValueT]):
             ConfigError: The consumer has no group.
         """
         return self._core.in_group.positions()
+
+    @exclusive(while_taking=True)
+    def _positions_for(self, transaction: Transaction) -> dict[TopicPartition, tuple[int, int]]:
+        return self._core.in_group.positions_for(transaction)
 
     @exclusive(needs_assignment=True)
     def pause(self, *partitions: PartitionNames) -> None:

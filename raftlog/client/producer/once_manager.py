@@ -118,7 +118,7 @@ class OnceManager(TransactionManager):
             )
         return self._is_repeat
 
-    def outside_block_error(self) -> InvalidTransaction:
+    def not_current_error(self) -> InvalidTransaction:
         """Build the error for a call before the transaction has begun, or after it has ended."""
         if not self._has_begun:
             return InvalidTransaction(

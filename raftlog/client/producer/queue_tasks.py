@@ -9,6 +9,7 @@ from typing import Any, Protocol
 from raftlog.client.producer.core import ProducerCore
 from raftlog.client.producer.gate import Gate
 from raftlog.client.producer.headers import check_headers
+from raftlog.client.producer.transaction_lifecycle import TransactionStatus
 from raftlog.client.producer.waiting_sends import CheckedRecord, MustWait, PendingRecord
 from raftlog.errors import TaskLost, UnknownTopic
 
@@ -17,10 +18,11 @@ class QueueTask(Protocol):
     """A task from a queue. See :class:`raftlog.queues.task.Task`."""
 
     _owner: Any
+    _transaction: TransactionStatus | None
 
 
-async def finish_in(core: ProducerCore, gate: Gate, tasks: Sequence[QueueTask]) -> None:
-    """Finish these tasks in the transaction with this gate. They may come from several queues.
+async def finish_in(core: ProducerCore, transaction: TransactionStatus, tasks: Sequence[QueueTask]) -> None:
+    """Finish these tasks in a transaction. They may come from several queues.
 
     Raises:
         TaskLost, TransactionAborted: One of the tasks now belongs to another worker.
@@ -29,9 +31,11 @@ async def finish_in(core: ProducerCore, gate: Gate, tasks: Sequence[QueueTask]) 
         InvalidTransaction: The transaction has ended.
     """
     manager = core.transaction_manager
+    gate = transaction.gate
     # A task's owner is the queue handle that delivered it.
     by_owner: dict[Any, list[QueueTask]] = {}
     for task in tasks:
+        task._transaction = transaction
         by_owner.setdefault(task._owner, []).append(task)
 
     for owner, owned_tasks in by_owner.items():

@@ -1,12 +1,14 @@
 """Finishes the sends that cannot be buffered at once, for both producers and for callbacks.
 
 Waiting happens only on the event loop. A thread that has to wait runs one of the coroutines of
-:class:`WaitingSends` there, and blocks until it ends.
+:class:`WaitingSends` there, and blocks until it ends. If the loop itself is blocked, the thread withdraws its
+records instead (see :class:`Withdrawal`).
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+import threading
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from functools import cached_property
 from typing import NamedTuple, Protocol
@@ -56,6 +58,32 @@ class Core(Protocol):
     def buffer_full(self) -> BufferFull: ...
 
 
+class Withdrawal:
+    """Decides whether the event loop buffers a waiting send, or its thread gives up on it.
+
+    Whichever of the two takes the lock first has claimed the send. The loop holds the lock only during an
+    attempt, which never runs user code, and it never waits for the lock. The thread keeps it for good.
+    """
+
+    __slots__ = ("_lock",)
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+
+    def attempt(self, buffer: Callable[[], Progress]) -> Progress:
+        """Call ``buffer``, unless the send was withdrawn."""
+        if not self._lock.acquire(blocking=False):
+            return Progress.NONE
+        try:
+            return buffer()
+        finally:
+            self._lock.release()
+
+    def withdraw(self) -> None:
+        """Wait for the attempt that is running, if any, and prevent all later ones."""
+        self._lock.acquire()
+
+
 class PendingRecord:
     """The record of a ``send`` that could not be buffered at once. It implements ``waiting_line.Send``."""
 
@@ -69,6 +97,7 @@ class PendingRecord:
         self.needs_topic = reason.needs_topic
         self.delivery: Delivery | None = None
         """The record's Delivery, once it is buffered."""
+        self.withdrawal = Withdrawal()
 
     @property
     def claim(self) -> Claim:
@@ -81,6 +110,9 @@ class PendingRecord:
 
     def buffer(self) -> Progress:
         """Buffer the record if it fits, without regard to the line."""
+        return self.withdrawal.attempt(self._buffer)
+
+    def _buffer(self) -> Progress:
         try:
             self.delivery = self._core.send_checked(self.gate, self.record)
         except MustWait as reason:
@@ -93,7 +125,7 @@ class PendingRecord:
         if self.needs_topic:
             return None
         if bypasses_line or self._core.accumulator.line.may_pass(self.claim):
-            self.buffer()
+            self._buffer()
         return self.delivery
 
 
@@ -124,6 +156,12 @@ class Chunk:
         self._partition = partition
         self._next = next(self._batches, None)
         self.buffered: list[ProducerBatch] = []
+        self.withdrawal = Withdrawal()
+
+    @property
+    def is_buffered(self) -> bool:
+        """Whether all batches are in the buffer."""
+        return self._next is None
 
     @property
     def size(self) -> int:
@@ -145,6 +183,9 @@ class Chunk:
 
     def buffer(self) -> Progress:
         """Buffer the batches that fit, without regard to the line."""
+        return self.withdrawal.attempt(self._buffer)
+
+    def _buffer(self) -> Progress:
         count_before = len(self.buffered)
         if self.try_to_pass(bypasses_line=True):
             return Progress.FINISHED
@@ -175,11 +216,12 @@ class WaitingSends:
         self._core = core
         self._line = core.accumulator.line
 
-    async def send(self, pending: PendingRecord, timeout: float | None) -> Delivery:
+    async def send(self, pending: PendingRecord, timeout: float | Deadline | None) -> Delivery:
         """Wait until a record is buffered, and return its Delivery.
 
         Args:
-            timeout: How long to wait, in seconds. With None, only the topic's lookup has a timeout.
+            timeout: How long to wait, in seconds, or a deadline that the caller watches too. With None, only
+                the topic's lookup has a timeout.
 
         Raises:
             BufferFull: The timeout has expired.
@@ -212,11 +254,19 @@ class WaitingSends:
             await self._wait(place, pending)
         return pending.delivery
 
-    async def send_chunk(self, chunk: Chunk, timeout: float | None) -> None:
-        """Wait until all batches of a chunk are buffered. The timeout applies to each batch."""
-        if not chunk.try_to_pass():
-            with self._place(chunk.claim, timeout) as place:
-                await self._wait(place, chunk)
+    async def send_chunk(self, chunk: Chunk, timeout: float | Deadline | None) -> None:
+        """Wait until all batches of a chunk are buffered. The timeout restarts after each batch."""
+        if self._line.places and not chunk.is_buffered and not self._line.may_pass(chunk.claim):
+            progress = Progress.NONE
+        else:
+            progress = chunk.buffer()
+        if progress is Progress.FINISHED:
+            return
+
+        with self._place(chunk.claim, timeout) as place:
+            if progress is Progress.SOME_BATCHES:
+                place.deadline.restart()
+            await self._wait(place, chunk)
 
     async def send_chunks(self, chunks: Iterable[Chunk], place: Place | None = None) -> list[ProducerBatch]:
         """Wait until all chunks of a ``send_batch`` are buffered, and return their batches.
@@ -247,16 +297,17 @@ class WaitingSends:
         return self._place(claim, self._core.max_block_s)
 
     @contextmanager
-    def _place(self, claim: Claim, timeout: float | None) -> Iterator[Place]:
+    def _place(self, claim: Claim, timeout: float | Deadline | None) -> Iterator[Place]:
         place = self._join_line(claim, timeout)
         try:
             yield place
         finally:
             self._line.leave(place)
 
-    def _join_line(self, claim: Claim, timeout: float | None) -> Place:
-        deadline = Deadline(timeout, self._core.accumulator.inbox.loop.time)
-        return self._line.join(claim, deadline)
+    def _join_line(self, claim: Claim, timeout: float | Deadline | None) -> Place:
+        if not isinstance(timeout, Deadline):
+            timeout = Deadline(timeout, self._core.accumulator.inbox.loop.time)
+        return self._line.join(claim, timeout)
 
     async def _wait(self, place: Place, send: Send) -> None:
         if await self._line.wait(place, send) is Progress.NONE:

@@ -25,6 +25,7 @@ from raftlog.client.runs import shared_topic, topics
 from raftlog.client.runs.records import HeadRecord, RunContents, StoredResult, read
 from raftlog.config import ProducerConfig
 from raftlog.errors import (
+    AlreadyCommitted,
     CommitInDoubt,
     ConfigError,
     ProducerFenced,
@@ -123,7 +124,9 @@ class RunStore:
             except RaftlogError as error:
                 # Either the cluster has expired this idle producer, or the topic was deleted.
                 is_gone = isinstance(error, (UnknownTransactionalId, UnknownTopic))
-                if not (is_gone or error.retriable or error.abortable) or deadline.over():
+                # An earlier write that had failed has committed after all. This one has not begun.
+                has_not_begun = isinstance(error, AlreadyCommitted)
+                if not (is_gone or has_not_begun or error.retriable or error.abortable) or deadline.over():
                     raise
                 if is_gone:
                     self._topic = None

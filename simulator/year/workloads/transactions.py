@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from functools import cached_property
 from typing import Final
 
 from raftlog import aio
-from raftlog.errors import TransactionAborted
+from raftlog.errors import AlreadyCommitted, TransactionAborted
 from raftlog.net.network import ignore_exception
 from simulator.year.workloads.workload import Workload
 
@@ -33,10 +33,22 @@ class Transactions(Workload):
 
     async def feed(self) -> None:
         self._is_busy = True
-        committed, aborted = self.new_values(2)
+        committed, aborted, interrupted = self.new_values(3)
         self._committed.expect(committed)
+        self._committed.expect(interrupted)
         await self._write(committed, commit=True)
         await self._write(aborted, commit=False)
+        await self._write_after_timeout(interrupted)
+
+    async def _write_after_timeout(self, value: bytes) -> None:
+        """Cancel a commit, and repeat the work unless the next transaction reports that it has committed."""
+        try:
+            async with asyncio.timeout(None) as timeout, self.producer.transaction() as transaction:
+                await (await transaction.send(_TOPIC, value))
+                timeout.reschedule(asyncio.get_running_loop().time())
+        except (TimeoutError, TransactionAborted):
+            with suppress(AlreadyCommitted):
+                await self._write(value, commit=True)
 
     async def _write(self, value: bytes, *, commit: bool) -> None:
         while True:

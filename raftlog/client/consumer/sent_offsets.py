@@ -1,0 +1,92 @@
+"""A consumer's side of ``send_offsets``, which applies the rules that ``open_records`` describes."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager
+from typing import Any
+
+from raftlog.client.consumer.assigned_partition import AssignedPartition
+from raftlog.client.consumer.assignment import Assignment
+from raftlog.client.consumer.group_membership import Membership, OwnedPositions, positions_of
+from raftlog.client.consumer.open_records import Departures, Transaction
+from raftlog.errors import StaleMember, TransactionAborted
+from raftlog.record.types import TopicPartition
+
+
+class SentOffsets:
+    """Decides whether a transaction may commit with one consumer's positions."""
+
+    def __init__(self, member: Membership, assignment: Assignment) -> None:
+        self._member = member
+        self._assignment = assignment
+        self._departures = Departures()
+
+    def note_leaving(self, partitions: Iterable[AssignedPartition]) -> None:
+        """Remember the open records of partitions that the consumer is giving up."""
+        self._departures.drop_closed()  # A consumer without transactions would never forget deleted topics.
+        for partition in partitions:
+            self._departures.add(partition.view, partition.open_records.transactions())
+
+    def send(self, positions: Mapping[TopicPartition, tuple[int, int]], transaction: Transaction) -> None:
+        """Record that a transaction gets these positions.
+
+        Raises:
+            StaleMember: A partition has left with open records whose position this transaction lacks.
+        """
+        self._departures.check(transaction, self._member.group, self._member.epoch)
+        for name, (position, _) in positions.items():
+            self._assignment.partitions[name].open_records.note_sent(position, transaction)
+
+    def note_rejected(self) -> None:
+        """Record that ``send_offsets`` is telling the program that it has lost partitions."""
+        lost = self._member.lost
+        views = self._assignment.views()
+        if not lost:
+            return
+
+        if views <= lost:
+            # Every partition starts at its committed offset again, so no seek is needed.
+            for partition in self._assignment.partitions.values():
+                partition.open_records.note_rewound(0)
+            self._departures.clear()
+        elif self._has_open_records():
+            self._departures.add_lost(views & lost)
+
+    def note_seek(self, *, is_discarding_all: bool) -> None:
+        """Forget the partitions that have left, if the program's seek shows that it has discarded its work.
+
+        Before the error, a seek in some partitions may only be a retry of those, and so proves nothing.
+        """
+        if is_discarding_all or (self._departures.has_raised and not self._has_open_records()):
+            self._departures.clear()
+
+    def _has_open_records(self) -> bool:
+        # Seeks usually go through the partitions in order, so the last ones are still open the longest.
+        partitions = reversed(self._assignment.partitions.values())
+        return any(partition.open_records.transactions() for partition in partitions)
+
+
+@contextmanager
+def sending_offsets(consumer: Any, transaction: Transaction) -> Iterator[OwnedPositions]:
+    """Yield the consumer's group identity and positions, which the block adds to this transaction.
+
+    Raises:
+        ConfigError: The argument is not a consumer, or the consumer has no group.
+        StaleMember: The transaction must not commit with these positions.
+    """
+    if not hasattr(consumer, "_positions_for"):
+        # A program's own object can offer ``member`` and ``positions_for_commit``. It then chooses the
+        # offsets itself.
+        yield positions_of(consumer)
+        return
+
+    # The identity comes first, so that it also covers a partition that is lost while the positions are read.
+    owned = OwnedPositions(consumer.member, consumer._positions_for(transaction))
+    try:
+        yield owned
+    except TransactionAborted as error:
+        # After a pause of the process, the coordinator is the first to know that the member was removed.
+        if isinstance(error.__cause__, StaleMember):
+            consumer._core.in_group.sent_offsets.note_rejected()
+        raise

@@ -1,0 +1,298 @@
+"""``send_offsets`` raises StaleMember while a partition has left with records that no commit covers."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, suppress
+
+import pytest
+
+from raftlog.errors import StaleMember, TransactionAborted
+from tests.client.transaction_kit import OTHER, PARTITIONS, TOPIC, TransactionWorld
+
+GROUP = "copiers"
+ALL = [b"%d/%d" % (partition, number) for partition in range(PARTITIONS) for number in range(2)]
+
+
+class Aborted(Exception):
+    pass
+
+
+@pytest.fixture
+def world() -> Iterator[TransactionWorld]:
+    async def feed():
+        # Transactions leave a marker behind each record, so positions and offsets of records differ.
+        async with world.log() as log, log.producer(transactional_id="feeder") as producer:
+            for value in ALL:
+                async with producer.transaction() as txn:
+                    await txn.send(TOPIC, value, partition=int(value[:1]))
+
+    with TransactionWorld(brokers=1) as world:
+        world.run(feed())
+        yield world
+
+
+class Copier:
+    def __init__(self, log, consumer, producer):
+        self.log = log
+        self.consumer = consumer
+        self.producer = producer
+
+    async def read_all(self):
+        """Return the records up to the end of the consumer's partitions."""
+        records = []
+        while polled := await self.consumer.poll(0.5):
+            records += polled
+        return records
+
+    async def write(self, records, *, aborts=False):
+        with suppress(Aborted):
+            async with self.producer.transaction() as txn:
+                await txn.send_batch(OTHER, [record.value for record in records])
+                await txn.send_offsets(self.consumer)
+                if aborts:
+                    raise Aborted
+
+    @asynccontextmanager
+    async def with_visitor(self) -> AsyncIterator[None]:
+        """Let another member, which reads nothing, hold some partitions during the block."""
+        async with self.log.consumer(TOPIC, group=GROUP):
+            await asyncio.sleep(0.5)
+            yield
+
+    async def lose_a_partition(self):
+        async with self.with_visitor():
+            assert await self.consumer.poll(0.5) == []
+            self.kept = await self.consumer.assignment()
+            assert 0 < len(self.kept) < PARTITIONS
+
+    async def expect_error(self, records=()):
+        with pytest.raises(StaleMember, match=r"consumer\.seek_to_committed\(\)"):
+            await self.write(records)
+
+
+def run(world, program, **settings):
+    """Run the program, let the manual's loop finish the job, and return the sorted results."""
+
+    async def copy(program, settings):
+        async with (
+            world.log() as log,
+            log.consumer(TOPIC, group=GROUP, **settings) as consumer,
+            log.producer(transactional_id="copier") as producer,
+        ):
+            await program(Copier(log, consumer, producer))
+
+    async def finish(copier):
+        await copier.write(await copier.read_all())
+
+    world.run(copy(program, settings))
+    world.run(copy(finish, {}))
+    return sorted(world.read(OTHER))
+
+
+async def seek_all(copier, records):
+    await copier.consumer.seek_to_committed()
+
+
+async def seek_by_name(copier, records):
+    await copier.consumer.seek_to_committed(await copier.consumer.assignment())
+
+
+async def seek_to_beginning(copier, records):
+    await copier.consumer.seek_to_beginning()
+
+
+async def seek_to_first_records(copier, records):
+    for place in copier.kept:
+        first = min(record.offset for record in records if record.partition == place.partition)
+        await copier.consumer.seek(place, first)
+
+
+@pytest.mark.parametrize("rewind", [seek_all, seek_by_name, seek_to_beginning, seek_to_first_records])
+def test_the_error_stays_until_the_program_rewinds(world, rewind):
+    async def program(copier):
+        records = await copier.read_all()
+        await copier.lose_a_partition()
+        for _ in range(2):
+            await copier.expect_error(records)
+
+        await rewind(copier, records)
+        await copier.write(await copier.read_all())
+
+    assert run(world, program) == ALL
+
+
+def test_a_partition_that_has_come_back_still_counts(world):
+    async def program(copier):
+        records = await copier.read_all()
+        await copier.lose_a_partition()
+        records += await copier.read_all()
+        assert len(await copier.consumer.assignment()) == PARTITIONS
+        await copier.expect_error(records)
+
+    assert run(world, program) == ALL
+
+
+def test_seeks_that_prove_nothing_do_not_end_the_error(world):
+    async def program(copier):
+        records = await copier.read_all()
+        await copier.lose_a_partition()
+        await seek_to_first_records(copier, records)  # This may only be a retry of those partitions.
+        await copier.expect_error(records)
+
+        await copier.read_all()
+        await copier.consumer.seek_to_committed(copier.kept[0])
+        await copier.consumer.seek_to_end()
+        await copier.expect_error(records)
+
+    assert run(world, program) == ALL
+
+
+def test_a_seek_in_on_assigned_does_not_end_the_error(world):
+    consumers = []
+
+    async def program(copier):
+        consumers.append(copier.consumer)
+        records = await copier.read_all()
+        await copier.lose_a_partition()
+        await copier.expect_error(records)
+        await copier.consumer.poll(0.5)
+        await copier.expect_error(records)
+
+    assert run(world, program, on_assigned=lambda places: consumers[0].seek_to_committed()) == ALL
+
+
+def test_offsets_in_an_aborted_transaction_do_not_count(world):
+    async def program(copier):
+        records = await copier.read_all()
+        await copier.write(records, aborts=True)
+        await copier.lose_a_partition()
+        await copier.expect_error(records)
+
+    assert run(world, program) == ALL
+
+
+def test_offsets_in_the_same_transaction_count(world):
+    async def program(copier):
+        async with copier.producer.transaction() as txn:
+            await txn.send_batch(OTHER, [record.value for record in await copier.read_all()])
+            await txn.send_offsets(copier.consumer)
+            await copier.lose_a_partition()
+            await txn.send_offsets(copier.consumer)
+        await copier.write([])
+
+    assert run(world, program) == ALL
+
+
+@pytest.mark.parametrize("how", ["transaction", "commit", "commit offsets"])
+def test_skipped_records_that_were_committed_raise_nothing(world, how):
+    async def program(copier):
+        records = await copier.read_all()
+        if how == "transaction":
+            await copier.write([])
+        else:
+            ends = {(TOPIC, record.partition): record.offset + 1 for record in records}
+            await copier.consumer.commit(ends if how == "commit offsets" else None)
+        await copier.lose_a_partition()
+        await copier.write([])
+
+    assert run(world, program) == []
+
+
+def test_on_revoked_can_drop_the_records_of_its_partitions(world):
+    batch = []
+    consumers = []
+
+    async def drop(places):
+        batch[:] = [record for record in batch if (TOPIC, record.partition) not in places]
+        await consumers[0].seek_to_committed(places)
+
+    async def program(copier):
+        consumers.append(copier.consumer)
+        batch.extend(await copier.read_all())
+        await copier.lose_a_partition()
+        await copier.write(batch)
+
+    assert run(world, program, on_revoked=drop) == ALL
+
+
+def test_a_deleted_topic_has_no_next_owner(world):
+    async def program(copier):
+        records = await copier.read_all()
+        await copier.log.delete_topic(TOPIC)
+        await copier.log.create_topic(TOPIC)
+        await asyncio.sleep(5)
+        await copier.read_all()
+        await copier.write(records)
+
+    assert run(world, program) == ALL
+
+
+def test_discarding_and_polling_after_a_partial_loss_skips_nothing(world):
+    async def program(copier):
+        await copier.consumer.assignment()
+        await copier.consumer.pause((TOPIC, 2))  # The lost partition then has no open records.
+        records = await copier.read_all()
+        async with copier.with_visitor():
+            await asyncio.sleep(3)
+            await copier.expect_error(records)
+            await copier.expect_error(await copier.read_all())
+
+    assert run(world, program, rebalance_timeout_ms=2000) == ALL
+
+
+@pytest.mark.parametrize("wait_s", [0, 1], ids=["told by the coordinator", "told by a heartbeat"])
+def test_a_member_that_has_lost_everything_needs_no_seek(world, wait_s):
+    async def program(copier):
+        records = await copier.read_all()
+        async with copier.producer.transaction() as txn:  # This opens the connections before the pause.
+            await txn.send(OTHER, None)
+            await txn.abort()
+        world.loop.pause("app")
+        with world.loop.node("timer"):
+            world.loop.call_later(5, world.loop.resume, "app")
+        await asyncio.sleep(0.001 + wait_s * 6)
+
+        with pytest.raises((StaleMember, TransactionAborted)):
+            await copier.write(records)
+        await copier.write(await copier.read_all())
+
+    assert run(world, program, session_timeout_ms=1000) == ALL
+
+
+# -- automatic commits ---------------------------------------------------------------------------------------
+
+
+def test_auto_commit_ends_with_the_first_send_offsets(world, caplog):
+    async def program(copier):
+        await copier.consumer.assignment()
+        await copier.write([])
+        await copier.write(await copier.read_all(), aborts=True)
+        await copier.consumer.poll(20)
+        await copier.lose_a_partition()
+        await copier.consumer.seek_to_committed()
+
+    with caplog.at_level(logging.WARNING):
+        assert run(world, program, auto_commit=True) == ALL
+    assert caplog.text.count("first transaction was not protected") == 1
+
+
+def test_a_clean_close_still_commits_with_auto_commit(world):
+    async def program(copier):
+        await copier.consumer.assignment()
+        await copier.write([])
+        await copier.read_all()
+
+    assert run(world, program, auto_commit=True) == []
+
+
+def test_at_most_once_gets_neither_the_error_nor_the_warning(world, caplog):
+    async def program(copier):
+        records = await copier.read_all()
+        await copier.lose_a_partition()
+        await copier.write(records)
+
+    assert run(world, program, semantics="at-most-once") == ALL
+    assert "not protected" not in caplog.text
