@@ -78,7 +78,7 @@ UNUSED_RAY := site-packages/ray/(rllib|llm|train|tune)/
 MAKEFLAGS += --no-print-directory
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo semantics total-loss test test-all release-check test-summary newest lowest lowest-others lowest-tables fuzz static test-foreground test-background lint types imports deps docs reference core quick $(SHARD_TARGETS) on-ray unit ray-tests simulate seeds planted year published world soak platform kubernetes machines kafka-apps jepsen jepsen-plain jepsen-tls jepsen-world earlier-tests earlier-ray-tests surface packages installs release-needs release format bench bench-check screenshots constraints clean
+.PHONY: help setup demo semantics total-loss test test-all release-check test-summary newest lowest lowest-others lowest-tables fuzz static test-foreground test-background lint types imports deps docs reference core quick $(SHARD_TARGETS) on-ray unit ray-tests simulate seeds planted programs programs-asyncio programs-blocking year published world soak platform kubernetes machines kafka-apps jepsen jepsen-plain jepsen-tls jepsen-world earlier-tests earlier-ray-tests surface packages installs release-needs release format bench bench-check screenshots constraints clean
 
 ##@ Every day
 
@@ -220,6 +220,17 @@ seeds: $(READY)
 planted: $(READY)
 	$(SAY) "simulation: planted bugs"
 	@nice -n 10 $(BIN)/python -m simulator --mutations --part $(PART) --jobs $(shell nproc)
+
+programs: $(READY)  ## Run generated client programs under faults, each of which must be exact or get a clear error (SEED=)
+	@$(MAKE) programs-asyncio programs-blocking
+
+programs-asyncio: $(READY)
+	$(SAY) "generated programs: asyncio, from seed $(SEED)"
+	@$(NO_RAY) $(BIN)/python -m tests.programs --first $(SEED) --count 2000 $(ARGS)
+
+programs-blocking: $(READY)
+	$(SAY) "generated programs: blocking, from seed $(SEED)"
+	@$(NO_RAY) $(BIN)/python -m tests.programs --first $(SEED) --count 200 --blocking $(ARGS)
 
 year: $(READY)  ## Simulate a year with quiet weeks, outages and redeploys, in which nothing may expire wrongly or keep growing (SEED=, ARGS=)
 	$(SAY) "simulation: a year, seed $(SEED)"

@@ -1,0 +1,73 @@
+"""A few generated programs, and proof that the oracle notices the faults that it is meant to find.
+
+``python -m tests.programs`` runs as many programs as you like.
+"""
+
+from __future__ import annotations
+
+import gc
+
+import pytest
+
+from raftlog.client.consumer.open_records import Departures
+from raftlog.client.consumer.rebalance import RebalanceHandler
+from raftlog.client.producer.transaction_lifecycle import TransactionLifecycle
+from raftlog.queues.task import Task
+from tests.programs.play import play
+from tests.programs.shapes import draw
+
+# Killed and interrupted programs leave coroutines and handles behind.
+pytestmark = pytest.mark.filterwarnings("ignore::RuntimeWarning", "ignore::ResourceWarning")
+
+
+@pytest.fixture(autouse=True)
+def _collect_leftovers():
+    yield
+    gc.collect()
+
+
+@pytest.mark.parametrize("seed", range(1, 61))
+@pytest.mark.quick_cases(*range(1, 13))
+def test_an_asyncio_program_keeps_its_promise(seed):
+    case = draw(seed, brokers=1)
+    assert play(case).faults == [], case
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(1, 5))
+def test_a_blocking_program_keeps_its_promise(seed):
+    case = draw(seed, brokers=1)
+    assert play(case, is_blocking=True).faults == [], case
+
+
+LOOP = {"kind": "transactions", "recovery": "seek", "is_interrupted": False, "reads": 3}
+PLANTED = {
+    "offsets of revoked partitions are left out": (
+        (Departures, "check", lambda *_: None),
+        LOOP | {"auto_commit": "no"},
+        "doubled",
+    ),
+    "auto_commit continues": (
+        (RebalanceHandler, "commits_while_reading", property(lambda self: self.auto_commits)),
+        LOOP | {"auto_commit": "after_a_first_transaction", "aborts": True},
+        "lost",
+    ),
+    "a task is done at the end of its block": (
+        (Task, "_end_work", Task.done),
+        {"kind": "queue_transactions", "reads_inside": True, "aborts": True},
+        "lost",
+    ),
+    "begin hides an interrupted commit": (
+        (TransactionLifecycle, "_report_commit", lambda *_: None),
+        {"kind": "orders", "after_doubt": "repeat_block"},
+        "doubled",
+    ),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("bug", PLANTED)
+def test_the_oracle_finds_a_planted_bug(bug, monkeypatch):
+    patch, traits, fault = PLANTED[bug]
+    monkeypatch.setattr(*patch)
+    assert any(fault in play(draw(seed, brokers=1, **traits)).faults for seed in range(1, 40))
