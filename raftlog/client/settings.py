@@ -119,8 +119,8 @@ class ConsumerSettings(TypedDict, Generic[ValueT], total=False):
     - auto_commit = ...: Commit offsets automatically after processing, which gives at-least-once semantics.
       Records count as processed when the program polls for the next ones or closes the consumer, unless an
       exception, a signal handler or another thread or task has interrupted it. Offsets are committed every
-      few seconds, and before a partition is revoked. Without this setting, only ``commit()`` commits them. If
-      nothing else determines the value, it is False.
+      few seconds, and before a partition is revoked, until the consumer is first passed to ``send_offsets``.
+      Without this setting, only ``commit()`` commits them. If nothing else determines the value, it is False.
     - enable_auto_commit = ...: Deprecated, because it does not mean what Kafka's ``enable.auto.commit``
       means. Makes ``poll`` commit the offsets of its records before it returns them, so a crash can skip
       records. Use ``auto_commit`` for Kafka's behaviour, or ``semantics="at-most-once"`` for this one. If
@@ -138,7 +138,8 @@ class ConsumerSettings(TypedDict, Generic[ValueT], total=False):
       that it can seek in them. Like ``on_revoked`` and ``on_lost``, it runs inside ``poll`` and similar
       methods, on the caller's thread, and its exceptions propagate from those methods.
     - on_revoked = None: Called with the partitions that are about to move to another member, so that the
-      consumer can commit their offsets first.
+      consumer can commit their offsets first. Do not call ``commit()`` here while a transaction is open,
+      because the records would be lost if it aborts. Call ``txn.send_offsets`` instead.
     - on_lost = None: Called with the partitions that the consumer has lost, which other members may already
       be reading. Defaults to ``on_revoked``.
     - value_deserializer = None: Converts values from bytes. Pass a function or a serde from

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from abc import abstractmethod
 from collections.abc import AsyncIterator
 from contextlib import suppress
 from typing import Any, NamedTuple
@@ -58,8 +59,8 @@ class GroupLoop(Program):
     async def prepare(self) -> None:
         pass
 
-    async def one_round(self) -> None:
-        raise NotImplementedError
+    @abstractmethod
+    async def one_round(self) -> None: ...
 
     async def recover(self, error: BaseException) -> None:
         await self.consumer.seek_to_committed()

@@ -6,6 +6,7 @@ The programs are written once, for the asyncio client. ``stages`` also runs them
 from __future__ import annotations
 
 import random
+from abc import ABC, abstractmethod
 from collections import Counter
 from dataclasses import dataclass, field
 from typing import Any
@@ -52,7 +53,7 @@ def is_wanted(shape: Shape, value: bytes) -> bool:
     return shape.kind != "transactions" or shape.skips == "never" or int(value) // 12 % 2 == 1
 
 
-class Program:
+class Program(ABC):
     """One process. A supervisor restarts its loop after each clear error."""
 
     def __init__(self, name: str, shape: Shape, job: Job, stage: Any, seed: int) -> None:
@@ -73,8 +74,8 @@ class Program:
                 self.job.errors[f"ended by {type(error).__name__}"] += 1
                 await self.stage.sleep(0.1)
 
-    async def run(self) -> None:
-        raise NotImplementedError
+    @abstractmethod
+    async def run(self) -> None: ...
 
     def new_producer(self) -> Any:
         return self.log.producer(transactional_id=self.name, **PRODUCER_SETTINGS)

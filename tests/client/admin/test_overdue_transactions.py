@@ -61,7 +61,9 @@ def test_a_hanging_transaction_is_reported_until_it_is_aborted(world):
 
 
 def test_neither_the_longest_timeout_nor_a_stopped_cluster_makes_a_transaction_overdue(world):
-    world.run(open_transaction(world.log_of("app"), "out", transaction_timeout_ms=15 * 60_000), "app")
+    _kept_open = world.run(
+        open_transaction(world.log_of("app"), "out", transaction_timeout_ms=900_000), "app"
+    )
     world.loop.leap(14 * 60)
     assert problems(world) == []
     world.cluster.stop_broker(0)
@@ -72,7 +74,9 @@ def test_neither_the_longest_timeout_nor_a_stopped_cluster_makes_a_transaction_o
 
 
 def test_a_transaction_is_reported_once_it_has_held_back_committed_records_for_a_minute(world):
-    world.run(open_transaction(world.log_of("app"), "out", transaction_timeout_ms=15 * 60_000), "app")
+    _kept_open = world.run(
+        open_transaction(world.log_of("app"), "out", transaction_timeout_ms=900_000), "app"
+    )
     assert ProducerConfig().transaction_timeout_ms == HELD_BACK_MAX_S * 1000
     world.run(world.log.reset_offsets("readers", "out", "latest"))
     world.loop.leap(300)
