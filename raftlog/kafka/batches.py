@@ -12,15 +12,17 @@ import struct
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
-from raftlog.record.batch import BATCH_HEADER_BYTES, CONTROL, BatchHeader, stamped
+from raftlog.record.batch import BATCH_HEADER_BYTES, CONTROL, TRANSACTIONAL, BatchHeader, stamped
 from raftlog.record.control import CONTROL_BATCH_BYTES, Marker, decode_marker, encode_marker, is_aborted
 from raftlog.record.frame import BATCH, FRAME_HEADER_BYTES, Buffer
 from raftlog.state.aborted import UnmarkedAbort
+from raftlog.storage.log_tail import join_small
 
 _FRAME: Final = struct.Struct(">I8xB")
 """The layout of the length and kind fields in a log frame's header."""
 _ATTRIBUTES_AT: Final = 22
 """The position of the low byte of the attributes field in a batch header."""
+_IN_TRANSACTION: Final = TRANSACTIONAL | CONTROL
 _OFFSET_AND_PRODUCER_ID: Final = struct.Struct(">q35xq")
 """The layout of the base offset and producer id fields in a batch header."""
 _ABOVE_ALL_OFFSETS: Final = 1 << 63
@@ -46,6 +48,23 @@ def batches_in(frames: Iterable[Buffer]) -> Iterator[memoryview]:
             position += size
 
 
+def split_frames(frames: Iterable[Buffer], entries_max: int) -> Iterator[tuple[memoryview, int]]:
+    """Divide encoded log entries (frames) into runs of at most ``entries_max``, and yield each run with the
+    number of its entries.
+    """
+    for buffer in frames:
+        view = memoryview(buffer)
+        position = 0
+        end = len(view)
+        while position < end:
+            start = position
+            count = 0
+            while position < end and count < entries_max:
+                position += _FRAME.unpack_from(view, position)[0]
+                count += 1
+            yield view[start:position], count
+
+
 class FetchedBatches:
     """Collects the batches of one partition for a Fetch response.
 
@@ -53,33 +72,43 @@ class FetchedBatches:
         offset: the first offset that the client wants.
         bytes_max: the size limit. Batches that would exceed it are left out.
         at_least_one: whether to include the first batch even if it exceeds the limit.
+        lists_aborted: whether :meth:`aborted` will be called.
 
     Attributes:
+        buffers: the collected batches. Small ones are joined, because a socket sends few buffers faster.
         bytes_left: the unused part of ``bytes_max``.
         has_room: whether another batch may fit.
         next_offset: the offset after the last batch that was collected or skipped.
     """
 
     __slots__ = (
+        "_abort_markers",
         "_aborted_transactions",
         "_at_least_one",
+        "_first_offsets",
         "_leader_epoch",
-        "_markers",
-        "batches",
+        "_lists_aborted",
+        "buffers",
         "bytes_left",
         "has_room",
         "next_offset",
     )
 
-    def __init__(self, offset: int, bytes_max: int, *, at_least_one: bool) -> None:
-        self.batches: list[Buffer] = []
+    def __init__(
+        self, offset: int, bytes_max: int, *, at_least_one: bool, lists_aborted: bool = True
+    ) -> None:
+        self.buffers: list[Buffer] = []
         self.bytes_left = bytes_max
         self.has_room = at_least_one or bytes_max >= BATCH_HEADER_BYTES
         self.next_offset = offset
         self._at_least_one = at_least_one
+        self._lists_aborted = lists_aborted
         self._leader_epoch = -1
         self._aborted_transactions: set[tuple[int, int]] = set()
-        self._markers: list[memoryview] = []
+        self._abort_markers: dict[int, int] = {}
+        """The offset of the first abort marker of each producer, by producer id."""
+        self._first_offsets: dict[int, int] = {}
+        """The offset of the first transactional batch of each producer, by producer id."""
 
     def add(self, frames: Sequence[Buffer], aborted: Sequence[tuple[int, int, int]] = ()) -> bool:
         """Add the batches from the next encoded log entries (frames) until the size limit is reached.
@@ -91,8 +120,9 @@ class FetchedBatches:
         Returns:
             Whether ``next_offset`` has advanced.
         """
-        found = self.batches
+        found: list[Buffer] = []
         bytes_left = self.bytes_left
+        lists_aborted = self._lists_aborted
         last_batch = None
         # A Kafka client skips a producer's records until it sees an abort marker. If there is no marker, it
         # would skip the producer's later transactions too, so such aborted batches are not sent at all.
@@ -102,25 +132,25 @@ class FetchedBatches:
         for batch in batches_in(frames):
             # Compaction and offset gaps leave batches without records, which some Kafka clients cannot
             # handle. A skipped batch still advances ``next_offset``.
-            has_no_records = len(batch) == BATCH_HEADER_BYTES
-            if has_no_records or (
+            size = len(batch)
+            if size == BATCH_HEADER_BYTES or (
                 aborts_without_marker and is_aborted(BatchHeader.parse(batch), aborts_without_marker)
             ):
                 last_batch = batch
                 continue
-            if len(batch) > bytes_left and (found or not self._at_least_one):
+            if size > bytes_left and (found or self.buffers or not self._at_least_one):
                 self.has_room = False
                 break
             found.append(batch)
             last_batch = batch
-            bytes_left -= len(batch)
-            # Remember the transaction markers, which :meth:`aborted` needs.
-            if batch[_ATTRIBUTES_AT] & CONTROL:
-                self._markers.append(batch)
+            bytes_left -= size
+            if lists_aborted and batch[_ATTRIBUTES_AT] & _IN_TRANSACTION:
+                self._note_transactional(batch)
         else:
             self.has_room = bytes_left >= BATCH_HEADER_BYTES
         if last_batch is None:
             return False
+        self.buffers += join_small(found)
         self.bytes_left = bytes_left
         header = BatchHeader.parse(last_batch)
         end = self.next_offset = header.next_offset
@@ -139,6 +169,15 @@ class FetchedBatches:
                     self._aborted_transactions.add((producer_id, first_offset))
         return True
 
+    def _note_transactional(self, batch: memoryview) -> None:
+        """Remember what :meth:`aborted` needs to know about a batch or a marker of a transaction."""
+        offset, producer_id = _OFFSET_AND_PRODUCER_ID.unpack_from(batch)
+        self._first_offsets.setdefault(producer_id, offset)
+        if batch[_ATTRIBUTES_AT] & CONTROL:
+            marker = decode_marker(batch, BatchHeader.parse(batch))
+            if not marker.commit:
+                self._abort_markers.setdefault(producer_id, offset)
+
     def mark_end(self) -> None:
         """Add a no-op transaction marker at the partition's last offset, if the rest of the partition has
         only batches without records.
@@ -146,8 +185,8 @@ class FetchedBatches:
         Empty batches are never sent. Without the marker, the client's position would never reach the end
         offset, and many programs wait until it does.
         """
-        if not self.batches and (self._at_least_one or self.bytes_left >= CONTROL_BATCH_BYTES):
-            self.batches.append(stamped(_NO_OP_MARKER, self.next_offset - 1, self._leader_epoch))
+        if not self.buffers and (self._at_least_one or self.bytes_left >= CONTROL_BATCH_BYTES):
+            self.buffers.append(stamped(_NO_OP_MARKER, self.next_offset - 1, self._leader_epoch))
             self.bytes_left -= CONTROL_BATCH_BYTES
 
     def aborted(self) -> list[tuple[int, int]]:
@@ -163,31 +202,21 @@ class FetchedBatches:
         such a marker if its producer is not in the list, so the producer is added.
         """
         aborted = self._aborted_transactions
-        if not aborted and not self._markers:
+        if not aborted and not self._abort_markers:
             return []
 
         listed_producers = {producer_id for producer_id, _ in aborted}
-        for marker in self._markers:
-            offset, producer_id = _OFFSET_AND_PRODUCER_ID.unpack_from(marker)
-            if (
-                producer_id not in listed_producers
-                and not decode_marker(marker, BatchHeader.parse(marker)).commit
-            ):
-                listed_producers.add(producer_id)
+        for producer_id, offset in self._abort_markers.items():
+            if producer_id not in listed_producers:
                 aborted.add((producer_id, offset))
         if len(aborted) < 2:
             return list(aborted)
-
-        first_batch_offsets: dict[int, int] = {}
-        for batch in self.batches:
-            offset, producer_id = _OFFSET_AND_PRODUCER_ID.unpack_from(batch)
-            first_batch_offsets.setdefault(producer_id, offset)
 
         def first_appearance(transaction: tuple[int, int]) -> int:
             # A transaction that begins within this response appears at its own first offset. One that began
             # earlier appears at its producer's first batch in the response. If the response has no batch of
             # that producer, the transaction sorts last.
             producer_id, first_offset = transaction
-            return max(first_offset, first_batch_offsets.get(producer_id, _ABOVE_ALL_OFFSETS))
+            return max(first_offset, self._first_offsets.get(producer_id, _ABOVE_ALL_OFFSETS))
 
         return sorted(aborted, key=first_appearance)

@@ -48,7 +48,11 @@ def find_replica(session: Session, topic: Any, partition: int) -> PartitionRepli
         InvalidTopic: the topic is internal.
         Busy: the topic is being restored.
     """
-    topic_id = find_topic_id(session, topic)
+    return find_replica_by_id(session, find_topic_id(session, topic), partition)
+
+
+def find_replica_by_id(session: Session, topic_id: bytes, partition: int) -> PartitionReplica:
+    """Return this broker's replica of a partition, like :func:`find_replica`, given the topic's id."""
     replica = session.replicas.by_partition.get((topic_id, partition))
     if type(replica) is PartitionReplica and topic_id not in session.image.restores:
         return replica

@@ -23,7 +23,8 @@ from kio.schema.errors import ErrorCode
 from raftlog.broker.partitions.partition_replica import PartitionReplica
 from raftlog.broker.queues.deliveries import DeliveredTasks, Deliveries, DeliveryRules
 from raftlog.broker.queues.task_queues import TaskQueue
-from raftlog.broker.requests.fetch import FETCH_BYTES_MAX, WAIT_MS_MAX
+from raftlog.broker.requests.fetch import WAIT_MS_MAX
+from raftlog.broker.requests.fetch_response import FETCH_BYTES_MAX
 from raftlog.broker.requests.offsets import find_record
 from raftlog.broker.requests.queue_permissions import QueueRights
 from raftlog.errors import Busy, ProtocolError, RaftlogError

@@ -35,6 +35,7 @@ STORAGE: Final = StorageConfig(
     flush_bytes=32 * KIB,
     cache_bytes=32 * KIB,
     reserve_bytes=512 * KIB,
+    read_turn_entries=16,
 )
 STORAGE_OF_FEW: Final = dataclasses.replace(STORAGE, journal_bytes=4 * KIB, cache_bytes=4 * KIB)
 """The settings for a run with few workloads, whose journal may get only 3 KB a month. A journal grows until

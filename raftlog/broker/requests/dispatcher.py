@@ -19,6 +19,7 @@ from raftlog.broker.metadata.topic_rows import TopicRowCache
 from raftlog.broker.partitions.partition_replica import PartitionReplica
 from raftlog.broker.partitions.record_replica import ignore_result
 from raftlog.broker.replication.message_codec import decode_messages
+from raftlog.broker.replication.replica import Replica
 from raftlog.broker.requests.admin_requests import AdminRequests
 from raftlog.broker.requests.controller_requests import ControllerRequests
 from raftlog.broker.requests.coordinator_requests import CoordinatorRequests
@@ -70,6 +71,7 @@ from raftlog.state.command import UnknownCommand
 from raftlog.state.image import Topic
 from raftlog.state.metadata import MetadataState
 from raftlog.state.metadata_commands import AddBroker, CreateTopic
+from raftlog.util.turns import TurnBudget
 from raftlog.version import software_version
 
 logger = logging.getLogger("raftlog.broker")
@@ -81,8 +83,8 @@ If the broker cannot serve the partition, the function raises the error to send 
 """
 DISK_TIMEOUT_S: Final = 0.5
 """How long a status request waits for the measurement of free disk space."""
-_ROWS_PER_YIELD: Final = 128
-"""The number of replicas to describe, which takes 1 to 2 ms, before yielding to the event loop."""
+_ROW_COST: Final = 20
+"""The cost of describing a replica, in the unit of ``util/turns.py``."""
 
 
 class RequestDispatcher:
@@ -94,6 +96,7 @@ class RequestDispatcher:
 
     def __init__(self, broker: Broker) -> None:
         self._broker = broker
+        self._status_turns = TurnBudget()
         self._handlers: dict[type[Any], Callable[[Any, memoryview, Reply], None]] = {
             rpc.ProduceRequest: self._produce,
             rpc.FetchRequest: self._fetch,
@@ -157,7 +160,9 @@ class RequestDispatcher:
         metadata.
         """
         broker = self._broker
-        return FetchSessions(broker.replicas.partition, broker.spawn, broker.counters)
+        return FetchSessions(
+            broker.replicas.partition, broker.spawn, broker.counters, broker.store.read_turns
+        )
 
     @cached_property
     def _topic_rows(self) -> TopicRowCache:
@@ -610,15 +615,14 @@ class RequestDispatcher:
     def _status(self, request: rpc.BrokerStatusRequest, payload: memoryview, reply: Reply) -> None:
         if request.topics is None:
             self._broker.spawn(self._reply_with_full_status(reply))
-            return
-        wanted = set(request.topics)
-        rows = [
-            replica_row(self._broker, replica)
-            for replica in self._broker.replicas
-            if replica.log.spec.topic in wanted
-        ]
-        rows += [row for row in out_of_service_rows(self._broker) if row.topic in wanted]
-        reply.ok(self._status_of(rows))
+        else:
+            self._broker.spawn(respond_with(reply, partial(self._status_of_topics, set(request.topics))))
+
+    async def _status_of_topics(self, topics: set[str]) -> rpc.BrokerStatusResponse:
+        replicas = [replica for replica in self._broker.replicas if replica.log.spec.topic in topics]
+        rows = await self._describe_replicas(replicas)
+        rows += [row for row in out_of_service_rows(self._broker) if row.topic in topics]
+        return self._status_of(rows)
 
     def _status_of(self, rows: list[rpc.ReplicaRow]) -> rpc.BrokerStatusResponse:
         """Build the part of the broker's status that needs no I/O, with these rows for its replicas."""
@@ -666,7 +670,7 @@ class RequestDispatcher:
         """Describe all replicas and the free disk space. If the disk stalls, respond without the free
         space.
         """
-        rows = await self._describe_replicas()
+        rows = await self._describe_replicas(list(self._broker.replicas))
         status = self._status_of(rows + out_of_service_rows(self._broker))
         free_bytes = -1
         with contextlib.suppress(OSError, TimeoutError):
@@ -696,13 +700,9 @@ class RequestDispatcher:
             )
         )
 
-    async def _describe_replicas(self) -> list[rpc.ReplicaRow]:
-        rows = []
-        for number, replica in enumerate(list(self._broker.replicas), 1):
-            if number % _ROWS_PER_YIELD == 0:
-                await asyncio.sleep(0)
-            rows.append(replica_row(self._broker, replica))
-        return rows
+    async def _describe_replicas(self, replicas: list[Replica[Any]]) -> list[rpc.ReplicaRow]:
+        paced = self._status_turns.paced(replicas, _ROW_COST)
+        return [replica_row(self._broker, replica) async for replica in paced]
 
     def _with_archive_status(
         self, status: rpc.BrokerStatusResponse, archive: Archive | None

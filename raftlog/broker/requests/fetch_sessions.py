@@ -16,6 +16,7 @@ from raftlog.broker.requests.fetch import FetchSession, PartitionBudget
 from raftlog.errors import PermissionDenied
 from raftlog.net.rpc import FetchRequest
 from raftlog.net.server import Reply
+from raftlog.storage.read_turns import ReadTurns
 from raftlog.telemetry.counters import Counters
 
 logger = logging.getLogger("raftlog.broker")
@@ -42,7 +43,7 @@ class FetchSessions:
     """The fetch sessions of a broker.
 
     Args:
-        find, spawn, counters: see :class:`~raftlog.broker.requests.fetch.FetchSession`.
+        find, spawn, counters, turns: see :class:`~raftlog.broker.requests.fetch.FetchSession`.
     """
 
     def __init__(
@@ -50,10 +51,12 @@ class FetchSessions:
         find: Callable[[bytes, int], PartitionReplica],
         spawn: Callable[[Coroutine[Any, Any, None]], object],
         counters: Counters,
+        turns: ReadTurns,
     ) -> None:
         self._find = find
         self._spawn = spawn
         self._counters = counters
+        self._turns = turns
         self._budget = PartitionBudget(BROKER_MAX)
         self._connections: dict[Hashable, _ConnectionSessions] = {}
 
@@ -76,7 +79,9 @@ class FetchSessions:
         find = find or self._find
         # A session number of 0 means that the client wants no session, so nothing is remembered.
         if not request.session:
-            session = FetchSession(find, self._spawn, self._counters, request.isolation, refused=refused)
+            session = FetchSession(
+                find, self._spawn, self._counters, self._turns, request.isolation, refused=refused
+            )
             self._add_partitions_and_respond(session, request, reply)
             return
 
@@ -86,7 +91,13 @@ class FetchSessions:
             sessions = self._connections[connection] = _ConnectionSessions(budget)
         existing_session = sessions.by_number.get(request.session)
         session = existing_session or FetchSession(
-            find, self._spawn, self._counters, request.isolation, budget=sessions.budget, refused=refused
+            find,
+            self._spawn,
+            self._counters,
+            self._turns,
+            request.isolation,
+            budget=sessions.budget,
+            refused=refused,
         )
         session.forget(request.forget)
 

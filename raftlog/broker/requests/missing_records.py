@@ -13,12 +13,13 @@ from raftlog.errors import CorruptBatch, DamagedData, RaftlogError
 from raftlog.record.frame import BATCH, Buffer, encode_frame
 from raftlog.record.gap import BATCH_OFFSETS_MAX
 from raftlog.record.subset import batch_without_records
+from raftlog.storage.read_turns import ReadTicket
 from raftlog.storage.replica_log import ReplicaLog
 from raftlog.util.commands import UNKNOWN_CLUSTER, shell_command
 
 
 async def read_skipping_lost(
-    replica: PartitionReplica, offset: int, bytes_max: int, end: int
+    replica: PartitionReplica, offset: int, bytes_max: int, end: int, ticket: ReadTicket
 ) -> list[Buffer]:
     """Read like :meth:`PartitionReplica.read`, but skip lost records if the user has agreed to that.
 
@@ -30,7 +31,7 @@ async def read_skipping_lost(
     following = offset
     while following < end:
         try:
-            return await replica.read(following, bytes_max)
+            return await replica.read(following, bytes_max, ticket)
         except DamagedData as error:
             lost = replica.find_lost_range(following, error)
             if lost is None or not (

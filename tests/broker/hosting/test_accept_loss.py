@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+import struct
 from collections.abc import Iterator
 from contextlib import closing
 
@@ -19,8 +20,8 @@ from raftlog.controller.reconcile import Policy
 from raftlog.errors import ConfigError, NeedsUpgrade, TransactionAborted, UnknownTopic
 from raftlog.kafka.batches import FetchedBatches
 from raftlog.net.rpc import READ_COMMITTED
-from raftlog.record.batch import BatchHeader
 from raftlog.state.metadata import FEATURE_LEVEL_MAX, MetadataState
+from raftlog.storage.read_turns import ReadTicket, ReadTurns
 from simulator.checks.accepted_loss import AcceptedLoss
 from simulator.environment.disk import CrashMode
 from simulator.environment.loop import ConditionTimeout
@@ -373,9 +374,19 @@ def test_a_transaction_that_spans_a_loss_is_aborted_up_to_it_and_reported() -> N
         # A Kafka client would skip the producer's records until an abort marker, which never comes.
         batches = FetchedBatches(0, 1 << 20, at_least_one=True)
         for offset in (0, 5):
-            batches.add(*try_read(host.leader, offset, 1 << 20, READ_COMMITTED))
-        assert [BatchHeader.parse(each).base_offset for each in batches.batches] == [5, 6, 7, 8]
+            batches.add(*try_read(host.leader, offset, 1 << 20, READ_COMMITTED, ReadTicket(ReadTurns(512))))
+        assert base_offsets(batches) == [5, 6, 7, 8]
         assert batches.aborted() == []
+
+
+def base_offsets(batches):
+    rest = b"".join(batches.buffers)
+    offsets = []
+    while rest:
+        offset, size = struct.unpack_from(">qi", rest)
+        offsets.append(offset)
+        rest = rest[12 + size :]
+    return offsets
 
 
 def test_kafka_clients_are_not_told_to_wait_for_a_lost_marker() -> None:
@@ -392,11 +403,11 @@ def test_kafka_clients_are_not_told_to_wait_for_a_lost_marker() -> None:
         host.cluster.run(write(), node="writer")
         host.loop.run_for(1.0)
         # A fetch from the marker's offset skips it, but still learns of the transaction that it has aborted.
-        frames, _ = try_read(host.leader, 2, 1 << 20, READ_COMMITTED)
+        frames, _ = try_read(host.leader, 2, 1 << 20, READ_COMMITTED, ReadTicket(ReadTurns(512)))
         batches = FetchedBatches(1, 1 << 20, at_least_one=True)
         batches.add(frames, host.leader.machine.aborted_in(1, 4))
         [(producer_id, first, marker)] = host.leader.machine.aborted_in(1, 4)
-        assert (first, marker, len(batches.batches) > 1) == (0, 1, True)
+        assert (first, marker, len(base_offsets(batches)) > 1) == (0, 1, True)
         assert (producer_id, first) not in batches.aborted()
 
 

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from raftlog.broker.requests import fetch
+from raftlog.broker.requests import fetch, fetch_response
 from raftlog.errors import LeadershipLost, RaftlogError, from_wire
 from raftlog.net.connection import RpcConnection
 from raftlog.net.frames import FRAME_BYTES_MAX
@@ -338,8 +338,8 @@ def test_offsets_are_listed_by_position_and_by_time() -> None:
 
 def test_a_response_never_exceeds_the_frame_size_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     """A consumer that requests more than fits in a frame gets as much as fits."""
-    assert fetch.FETCH_BYTES_MAX + BATCH_BYTES_LIMIT < FRAME_BYTES_MAX
-    monkeypatch.setattr(fetch, "FETCH_BYTES_MAX", 5_000)
+    assert fetch_response.FETCH_BYTES_MAX + BATCH_BYTES_LIMIT < FRAME_BYTES_MAX
+    monkeypatch.setattr(fetch_response, "FETCH_BYTES_MAX", 5_000)
     with World(brokers=1) as world:
         connection = world.dial(0)
         for number in range(10):
