@@ -25,12 +25,12 @@ from typing import Any, Final
 from kio.schema.errors import ErrorCode
 
 from raftlog.broker.coordinators.assignors import ASSIGNORS
-from raftlog.broker.coordinators.group_coordinator import (
+from raftlog.broker.coordinators.group_replica import GroupReplica
+from raftlog.broker.coordinators.heartbeat_steps import (
     LEAVE_STATIC_EPOCH,
     REBALANCE_TIMEOUT_MAX_MS,
     OwnedPartitions,
 )
-from raftlog.broker.coordinators.group_replica import GroupReplica
 from raftlog.broker.coordinators.topic_patterns import (
     InvalidPattern,
     check_expressions,
@@ -148,18 +148,11 @@ async def _heartbeat(
         done=done,
         owned=_owned_partitions(request),
         instance_id=request.instance_id,
+        # A heartbeat with all fields set means that the client has restarted or missed a response.
+        wants_assignment=_has_all_fields(request),
     )
-    assert replica.staged is not None, "the replica has just handled a heartbeat, so it is the leader"
-    # Read the member before waiting for the response, while its state is still the result of this heartbeat.
-    # ``staged`` is the leader's state including the changes that are not committed yet.
-    staged_group = replica.staged.groups.get(group_id)
-    member = None if staged_group is None else staged_group.members.get(member_id)
     response = await response_future
 
-    if response.assigned is None and member is not None and _has_all_fields(request):
-        # A heartbeat with all fields set means that the client has restarted or missed a response, so send
-        # the assignment again.
-        return response, member.assigned
     if request.member_epoch < 0:  # The member is leaving.
         return response, None
     return response, response.assigned

@@ -55,6 +55,9 @@ async def share_group_heartbeat(session: Session, request: Any) -> Any:
             host=session.host,
             session_ms=settings.session_ms,
         )
+        await replica.turns.spend(replica.shares.heartbeat_cost(heartbeat, replica.topic_view()))
+        # The replica may have lost its leadership during the wait, or a consumer may have taken the group id.
+        replica = find_share_coordinator(session, request.group_id)
         epoch, assigned = replica.shares.heartbeat(heartbeat, session.now_ms(), replica.topic_view())
     except RaftlogError as error:
         code = error_code(error) if isinstance(error, ProtocolError) else group_error(error)

@@ -156,7 +156,9 @@ class Group(msgspec.Struct, frozen=True, array_like=True):
 
     def changed(self, change: ChangeGroup, time_ms: int) -> Group:
         """Return the group with ``change`` applied at log time ``time_ms``."""
-        members = {name: member for name, member in self.members.items() if name not in change.removed}
+        members = dict(self.members)
+        for name in change.removed:
+            members.pop(name, None)
         members.update({member.member_id: member for member in change.members})
         empty_since_ms = 0 if members else self.empty_since_ms or time_ms
         return Group(

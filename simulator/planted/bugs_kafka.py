@@ -140,7 +140,7 @@ KAFKA: Final = (
     ),
     Mutation(
         "a partition goes to another member before a Kafka client has given it up",
-        "raftlog.broker.coordinators.group_coordinator",
+        "raftlog.broker.coordinators.heartbeat_steps",
         "return self.keys.issubset(keys_of(member.assigned))",
         "return True",
         _GROUP_FAULTS,

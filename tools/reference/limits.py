@@ -17,7 +17,7 @@ _LIMITS: Final = {
         "topic setting `max_message_bytes` changes this limit.",
         "Highest allowed value of `max_message_bytes`": "{record.batch.BATCH_BYTES_LIMIT}",
         "Size of a batch after decompression": "{compression.UNCOMPRESSED_BYTES_MAX}",
-        "Size of the records in one fetch response": "{requests.fetch.FETCH_BYTES_MAX}. The last batch in "
+        "Size of the records in one fetch response": "{fetch_response.FETCH_BYTES_MAX}. The last batch in "
         "the response may go beyond this limit.",
         "Size of a request from a user of the Python client, not counting its records": (
             "{rpc.HEADER_BYTES_MAX}"
@@ -52,8 +52,8 @@ _LIMITS: Final = {
         "{sizing.BROKERS_MAX}. To choose the number yourself, pass `brokers` to `raftlog.start`.",
     },
     "Groups and transactions": {
-        "Number of members in a consumer group": "{coordinators.group_coordinator.MEMBERS_MAX}",
-        "Session timeout of a group member": "{coordinators.group_coordinator.SESSION_TIMEOUT_MAX_MS}",
+        "Number of members in a consumer group": "{coordinators.heartbeat_steps.MEMBERS_MAX}",
+        "Session timeout of a group member": "{coordinators.heartbeat_steps.SESSION_TIMEOUT_MAX_MS}",
         "Number of groups whose offsets one transaction can commit": "{transaction_coordinator.GROUPS_MAX}",
         "Transaction timeout": "{config.BrokerConfig.transaction_timeout_ms_max} by default. The broker "
         "setting `transaction_timeout_ms_max` changes this limit.",

@@ -6,7 +6,8 @@ time. They are made against the *staged* state, which includes the leader's unco
 by *log time*, the replicated clock that each log entry carries.
 
 Begin with ``group_coordinator.py`` and ``transaction_coordinator.py``, whose docstrings have charts of the
-protocols. ``group_offsets.py`` and ``assignors.py`` hold the remaining decisions about groups.
+protocols. ``heartbeat_steps.py``, ``group_offsets.py`` and ``assignors.py`` hold the remaining decisions
+about groups, and ``heartbeat_queue.py`` collects the heartbeats that are decided together.
 ``coordinator_replica.py``, ``group_replica.py`` and ``transaction_replica.py`` log the decisions and respond
 to the requests. ``mixed_groups.py`` explains how a group switches protocols. ``transaction_markers.py`` sends
 markers to a transaction's partitions, and ``transaction_outcomes.py`` asks coordinators how transactions

@@ -25,8 +25,9 @@ assignment and cancels negative cycles until none remain.
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Iterable, Mapping
-from heapq import heapify, heapreplace
+from heapq import heapify, heappop, heappush, heapreplace
 from typing import Final, TypeAlias
 
 from raftlog.state.groups import Assignment, Key, assignment_from_keys, keys_of
@@ -168,11 +169,13 @@ class _AssignmentBuilder:
         )
         for rank, number in enumerate(most_loaded_first):
             quota = share + (rank < remainder)
+            if self._partition_counts[number] <= quota:
+                continue
+            ascending = {topic: sorted(held) for topic, held in self._partitions_by_member[number].items()}
             while self._partition_counts[number] > quota:
-                assigned = self._partitions_by_member[number]
                 # Take the last partition of the topic in which the member has the most.
-                topic = max(assigned, key=lambda topic_id: (len(assigned[topic_id]), topic_id))
-                self._unassign((topic, max(assigned[topic])), number)
+                _, topic = max((len(held), topic_id) for topic_id, held in ascending.items())
+                self._unassign((topic, ascending[topic].pop()), number)
 
     def assign_unowned(self) -> None:
         """Assign each unowned partition to the least loaded subscriber, starting with the least subscribed
@@ -209,19 +212,49 @@ class _AssignmentBuilder:
 
     def supply_idle_members(self) -> None:
         """Give each idle member one partition, taken from the most loaded member that has a suitable one."""
+        # The first item of this heap is the most loaded member.
+        sources = [(-count, number) for number, count in enumerate(self._partition_counts) if count > 1]
+        heapify(sources)
+        cheapest_first: dict[int, deque[Key]] = {}
         for number, subscribed in enumerate(self._topics_by_member):
             if self._partition_counts[number]:
                 continue
-            sources = [
-                source
-                for source, assigned in enumerate(self._partitions_by_member)
-                if self._partition_counts[source] > 1 and any(assigned.get(topic) for topic in subscribed)
-            ]
-            if sources:
-                source = max(sources, key=lambda member: (self._partition_counts[member], -member))
-                key = self._cheapest_partition_to_move(source, number)
-                self._unassign(key, source)
-                self._assign(key, number)
+            source = self._pop_source(sources, subscribed)
+            if source is None:
+                continue
+
+            if source not in cheapest_first:
+                cheapest_first[source] = self._order_for_idle_members(source)
+            key = next(key for key in cheapest_first[source] if key[0] in subscribed)
+            cheapest_first[source].remove(key)
+            self._unassign(key, source)
+            self._assign(key, number)
+            if self._partition_counts[source] > 1:
+                heappush(sources, (-self._partition_counts[source], source))
+
+    def _pop_source(self, sources: list[tuple[int, int]], topics: set[bytes]) -> int | None:
+        """Remove and return the first member of the heap that has a partition of these topics, if any."""
+        unsuitable = []
+        found = None
+        while sources and found is None:
+            item = heappop(sources)
+            _, source = item
+            if any(self._partitions_by_member[source].get(topic) for topic in topics):
+                found = source
+            else:
+                unsuitable.append(item)
+
+        for item in unsuitable:
+            heappush(sources, item)
+        return found
+
+    def _order_for_idle_members(self, source: int) -> deque[Key]:
+        """Return a member's partitions in the order in which it gives them away: the newly gained ones
+        first.
+        """
+        assigned = self._partitions_by_member[source]
+        keys = ((topic, partition) for topic, partitions in assigned.items() for partition in partitions)
+        return deque(sorted(keys, key=lambda key: (self._previous_owner.get(key) == source, key)))
 
     # -- unequal subscriptions -------------------------------------------------------------------------------
 

@@ -38,8 +38,8 @@ from heapq import heappop, heappush
 from typing import Final, TypeAlias
 
 from raftlog.broker.coordinators.consumer_protocol import CONSUMER, subscribed_topics
-from raftlog.broker.coordinators.group_coordinator import MEMBERS_MAX, SESSION_TIMEOUT_MAX_MS
 from raftlog.broker.coordinators.group_offsets import GroupRefusal, refusal
+from raftlog.broker.coordinators.heartbeat_steps import MEMBERS_MAX, SESSION_TIMEOUT_MAX_MS
 from raftlog.state.groups import ClassicGroup, ClassicMember, GroupsState, PutClassicGroup
 from raftlog.util.names import ID_LENGTH_MAX
 

@@ -28,7 +28,7 @@ from raftlog.broker.coordinators.classic_group_coordinator import (
     rebalance_in_progress_error,
 )
 from raftlog.broker.coordinators.group_offsets import Decision, GroupRefusal
-from raftlog.broker.coordinators.group_update import TopicView
+from raftlog.broker.coordinators.group_update import TopicView, assignment_cost
 from raftlog.errors import RaftlogError
 from raftlog.net.rpc import GroupOffset
 from raftlog.net.rpc_transactions import KafkaTransaction
@@ -49,6 +49,8 @@ Answer = TypeVar("Answer")
 
 logger = logging.getLogger("raftlog.broker")
 
+_REQUEST_COST: Final = 50
+"""The cost of a request to an empty group, in the unit of ``util/turns.py``. Each member adds one."""
 _TIMER_NAME: Final = "classic groups"
 _TIMER_INTERVAL_S: Final = 0.01
 """The minimum interval of the expiry timer. A timeout may be handled late by up to this time."""
@@ -118,6 +120,7 @@ class ClassicGroups:
             NeedsUpgrade: The cluster's feature level does not support classic groups.
         """
         self._replica.check_level(_FEATURE_CHECK_COMMAND)
+        await self._take_turn(request.group_id)
         while self._is_mixed(request.group_id):
             decided = await self._handle_in_mixed_group(
                 lambda staged, now_ms, view: self._replica.mixed_group_coordinator.join(
@@ -160,6 +163,8 @@ class ClassicGroups:
         """
         # A mixed group uses the KIP-848 protocol, but still has classic members.
         if self._is_mixed(group_id):
+            await self._take_turn(group_id)
+        if self._is_mixed(group_id):  # The group may have become classic during the wait.
             decided = await self._handle_in_mixed_group(
                 lambda staged, now_ms, view: self._replica.mixed_group_coordinator.heartbeat(
                     staged, group_id, name, generation, now_ms, view
@@ -191,6 +196,7 @@ class ClassicGroups:
         Returns:
             For each name, the error or None on success.
         """
+        await self._take_turn(group_id)
         if self._is_mixed(group_id):
             decided = await self._handle_in_mixed_group(
                 lambda staged, now_ms, view: self._replica.mixed_group_coordinator.leave(
@@ -315,6 +321,13 @@ class ClassicGroups:
     def is_rebalancing(self, group_id: str) -> bool:
         """Return True while the group's members are joining or waiting for their assignments."""
         return self._coordinator.phase(group_id) in (Phase.JOINING, Phase.SYNCING)
+
+    async def _take_turn(self, group_id: str) -> None:
+        """Wait until a request that visits all members of a group may run."""
+        group = self._check_group(group_id).groups.get(group_id)
+        # The coordinator assigns the partitions only in a mixed group.
+        cost = assignment_cost(group) if group is not None and group.members else len(self.members(group_id))
+        await self._replica.turns.spend(_REQUEST_COST + cost)
 
     def _check_group(self, group_id: str) -> GroupsState:
         staged = self._replica.check_serving()

@@ -57,78 +57,54 @@ The replica that uses this module follows these rules:
 - All methods take ``staged``, the leader's state including uncommitted entries. The replica proposes
   ``Decision.commands`` in order and responds when the last of them is applied. Without commands, it responds
   when everything in ``staged`` is applied, because a response must not report what a crash could still undo.
-- ``group_offsets`` makes the decisions about offsets. Its ``fetch``, like ``describe`` here, only reads. Both
-  get the applied state, after ``confirm_leadership()``.
-- If a heartbeat's decision has no ``has_update``, the response may be delayed for ``wait_ms``. The heartbeat
+- ``group_offsets`` makes the decisions about offsets. Its ``fetch``, like ``group_descriptions``, only reads.
+  Both get the applied state, after ``confirm_leadership()``.
+- The heartbeats of a group that arrive in one iteration of the event loop are decided together, so that a
+  crowd of members costs one assignment and one command.
+- If a heartbeat's verdict has nothing new, the response may be delayed for ``wait_ms``. The heartbeat
   is decided again when the topics change, or when a change of the group is applied. The delayed response is
   sent when the time is up or the member sends a newer request.
 - On becoming leader, the replica creates a new coordinator and calls ``restart_sessions``. That gives every
   member a full session timeout, so a coordinator failure removes no members. The replica calls ``expire`` at
-  ``due_ms``, and ``connection_lost`` when a connection breaks.
+  ``due_ms``, and ``connections_lost`` when a connection breaks.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Hashable, Iterator
+from collections.abc import Collection, Container, Hashable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from heapq import heappop, heappush
 from itertools import count, islice
-from typing import Final
+from typing import Final, NamedTuple
 
-import msgspec
-
-from raftlog.broker.coordinators.assignors import ASSIGNORS
-from raftlog.broker.coordinators.consumer_protocol import CONSUMER, assigned_partitions, subscribed_topics
 from raftlog.broker.coordinators.group_offsets import (
     EMPTY,
     Decision,
-    FindTopic,
-    check_id,
-    offset_row,
     raise_if_error,
-    refusal,
-    stale_member_error,
 )
 from raftlog.broker.coordinators.group_update import GroupUpdate, TopicView, from_classic
-from raftlog.broker.coordinators.topic_patterns import resolve, restrict
-from raftlog.errors import ConfigError, GroupNotEmpty
+from raftlog.broker.coordinators.heartbeat_steps import Admitted, Heartbeat, Step, admit, advance
+from raftlog.broker.coordinators.silent_owners import SilentOwners
+from raftlog.errors import GroupNotEmpty, RaftlogError
 from raftlog.net.rpc import (
     JOIN_EPOCH,
     LEAVE_EPOCH,
     DeleteGroupRequest,
-    DescribeGroupsRequest,
-    DescribeGroupsResponse,
     Empty,
     GroupHeartbeatRequest,
     GroupHeartbeatResponse,
-    GroupOffset,
-    GroupRow,
-    MemberRow,
     SilentOwner,
 )
 from raftlog.state.groups import (
-    ClassicGroup,
     Command,
     DeleteGroup,
-    Group,
     GroupsState,
-    Key,
     Member,
     MemberState,
-    Protocols,
-    StaticMember,
-    keys_of,
 )
 from raftlog.util.commands import UNKNOWN_CLUSTER, shell_command
 
-LEAVE_STATIC_EPOCH: Final = -2
-"""The member epoch with which a static member announces that it is leaving and may come back."""
-MEMBERS_MAX: Final = 1_000
-CLIENT_CHARS_MAX: Final = 32_767
-"""The maximum length of a member's client id or instance id, as in Kafka's protocol."""
-SESSION_TIMEOUT_MAX_MS: Final = 30 * 60_000
-REBALANCE_TIMEOUT_MAX_MS: Final = 2**31 - 1
-"""The longest rebalance timeout. The limit is high because some programs process one poll for days."""
 BROKEN_SESSION_MS: Final = 1_000
 """The time left for a member whose connection broke to heartbeat on another connection."""
 RECONCILE_INTERVAL_MS: Final = 200
@@ -140,24 +116,14 @@ _SILENT_OWNERS_MAX: Final = 20
 _LEAVE_RESPONSE: Final = GroupHeartbeatResponse(LEAVE_EPOCH, 0, {}, 0)
 
 
-@dataclass(frozen=True, slots=True)
-class OwnedPartitions:
-    """The partitions that a Kafka client says it owns in a heartbeat.
+class Verdict(NamedTuple):
+    """The result of one heartbeat. It may be sent once the commands of its decision are applied."""
 
-    The coordinator uses them to see whether the client has given up its revoked partitions. raftlog's own
-    client reports that by echoing the version number of its assignment instead.
-
-    Args:
-        keys: The owned partitions, or None if they are unchanged since the previous heartbeat.
-    """
-
-    keys: frozenset[Key] | None
-
-    def are_within_assignment(self, member: Member) -> bool:
-        """Return True if the client has given up all partitions that are not in the member's assignment."""
-        if self.keys is None:
-            return member.state != MemberState.UNREVOKED
-        return self.keys.issubset(keys_of(member.assigned))
+    answer: GroupHeartbeatResponse | RaftlogError
+    has_update: bool = True
+    """True if the answer has news for the member."""
+    has_changed: bool = False
+    """True if the decision changes the member. The response may be delayed if neither flag is set."""
 
 
 @dataclass(slots=True)
@@ -200,95 +166,88 @@ class GroupCoordinator:
 
     # -- members ---------------------------------------------------------------------------------------------
 
-    def heartbeat(
+    def decide(
         self,
         staged: GroupsState,
-        request: GroupHeartbeatRequest,
+        heartbeats: Sequence[Heartbeat],
         now_ms: int,
         view: TopicView,
         *,
-        host: str = "",
-        connection: Hashable = None,
-        owned: OwnedPartitions | None = None,
-        instance_id: str | None = None,
-        protocols: Protocols | None = None,
         allows_mixed_groups: bool = True,
         classic_member_ids: Collection[str] | None = None,
-        is_delayed: bool = False,
-    ) -> Decision[GroupHeartbeatResponse]:
-        """Handle a heartbeat, with which a member joins, stays in or leaves a group.
+    ) -> Decision[list[Verdict]]:
+        """Handle heartbeats of one group together, and return a verdict on each.
+
+        The group is assigned at most once, and all its changes form one command.
 
         Args:
-            host: The member's host, shown in descriptions of the group.
-            connection: The connection that the request arrived on, for :meth:`connection_lost`.
-            owned: The owned partitions, which a Kafka client sends instead of a revision.
-            instance_id: The instance id, if the sender is a Kafka client's static member.
-            protocols: The supported assignors, if the sender is a classic member whose JoinGroup is being
-                handled as a heartbeat (``mixed_groups.py``).
-            allows_mixed_groups: True if members of both protocols may share a group.
+            heartbeats: The heartbeats in the order of their arrival. No two may have the same member id or
+                instance id. While the group has only classic members, there must be just one heartbeat.
+            allows_mixed_groups: True if members of both protocols may share a group. Otherwise, at most one
+                heartbeat may have an instance id.
             classic_member_ids: The ids of a classic group's current members. See :func:`from_classic`.
-            is_delayed: True if the heartbeat arrived earlier and is decided again. Its sender may be dead.
 
         Raises:
-            StaleMember: The member is unknown, or has another epoch.
-            GroupRefusal: The instance id belongs to another member that has not left.
-            ConfigError: The request has an invalid value, or the group is full.
             GroupNotEmpty: The group has classic members and cannot become a mixed group.
+            InvalidPattern: This broker cannot resolve the pattern of a member.
         """
         update = self._begin_group_update(
             staged,
-            request,
+            heartbeats[0].request,
             view,
             allows_mixed_groups=allows_mixed_groups,
             classic_member_ids=classic_member_ids,
         )
-        group = update.group
-        # This is the static member that has the sender's instance id now, if any. It is *away* if it has left
-        # temporarily and still keeps its partitions.
-        static_holder = (
-            None if instance_id is None else _check_instance(update, request, instance_id, protocols)
-        )
+        outcomes: list[Admitted | RaftlogError] = []
+        for heartbeat in heartbeats:
+            try:
+                outcomes.append(admit(update, heartbeat))
+            except RaftlogError as error:
+                outcomes.append(error)
+        admitted = [outcome for outcome in outcomes if isinstance(outcome, Admitted)]
 
-        if request.member_epoch == LEAVE_EPOCH:
-            return self._leave(update, request.member_id, view)
-        if static_holder is not None and instance_id is not None:
-            if request.member_epoch == LEAVE_STATIC_EPOCH:
-                return self._leave_temporarily(update, instance_id, now_ms)
-            # A static member that is away can come back only by joining again.
-            if static_holder.is_away and request.member_epoch != JOIN_EPOCH:
-                raise stale_member_error(
-                    request.group_id, request.member_id, group.members[static_holder.member_id]
-                )
+        if _needs_assignment(update, admitted, view):
+            update.assign_partitions(view)
+        # Members that have given up partitions go first, so that the others can take those in this decision.
+        for each in sorted(admitted, key=lambda each: not _is_revoking(update, each)):
+            advance(update, each)
+        self._renew_sessions(update, admitted, now_ms)
 
-        _check_heartbeat(request)
-        member = update.members.get(request.member_id)
-        is_classic_request = protocols is not None
-        if member is not None and is_classic_request != (request.member_id in update.classic_members):
-            # The request uses a different group protocol than the member joined with.
-            raise stale_member_error(request.group_id, request.member_id, None)
+        owners = SilentOwners(update, partial(self._last_arrival, update.group.group_id))
+        verdicts = [
+            self._verdict_on(update, outcome, owners) if isinstance(outcome, Admitted) else Verdict(outcome)
+            for outcome in outcomes
+        ]
+        # A rejected heartbeat must not convert a classic group.
+        return Decision(update.commands() if admitted else (), verdicts)
 
-        if protocols is not None:
-            update.set_classic_member(request.member_id, protocols)
-        if instance_id is not None:
-            update.set_static(instance_id, StaticMember(request.member_id))
-        # A static member has restarted under a new member id, and takes over its former partitions.
-        if static_holder is not None and member is None:
-            member = _resume_static_member(update, static_holder, request, host)
+    def heartbeat(
+        self, staged: GroupsState, heartbeat: Heartbeat, now_ms: int, view: TopicView
+    ) -> Decision[GroupHeartbeatResponse]:
+        """Handle a single heartbeat like :meth:`decide`, but raise its error if it is rejected."""
+        decision = self.decide(staged, [heartbeat], now_ms, view)
+        (verdict,) = decision.answer
+        if isinstance(verdict.answer, RaftlogError):
+            raise verdict.answer
+        return Decision(decision.commands, verdict.answer, verdict.has_update)
 
-        if member is not None:
-            member = self._advance_member(update, member, request, view, owned)
-        elif request.member_epoch == JOIN_EPOCH:
-            member = self._join(update, request, host, view)
-        else:
-            raise stale_member_error(request.group_id, request.member_id, None)
-
-        # This heartbeat has converted a classic group, whose members have no current sessions here.
-        if update.was_classic:
+    def _renew_sessions(self, update: GroupUpdate, admitted: list[Admitted], now_ms: int) -> None:
+        """Renew the sessions of the senders that are still members, and record that they are alive."""
+        group_id = update.group.group_id
+        # A heartbeat has converted a classic group, whose members have no current sessions here.
+        if update.was_classic and admitted:
             self._restart_converted_sessions(update, now_ms)
-        self.renew_session(group.group_id, member, now_ms, connection)
-        if not is_delayed:
-            self.record_heartbeat_arrival(group.group_id, member.member_id)
-        return self._decide_response(update, member, request)
+
+        for heartbeat, step, _ in admitted:
+            if step is Step.LEAVE:
+                continue
+            member = update.members[heartbeat.request.member_id]
+            if step is Step.LEAVE_TEMPORARILY:
+                self.renew_session(group_id, member, now_ms)
+                continue
+            self.renew_session(group_id, member, now_ms, heartbeat.connection)
+            if not heartbeat.is_delayed:
+                self.record_heartbeat_arrival(group_id, member.member_id)
 
     def _restart_converted_sessions(self, update: GroupUpdate, now_ms: int) -> None:
         """Give new sessions to the members of a group that was classic until now.
@@ -299,26 +258,6 @@ class GroupCoordinator:
         for converted in update.members.values():
             self._sessions.pop((group_id, converted.member_id), None)
             self.renew_session(group_id, converted, now_ms)
-
-    def _advance_member(
-        self,
-        update: GroupUpdate,
-        member: Member,
-        request: GroupHeartbeatRequest,
-        view: TopicView,
-        owned: OwnedPartitions | None,
-    ) -> Member:
-        """Return the member after its heartbeat. Raise StaleMember if its epoch or revision is unknown."""
-        is_known_epoch = request.member_epoch in (JOIN_EPOCH, member.epoch, member.previous_epoch)
-        if owned is not None and is_known_epoch:
-            # A Kafka client sends its owned partitions instead of a revision.
-            return self._handle_current_heartbeat(update, member, request, view, owned)
-        if request.member_epoch == member.epoch and request.revision == member.revision:
-            return self._handle_current_heartbeat(update, member, request, view)
-        if not is_known_epoch or request.revision > member.revision:
-            raise stale_member_error(request.group_id, request.member_id, member)
-        # The heartbeat follows a lost response, or is a late duplicate. It must not release a partition.
-        return member
 
     def record_heartbeat_arrival(self, group_id: str, member_id: str) -> None:
         """Record that a request has just arrived from a member, which answers all earlier roll calls."""
@@ -331,53 +270,24 @@ class GroupCoordinator:
         session = self._sessions.get((request.group_id, request.member_id))
         return request.roll_call > (0 if session is None else session.roll_call)
 
-    def _find_silent_owners(
-        self, update: GroupUpdate, member: Member, since_arrival: int
-    ) -> Iterator[SilentOwner]:
-        """Yield the other members that own partitions of this member's topics and may be dead.
+    def _last_arrival(self, group_id: str, member_id: str) -> int:
+        session = self._sessions.get((group_id, member_id))
+        return 0 if session is None else session.last_arrival
 
-        The coordinator numbers all heartbeats in the order of their arrival. First come the owners that have
-        sent nothing after the heartbeat number ``since_arrival``, and then the static members that have left
-        temporarily (are away).
-        """
-        away = dict.fromkeys(static.member_id for static in update.static.values() if static.is_away)
-        silent = []
-        for member_id in update.members:
-            if member_id in away or member_id == member.member_id:
-                continue
-            session = self._sessions.get((update.group.group_id, member_id))
-            if session is None or session.last_arrival <= since_arrival:
-                silent.append(member_id)
+    def _verdict_on(self, update: GroupUpdate, admitted: Admitted, owners: SilentOwners) -> Verdict:
+        """Build the response to a valid heartbeat, and decide whether it has news for the member."""
+        if admitted.step in (Step.LEAVE, Step.LEAVE_TEMPORARILY):
+            return Verdict(_LEAVE_RESPONSE)
 
-        topics = [name for name in sorted(resolve(member.topics, update.topics)) if name in update.topics]
-        for owner in filter(None, map(update.members.get, [*silent, *away])):
-            partitions = _claimed_partitions(update, owner, topics)
-            if partitions:
-                yield SilentOwner(
-                    member_id=owner.member_id,
-                    client_id=owner.client_id,
-                    host=owner.host,
-                    session_timeout_ms=owner.session_timeout_ms,
-                    partitions=partitions,
-                    is_away=owner.member_id in away,
-                )
-
-    def _decide_response(
-        self, update: GroupUpdate, member: Member, request: GroupHeartbeatRequest
-    ) -> Decision[GroupHeartbeatResponse]:
-        """Build the response to a heartbeat, and decide whether it has news for the member.
-
-        A member that reads up to a fixed end (a bounded read) must know that the owners of the other
-        partitions are alive. It asks with a *roll call*, and the response lists the *silent* owners, which
-        have sent no heartbeat since the roll call began.
-        """
+        request = admitted.heartbeat.request
+        member = update.members[request.member_id]
         # The revision is the version of the member's assignment.
         has_new_assignment = (member.epoch, member.revision) != (request.member_epoch, request.revision)
         interval_ms = max(1, member.session_timeout_ms // 3)
         is_assignment_final = has_reached_target(member, update.epoch)
 
         session = self._sessions[request.group_id, member.member_id]
-        silent = self._take_roll_call(update, member, request, session)
+        silent = self._take_roll_call(owners, member, request, session)
 
         # A member that was waiting for silent owners has news once none is left. An owner that has left
         # temporarily (is away) is not waited for.
@@ -397,15 +307,16 @@ class GroupCoordinator:
         response = GroupHeartbeatResponse(
             member_epoch=member.epoch,
             revision=member.revision,
-            assigned=member.assigned if has_new_assignment else None,
+            assigned=member.assigned if has_new_assignment or admitted.heartbeat.wants_assignment else None,
             heartbeat_ms=interval_ms,
             in_place=is_assignment_final,
             silent_owners=silent if request.roll_call else (),
         )
-        return Decision(update.commands(), response, has_update)
+        has_changed = member is not update.group.members.get(member.member_id)
+        return Verdict(response, has_update, has_changed)
 
     def _take_roll_call(
-        self, update: GroupUpdate, member: Member, request: GroupHeartbeatRequest, session: _Session
+        self, owners: SilentOwners, member: Member, request: GroupHeartbeatRequest, session: _Session
     ) -> tuple[SilentOwner, ...]:
         """Return the owners of the member's topics that have sent no heartbeat since its roll call began.
 
@@ -417,10 +328,10 @@ class GroupCoordinator:
             session.roll_call_arrival = session.last_arrival
 
         # Older clients begin no roll call, so the owners are also looked up for any member without
-        # partitions.
+        # partitions. Such a member gets no list, and one owner shows whether it has to wait.
         if request.roll_call or not member.assigned:
-            owners = self._find_silent_owners(update, member, session.roll_call_arrival)
-            return tuple(islice(owners, _SILENT_OWNERS_MAX))
+            owners_max = _SILENT_OWNERS_MAX if request.roll_call else 1
+            return tuple(islice(owners.find(member, session.roll_call_arrival), owners_max))
         return ()
 
     def _begin_group_update(
@@ -449,76 +360,6 @@ class GroupCoordinator:
         update = from_classic(staged, request.group_id, view, classic_member_ids)
         update.assignor = request.assignor
         return update
-
-    def _join(
-        self, update: GroupUpdate, request: GroupHeartbeatRequest, host: str, view: TopicView
-    ) -> Member:
-        """Add a new member to the group, compute new target assignments, and return the member with those of
-        its partitions that are free already.
-        """
-        if len(update.members) >= MEMBERS_MAX:
-            raise ConfigError(
-                f"cannot join: group {request.group_id!r} already has {MEMBERS_MAX} members, the maximum"
-            )
-        update.members[request.member_id] = Member(
-            member_id=request.member_id,
-            client_id=request.client_id,
-            host=host,
-            topics=request.topics,
-            session_timeout_ms=request.session_timeout_ms,
-            rebalance_timeout_ms=request.rebalance_timeout_ms,
-        )
-
-        update.assignor = request.assignor
-        update.assign_partitions(view)
-        member = update.reconcile(update.members[request.member_id])
-        update.members[member.member_id] = member
-        return member
-
-    def _handle_current_heartbeat(
-        self,
-        update: GroupUpdate,
-        member: Member,
-        request: GroupHeartbeatRequest,
-        view: TopicView,
-        owned: OwnedPartitions | None = None,
-    ) -> Member:
-        """Handle a heartbeat that has the member's newest epoch and revision."""
-        name = member.member_id
-        has_new_topics = member.topics != request.topics
-        has_new_timeouts = (
-            member.session_timeout_ms != request.session_timeout_ms
-            or member.rebalance_timeout_ms != request.rebalance_timeout_ms
-        )
-        if has_new_topics or has_new_timeouts:
-            update.members[name] = msgspec.structs.replace(
-                member,
-                topics=request.topics,
-                session_timeout_ms=request.session_timeout_ms,
-                rebalance_timeout_ms=request.rebalance_timeout_ms,
-            )
-
-        if has_new_topics or update.was_classic or update.is_outdated(request.topics, view):
-            update.assign_partitions(view)
-
-        return _reconcile_as_far_as_confirmed(update, name, owned)
-
-    def _leave(
-        self, update: GroupUpdate, member_id: str, view: TopicView
-    ) -> Decision[GroupHeartbeatResponse]:
-        if member_id not in update.members:
-            return Decision((), _LEAVE_RESPONSE)
-        return Decision(update.remove_members([member_id], view), _LEAVE_RESPONSE)
-
-    def _leave_temporarily(
-        self, update: GroupUpdate, instance_id: str, now_ms: int
-    ) -> Decision[GroupHeartbeatResponse]:
-        """Mark a static member as away. It keeps its partitions for one session timeout."""
-        member_id = update.static[instance_id].member_id
-        update.set_static(instance_id, StaticMember(member_id, is_away=True))
-        update.reconcile_absent_member(member_id)
-        self.renew_session(update.group.group_id, update.members[member_id], now_ms)
-        return Decision(update.commands(), _LEAVE_RESPONSE)
 
     # -- timers ----------------------------------------------------------------------------------------------
 
@@ -576,12 +417,12 @@ class GroupCoordinator:
         """Clear a classic member's rebalance deadline, because it has sent the expected request."""
         self._sessions[group_id, member_id].rejoin_deadline_ms = None
 
-    def connection_lost(self, connection: Hashable, now_ms: int) -> None:
-        """Shorten to ``BROKEN_SESSION_MS`` the sessions of members whose last heartbeat used this
-        connection.
+    def connections_lost(self, connections: Container[Hashable], now_ms: int) -> None:
+        """Shorten to ``BROKEN_SESSION_MS`` the sessions of members whose last heartbeat used one of these
+        connections.
         """
         for key, session in self._sessions.items():
-            if session.connection == connection and session.deadline_ms > now_ms + BROKEN_SESSION_MS:
+            if session.connection in connections and session.deadline_ms > now_ms + BROKEN_SESSION_MS:
                 session.deadline_ms = now_ms + BROKEN_SESSION_MS
                 heappush(self._timers, (session.due_ms, *key))
 
@@ -595,7 +436,7 @@ class GroupCoordinator:
 
         If the commands cannot be logged, the next call returns them again.
         """
-        expired: dict[str, list[str]] = {}
+        expired: dict[str, dict[str, None]] = {}
         rescheduled: list[tuple[int, str, str]] = []
         while self._timers and self._timers[0][0] <= now_ms:
             _, group_id, member_id = heappop(self._timers)
@@ -607,9 +448,9 @@ class GroupCoordinator:
             if member is None:
                 del self._sessions[group_id, member_id]
             elif session.deadline_ms <= now_ms or self._has_missed_deadline(session, member, now_ms):
-                expired_members = expired.setdefault(group_id, [])
+                expired_members = expired.setdefault(group_id, {})
                 if member_id not in expired_members:
-                    expired_members.append(member_id)
+                    expired_members[member_id] = None
                     # Keep a timer, so that the member is removed again if the command cannot be logged.
                     rescheduled.append((now_ms + 1, group_id, member_id))
             else:
@@ -643,195 +484,20 @@ class GroupCoordinator:
         raise_if_error(staged.check(command))
         return Decision((command,), EMPTY)
 
-    def describe(
-        self, machine: GroupsState, request: DescribeGroupsRequest, find: FindTopic
-    ) -> DescribeGroupsResponse:
-        """Describe groups.
 
-        Args:
-            machine: The applied state.
-            find: Looks up a topic by name.
-        """
+def _needs_assignment(update: GroupUpdate, admitted: list[Admitted], view: TopicView) -> bool:
+    """Return whether the members, their subscriptions or the senders' topics have changed."""
+    if any(each.needs_assignment for each in admitted):
+        return True
+    subscriptions = {each.heartbeat.request.topics for each in admitted if each.step is Step.RECONCILE}
+    return any(update.is_outdated(topics, view) for topics in subscriptions)
 
-        def describe_one(group: Group, offsets: list[GroupOffset], pending: list[Key]) -> GroupRow:
-            classic = machine.classic.get(group.group_id)
-            if classic is None:
-                return _group_row(group, offsets, pending)
-            return _classic_group_row(group, classic, offsets, pending, find)
 
-        # A listing of all groups leaves out their offsets.
-        if request.groups is None:
-            return DescribeGroupsResponse([describe_one(group, [], []) for group in machine.groups.values()])
-        rows: list[GroupRow] = []
-        for group_id in dict.fromkeys(request.groups):
-            group = machine.groups.get(group_id)
-            if group is not None:
-                committed = machine.offsets.get(group_id, {})
-                offsets = [offset_row(key, offset) for key, offset in sorted(committed.items())]
-                rows.append(describe_one(group, offsets, sorted(machine.pending_keys(group_id))))
-        return DescribeGroupsResponse(rows)
+def _is_revoking(update: GroupUpdate, admitted: Admitted) -> bool:
+    member = update.members.get(admitted.heartbeat.request.member_id)
+    return member is not None and member.state == MemberState.UNREVOKED
 
 
 def has_reached_target(member: Member, epoch: int) -> bool:
     """Return True if the member has its full target assignment for the given group epoch."""
     return member.state == MemberState.STABLE and member.epoch == epoch
-
-
-def _reconcile_as_far_as_confirmed(update: GroupUpdate, name: str, owned: OwnedPartitions | None) -> Member:
-    """Move a member towards its target assignment, unless it still has partitions to give up."""
-    before = update.members[name]
-    # An UNREVOKED member has been told to give up partitions, and advances only once it has done so.
-    # raftlog's own client (``owned`` is None) confirms that by sending the newest revision, and a Kafka
-    # client by listing what it owns.
-    has_released_revoked = owned is None or owned.are_within_assignment(before)
-    # A classic member learns which partitions to give up from its SyncGroup response. Wait for its
-    # confirmation only if it has already been told to give some up.
-    is_classic_member_behind = name in update.classic_members and before.state != MemberState.UNREVOKED
-    after = update.reconcile(before) if has_released_revoked or is_classic_member_behind else before
-    while owned is not None and after.state == MemberState.UNREVOKED and owned.are_within_assignment(after):
-        # The client does not own any of the partitions to revoke, so there is no need to wait for it.
-        after = update.reconcile(after)
-    if after != before:
-        update.members[name] = after
-    return update.members[name]
-
-
-def _claimed_partitions(update: GroupUpdate, member: Member, topics: list[str]) -> dict[str, tuple[int, ...]]:
-    """Return the partitions of these topics that a member owns, is revoking or is due to get, by topic."""
-    assignments = member.assigned, member.revoking, member.target
-    partitions = {}
-    for name in topics:
-        topic_id, _ = update.topics[name]
-        indices = {index for assignment in assignments for index in assignment.get(topic_id, ())}
-        if indices:
-            partitions[name] = tuple(sorted(indices))
-    return partitions
-
-
-def _resume_static_member(
-    update: GroupUpdate, static_holder: StaticMember, request: GroupHeartbeatRequest, host: str
-) -> Member:
-    """Move a static member that has come back, together with its partitions, to its new member id."""
-    former_member = update.members.pop(static_holder.member_id)
-    member = msgspec.structs.replace(
-        former_member, member_id=request.member_id, client_id=request.client_id, host=host
-    )
-    update.members[request.member_id] = member
-    return member
-
-
-def _check_instance(
-    update: GroupUpdate, request: GroupHeartbeatRequest, instance_id: str, protocols: Protocols | None
-) -> StaticMember | None:
-    """Check that the sender may use ``instance_id``, and return the static member that has this id, or None.
-
-    If another member has the id, the sender may take it over only by joining, and only after that member has
-    left. The classic protocol has no way to announce a temporary leave. If either of the two uses that
-    protocol, the old member is therefore assumed to have left.
-    """
-    member_id = request.member_id
-    static = update.static.get(instance_id)
-    is_joining = request.member_epoch == JOIN_EPOCH
-    if static is None:
-        if len(instance_id) > CLIENT_CHARS_MAX:
-            raise ConfigError(f"an instance id must have at most {CLIENT_CHARS_MAX} characters")
-        if not is_joining:
-            raise stale_member_error(request.group_id, member_id, None)
-    elif static.member_id != member_id:
-        # ``protocols`` is given only if the sender uses the classic protocol.
-        has_left = static.is_away or protocols is not None or static.member_id in update.classic_members
-        if not is_joining or not has_left:
-            reason = "unreleased" if is_joining else "fenced"
-            raise refusal(
-                f"{reason}_instance_id",
-                f"instance id {instance_id!r} of group {request.group_id!r} belongs to "
-                f"{static.member_id!r}, which is another member: give each consumer its own instance id",
-            )
-    return static
-
-
-def _check_heartbeat(request: GroupHeartbeatRequest) -> None:
-    check_id("group", request.group_id)
-    check_id("member", request.member_id)
-    if len(request.client_id) > CLIENT_CHARS_MAX:
-        raise ConfigError(f"a client id must have at most {CLIENT_CHARS_MAX} characters")
-    for name, value, longest in (
-        ("session_timeout_ms", request.session_timeout_ms, SESSION_TIMEOUT_MAX_MS),
-        ("rebalance_timeout_ms", request.rebalance_timeout_ms, REBALANCE_TIMEOUT_MAX_MS),
-    ):
-        if not 1 <= value <= longest:
-            raise ConfigError(f"{name} must be from 1 to {longest}, got {value}")
-    if request.assignor not in ASSIGNORS:
-        raise ConfigError(f"unknown assignor {request.assignor!r}, expected one of {', '.join(ASSIGNORS)}")
-    if list(request.topics) != sorted(set(request.topics)):
-        raise ConfigError("the topic names in a heartbeat's subscription must be sorted and unique")
-
-
-def _group_row(group: Group, offsets: list[GroupOffset], pending: list[Key]) -> GroupRow:
-    """Describe a KIP-848 group. ``pending`` lists the partitions for which an open transaction has
-    offsets.
-    """
-    members = [
-        MemberRow(
-            member_id=member.member_id,
-            client_id=member.client_id,
-            host=member.host,
-            epoch=member.epoch,
-            state=member.state.name.lower(),
-            # The stored form of a pattern may list the topics that the member may see. This call removes that
-            # list.
-            topics=restrict(member.topics, (), None),
-            assigned=member.assigned,
-            target=member.target,
-        )
-        for member in group.members.values()
-    ]
-
-    is_stable = all(has_reached_target(member, group.epoch) for member in group.members.values())
-    state = _group_state(has_members=bool(members), is_stable=is_stable)
-    return GroupRow(group.group_id, state, group.epoch, group.assignor, members, offsets, pending)
-
-
-def _classic_group_row(
-    group: Group, classic: ClassicGroup, offsets: list[GroupOffset], pending: list[Key], find: FindTopic
-) -> GroupRow:
-    """Describe a group that uses Kafka's classic protocol, in the same form as a KIP-848 group.
-
-    The members' subscriptions and assignments are opaque bytes, which are meaningful here only if the members
-    are consumers. Until the group has its assignment, the members count as "unreleased", which means that
-    they are waiting for partitions.
-    """
-    members = []
-    for member in classic.members.values():
-        assigned = {}
-        for name, partitions in assigned_partitions(member.assignment).items():
-            topic = find(name)
-            if topic is not None and partitions:
-                topic_id, _ = topic
-                assigned[topic_id] = partitions
-
-        topics = tuple(sorted(subscribed_topics(member.subscription) or ()))
-        state = "stable" if classic.is_assigned else "unreleased"
-        members.append(
-            MemberRow(
-                member_id=member.member_id,
-                client_id=member.client_id,
-                host=member.host,
-                epoch=group.epoch,
-                state=state,
-                topics=topics if classic.protocol_type == CONSUMER else (),
-                assigned=assigned if classic.protocol_type == CONSUMER else {},
-                target={},
-            )
-        )
-
-    state = _group_state(has_members=bool(members), is_stable=classic.is_assigned)
-    return GroupRow(
-        group.group_id, state, group.epoch, classic.protocol, members, offsets, pending, protocol="classic"
-    )
-
-
-def _group_state(*, has_members: bool, is_stable: bool) -> str:
-    if not has_members:
-        return "empty"
-    return "stable" if is_stable else "reconciling"

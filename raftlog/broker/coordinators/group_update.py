@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from typing import Final
 
 import msgspec
 
@@ -43,6 +44,9 @@ from raftlog.state.groups import (
     assignment_from_keys,
     keys_of,
 )
+
+ASSIGNMENT_COST: Final = 4
+"""The cost of assigning a group, for each of its members and partitions."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,6 +103,8 @@ class GroupUpdate:
         self.topics = group.topics
         self.topics_version = group.topics_version
         self.assignor = group.assignor
+        self._held: set[Key] | None = None
+        """The partitions that any member owns, or None if they have to be collected again."""
 
     @classmethod
     def of(cls, staged: GroupsState, group_id: str) -> GroupUpdate:
@@ -141,12 +147,12 @@ class GroupUpdate:
         names = set(view.names())
         if not is_view_current:
             names.update(self.topics)
-        subscribed = {
-            member_id: tuple(resolve(member.topics, names)) for member_id, member in self.members.items()
-        }
+        subscriptions = {member.topics for member in self.members.values()}
+        resolved = {subscription: tuple(resolve(subscription, names)) for subscription in subscriptions}
+        subscribed = {member_id: resolved[member.topics] for member_id, member in self.members.items()}
 
         topics: dict[str, tuple[bytes, int]] = {}
-        for name in sorted({topic for member_topics in subscribed.values() for topic in member_topics}):
+        for name in sorted({topic for member_topics in resolved.values() for topic in member_topics}):
             stored = None if is_view_current else self.topics.get(name)
             topic = stored or view.find(name)
             if topic is not None:
@@ -198,7 +204,10 @@ class GroupUpdate:
             )
 
         missing = target - assigned
-        available = missing - self._partitions_owned_by_others(member) if missing else missing
+        available = missing
+        if missing:
+            # The member may take back a partition that it is still revoking.
+            available = (missing - self._owned_partitions()) | missing.intersection(keys_of(member.revoking))
         # A new member (revision 0) gets a first revision even if it gets no partitions.
         has_new_revision = bool(available or member.revision == 0)
         return msgspec.structs.replace(
@@ -220,7 +229,20 @@ class GroupUpdate:
         member = self.reconcile(self.members[member_id])
         if member.state == MemberState.UNREVOKED:
             member = self.reconcile(member)  # An absent member reads nothing, so it need not confirm.
-        self.members[member_id] = member
+        self.put_member(member)
+
+    def put_member(self, member: Member) -> None:
+        """Store the result of :meth:`reconcile`, in which the member may own other partitions than before."""
+        former = self.members[member.member_id]
+        self.members[member.member_id] = member
+        if self._held is not None:
+            self._held.difference_update(keys_of(former.assigned), keys_of(former.revoking))
+            self._held.update(keys_of(member.assigned), keys_of(member.revoking))
+
+    def drop_member(self, member_id: str) -> None:
+        """Remove a member, whose partitions become free at once. The caller must assign them again."""
+        del self.members[member_id]
+        self._held = None
 
     def set_static(self, instance_id: str, static: StaticMember) -> None:
         """Record that the instance id now belongs to this member."""
@@ -232,13 +254,13 @@ class GroupUpdate:
         if self.classic_members.get(member_id) != protocols:
             self.classic_members[member_id] = self.changed_classic_members[member_id] = protocols
 
-    def _partitions_owned_by_others(self, member: Member) -> set[Key]:
-        held: set[Key] = set()
-        for other in self.members.values():
-            if other.member_id != member.member_id:
+    def _owned_partitions(self) -> set[Key]:
+        if self._held is None:
+            held = self._held = set()
+            for other in self.members.values():
                 held.update(keys_of(other.assigned))
                 held.update(keys_of(other.revoking))
-        return held
+        return self._held
 
     def remove_members(self, member_ids: Iterable[str], view: TopicView) -> tuple[Command, ...]:
         """Remove members and return the resulting commands.
@@ -246,7 +268,7 @@ class GroupUpdate:
         Their partitions become free at once, and their offset commits are rejected.
         """
         for member_id in member_ids:
-            del self.members[member_id]
+            self.drop_member(member_id)
         self.assign_partitions(view)
         return self.commands()
 
@@ -292,11 +314,10 @@ class GroupUpdate:
             removed=removed,
         )
 
-        if is_mixed:
+        # Only this command can change several instance ids. It needs no members of the classic protocol.
+        if is_mixed or len(self.changed_static) > 1:
             return (ChangeMixedGroup(change, self.changed_classic_members, self.changed_static),)
         if self.changed_static:
-            # A request changes at most one instance id. Only the conversion of a classic group can change
-            # several, and that case has returned above.
             ((instance_id, static),) = self.changed_static.items()
             return (ChangeStaticMember(change, instance_id, static),)
         return (change,)
@@ -336,6 +357,12 @@ class GroupUpdate:
         leader = next(iter(members))
         group = ClassicGroup(CONSUMER, common, leader, is_assigned=False, members=members)
         return BecomeClassicGroup(self.group.group_id, self.group.epoch, group)
+
+
+def assignment_cost(group: Group) -> int:
+    """Estimate the cost of assigning a group, in the unit of ``util/turns.py``."""
+    partitions = sum(count for _, count in group.topics.values())
+    return ASSIGNMENT_COST * (len(group.members) + partitions)
 
 
 def owned_partitions(member: Member) -> Assignment:

@@ -45,13 +45,14 @@ from raftlog.broker.coordinators.classic_group_coordinator import (
     unsupported_protocols,
 )
 from raftlog.broker.coordinators.consumer_protocol import CONSUMER, read_subscription, write_assignment
-from raftlog.broker.coordinators.group_coordinator import (
-    REBALANCE_TIMEOUT_MAX_MS,
-    GroupCoordinator,
-    OwnedPartitions,
-)
+from raftlog.broker.coordinators.group_coordinator import GroupCoordinator
 from raftlog.broker.coordinators.group_offsets import Decision, GroupRefusal, refusal
 from raftlog.broker.coordinators.group_update import GroupUpdate, TopicView, topics_of
+from raftlog.broker.coordinators.heartbeat_steps import (
+    REBALANCE_TIMEOUT_MAX_MS,
+    Heartbeat,
+    OwnedPartitions,
+)
 from raftlog.net.rpc import JOIN_EPOCH, GroupHeartbeatRequest
 from raftlog.state.groups import GroupsState, Member, MemberState, StaticMember
 
@@ -95,7 +96,7 @@ class MixedGroupCoordinator:
 
         # Translate the request into a KIP-848 heartbeat. ``topic_id`` and ``partition`` only route such a
         # request to its coordinator, and are not needed here.
-        heartbeat = GroupHeartbeatRequest(
+        translated = GroupHeartbeatRequest(
             topic_id=b"",
             partition=0,
             group_id=group_id,
@@ -108,16 +109,14 @@ class MixedGroupCoordinator:
             client_id=request.client_id,
             assignor=staged.groups[group_id].assignor,
         )
-        decided = self._coordinator.heartbeat(
-            staged,
-            heartbeat,
-            now_ms,
-            view,
+        heartbeat = Heartbeat(
+            translated,
             host=request.host,
             owned=OwnedPartitions(frozenset(owned)),
             instance_id=name.instance_id,
             protocols=request.protocols,
         )
+        decided = self._coordinator.heartbeat(staged, heartbeat, now_ms, view)
 
         # The member has to send SyncGroup next, so its deadline for JoinGroup is replaced with a new one. The
         # response names no group leader, so that no member computes an assignment.

@@ -20,7 +20,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from raftlog.broker.coordinators.group_offsets import refusal
-from raftlog.broker.coordinators.group_update import TopicView
+from raftlog.broker.coordinators.group_update import ASSIGNMENT_COST, TopicView
 from raftlog.net.rpc import JOIN_EPOCH, LEAVE_EPOCH
 from raftlog.state.groups import Assignment
 
@@ -99,6 +99,16 @@ class ShareGroups:
         gone = [member.member_id for member in group.members.values() if member.session_deadline_ms <= now_ms]
         self._remove(group_id, group, gone)
         return group if group.members else None
+
+    def heartbeat_cost(self, request: ShareHeartbeat, view: TopicView) -> int:
+        """Estimate the cost of :meth:`heartbeat`, in the unit of ``util/turns.py``."""
+        group = self._groups.get(request.group_id)
+        members = 0 if group is None else len(group.members)
+        # Only a heartbeat with topics, or the first one after a change, makes the group be assigned.
+        if request.topics is None:
+            return members
+        topics = filter(None, map(view.find, request.topics))
+        return ASSIGNMENT_COST * (members + sum(count for _, count in topics))
 
     def names(self, now_ms: int) -> list[str]:
         """Return the ids of the share groups that have members."""

@@ -57,6 +57,13 @@ def check_expressions(expressions: Collection[str]) -> None:
         )
 
 
+def check_patterns(topics: Iterable[str]) -> None:
+    """Raise InvalidPattern if :func:`resolve` would fail for a subscription."""
+    for topic in topics:
+        if topic.startswith(_PREFIX):
+            _compile(expression_of(topic))
+
+
 def expression_of(pattern: str) -> str:
     """Return the regular expression in a subscription pattern."""
     if pattern.startswith(_RESTRICTED_PREFIX):

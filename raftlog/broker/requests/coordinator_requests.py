@@ -17,7 +17,7 @@ from raftlog.broker.broker import Broker
 from raftlog.broker.coordinators.coordinator_replica import CoordinatorReplica
 from raftlog.broker.coordinators.group_replica import GroupReplica
 from raftlog.broker.coordinators.transaction_replica import TransactionReplica
-from raftlog.broker.metadata.internal_topics import COORDINATOR_TOPICS
+from raftlog.broker.metadata.internal_topics import COORDINATOR_TOPICS, GROUPS_TOPIC
 from raftlog.broker.requests.replies import respond, respond_with
 from raftlog.errors import InvalidTopic
 from raftlog.net import rpc
@@ -121,7 +121,12 @@ class CoordinatorRequests:
 
     def connection_lost(self, connection: ServerConnection) -> None:
         """Shorten the sessions of the group members that used a connection that has broken."""
-        for replica in self._broker.replicas:
+        # Connections often break together, and visiting all replicas for each of them would stall the broker.
+        topic = self._broker.image.topics.get(GROUPS_TOPIC)
+        if topic is None:
+            return
+        for partition in range(len(topic.partitions)):
+            replica = self._broker.replicas.by_partition.get((topic.topic_id, partition))
             if isinstance(replica, GroupReplica):
                 replica.connection_lost(connection)
 

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from raftlog.broker.coordinators.group_coordinator import GroupCoordinator, has_reached_target
 from raftlog.broker.coordinators.group_offsets import Decision
 from raftlog.broker.coordinators.group_update import TopicView
+from raftlog.broker.coordinators.heartbeat_steps import Heartbeat
 from raftlog.errors import StaleMember
 from raftlog.net.rpc import JOIN_EPOCH, LEAVE_EPOCH, GroupHeartbeatRequest, GroupHeartbeatResponse
 from raftlog.raft.types import Entry
@@ -146,7 +147,7 @@ class World:
         self, request: GroupHeartbeatRequest, connection: object = None
     ) -> Decision[GroupHeartbeatResponse]:
         decision = self.coordinator.heartbeat(
-            self.staged, request, self.now_ms, self.view, host="h", connection=connection
+            self.staged, Heartbeat(request, "h", connection), self.now_ms, self.view
         )
         self.log(*decision.commands)
         return decision

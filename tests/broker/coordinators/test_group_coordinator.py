@@ -3,19 +3,21 @@
 from __future__ import annotations
 
 import contextlib
+from functools import partial
 
 import msgspec
 import pytest
 
-from raftlog.broker.coordinators import group_coordinator as groups_module
+from raftlog.broker.coordinators import heartbeat_steps
 from raftlog.broker.coordinators.group_coordinator import BROKEN_SESSION_MS, RECONCILE_INTERVAL_MS
+from raftlog.broker.coordinators.group_descriptions import describe_group
 from raftlog.broker.coordinators.group_update import TopicView
+from raftlog.broker.coordinators.heartbeat_steps import Heartbeat
 from raftlog.errors import ConfigError, GroupNotEmpty, StaleMember, UnknownGroup
 from raftlog.net.catalogue import REQUESTS
 from raftlog.net.rpc import (
     LEAVE_EPOCH,
     DeleteGroupRequest,
-    DescribeGroupsRequest,
     GroupHeartbeatRequest,
     GroupHeartbeatResponse,
 )
@@ -154,10 +156,10 @@ def test_a_coordinator_with_stale_metadata_revokes_nothing() -> None:
     a = world.join("a", "t", "u")
     world.check_reading(a)
     epoch = world.group.epoch
-    decision = world.coordinator.heartbeat(world.staged, a.request(), world.now_ms, old)
+    decision = world.coordinator.heartbeat(world.staged, Heartbeat(a.request()), world.now_ms, old)
     assert decision.commands == ()
     b = Consumer("b", ("t",))
-    decision = world.coordinator.heartbeat(world.staged, b.request(), world.now_ms, old)
+    decision = world.coordinator.heartbeat(world.staged, Heartbeat(b.request()), world.now_ms, old)
     world.log(*decision.commands)
     assert world.group.epoch == epoch + 1
     assert world.group.topics == world.topics, (
@@ -269,7 +271,10 @@ def test_a_delayed_heartbeat_does_not_restore_an_old_subscription() -> None:
     assert world.heartbeat(a)
     assert world.settle(a) == 1
     assert a.reads == {(U, 0)}
-    assert world.coordinator.heartbeat(world.staged, a.request(), world.now_ms, world.view).commands == ()
+    assert (
+        world.coordinator.heartbeat(world.staged, Heartbeat(a.request()), world.now_ms, world.view).commands
+        == ()
+    )
     with contextlib.suppress(StaleMember):
         world.decide(late)
     assert world.member("a").topics == ("u",)
@@ -430,7 +435,7 @@ def test_a_broken_connection_leaves_one_second_to_reconnect() -> None:
     beat("a", "first")
     beat("b", "first")
     beat("c", "other")
-    world.coordinator.connection_lost("first", world.now_ms)
+    world.coordinator.connections_lost({"first"}, world.now_ms)
     world.pass_time(BROKEN_SESSION_MS - 1)
     beat("a", "second")
     world.pass_time(1)
@@ -441,7 +446,7 @@ def test_a_broken_connection_leaves_one_second_to_reconnect() -> None:
     assert set(world.group.members) == {"a", "c"}, (
         "a should have its full session timeout again after reconnecting"
     )
-    world.coordinator.connection_lost("first", world.now_ms)
+    world.coordinator.connections_lost({"first"}, world.now_ms)
     world.pass_time(BROKEN_SESSION_MS)
     assert set(world.group.members) == {"a", "c"}, (
         "losing a connection that no member uses should have no effect"
@@ -552,7 +557,7 @@ def test_bad_values_are_refused_and_the_next_request_succeeds(change: dict[str, 
 
 
 def test_a_group_takes_a_limited_number_of_members(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(groups_module, "MEMBERS_MAX", 2)
+    monkeypatch.setattr(heartbeat_steps, "MEMBERS_MAX", 2)
     world = World(t=1)
     a = world.join("a", "t")
     world.join("b", "t")
@@ -580,19 +585,20 @@ def test_describe_shows_members_offsets_and_state() -> None:
     world = World(t=2)
     a, b = world.join("a", "t"), world.join("b", "t")
     world.log(PutOffsets("other", (NewOffset(T, 0, 5),)))
-    listing = world.coordinator.describe(world.staged, DescribeGroupsRequest(b"", 0), world.view.find).groups
+    describe = partial(describe_group, world.staged, find=world.view.find, has_offsets=True)
+    listing = [describe(name) for name in world.staged.groups]
     assert [(row.group_id, row.state, len(row.members)) for row in listing] == [
         (GROUP, "reconciling", 2),
         ("other", "empty", 0),
     ]
-    request = DescribeGroupsRequest(b"", 0, [GROUP, "unknown"])
-    (row,) = world.coordinator.describe(world.staged, request, world.view.find).groups
+    assert describe("unknown") is None
+    row = describe(GROUP)
     assert [(each.member_id, each.state, each.assigned, each.target) for each in row.members] == [
         ("a", "stable", parts(0, 1), parts(0)),
         ("b", "unreleased", {}, parts(1)),
     ]
     world.settle(a, b)
-    (row,) = world.coordinator.describe(world.staged, request, world.view.find).groups
+    row = describe(GROUP)
     assert (row.state, row.assignor, row.epoch) == ("stable", "uniform", 2)
     assert msgspec.msgpack.decode(msgspec.msgpack.encode(row), type=type(row)) == row
 

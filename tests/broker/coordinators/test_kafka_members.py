@@ -8,8 +8,8 @@ import random
 
 import pytest
 
-from raftlog.broker.coordinators.group_coordinator import LEAVE_STATIC_EPOCH, OwnedPartitions
 from raftlog.broker.coordinators.group_offsets import GroupRefusal
+from raftlog.broker.coordinators.heartbeat_steps import LEAVE_STATIC_EPOCH, Heartbeat, OwnedPartitions
 from raftlog.errors import StaleMember
 from raftlog.net.rpc import JOIN_EPOCH, LEAVE_EPOCH, GroupHeartbeatRequest
 from raftlog.state.groups import Key, keys_of
@@ -56,11 +56,9 @@ class KafkaConsumer:
         try:
             decision = world.coordinator.heartbeat(
                 world.staged,
-                request,
+                Heartbeat(request, owned=OwnedPartitions(keys), instance_id=self.instance_id),
                 world.now_ms,
                 world.view,
-                owned=OwnedPartitions(keys),
-                instance_id=self.instance_id,
             )
         except StaleMember:
             self.epoch, self.is_complete, self.told = JOIN_EPOCH, True, None

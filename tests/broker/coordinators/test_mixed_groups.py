@@ -20,8 +20,8 @@ from raftlog.broker.coordinators.classic_group_coordinator import (
     SyncRequest,
 )
 from raftlog.broker.coordinators.consumer_protocol import assigned_partitions
-from raftlog.broker.coordinators.group_coordinator import OwnedPartitions
 from raftlog.broker.coordinators.group_offsets import GroupRefusal
+from raftlog.broker.coordinators.heartbeat_steps import OwnedPartitions
 from raftlog.client.admin.topics import Admin
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.errors import GroupNotEmpty, StaleMember

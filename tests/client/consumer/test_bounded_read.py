@@ -9,8 +9,8 @@ import pytest
 from msgspec.structs import replace
 
 import raftlog
-from raftlog.broker.coordinators.group_coordinator import LEAVE_STATIC_EPOCH, OwnedPartitions
 from raftlog.broker.coordinators.group_replica import GroupReplica
+from raftlog.broker.coordinators.heartbeat_steps import LEAVE_STATIC_EPOCH, OwnedPartitions
 from raftlog.errors import RaftlogError, UnknownTopic
 from raftlog.net.rpc import JOIN_EPOCH, GroupHeartbeatRequest
 from simulator.checks.bounded_reads import recorded_warnings

@@ -553,7 +553,7 @@ def test_group_operations_without_a_group_raise() -> None:
 
 @pytest.mark.slow
 def test_joining_a_full_group_raises_in_poll(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftlog.broker.coordinators.group_coordinator.MEMBERS_MAX", 1)
+    monkeypatch.setattr("raftlog.broker.coordinators.heartbeat_steps.MEMBERS_MAX", 1)
     with GroupWorld(1) as world:
         world.reader("one")
         world.until(world.is_shared_by_one)
