@@ -138,15 +138,16 @@ groups:
             The disks of a majority or the network are slow, or a broker is short of CPU: compare with
             RaftlogSyncsSlow and RaftlogEventLoopLate.
       - alert: RaftlogEventLoopLate
-        # A starved broker is on time now and then, which must not end the alert.
-        expr: max by (cluster, broker) (quantile_over_time(0.75, ray_raftlog_loop_delay_seconds[3m])) > 0.5
+        # Each sample is the longest stall since the previous one. The window keeps a single stall visible.
+        expr: max by (cluster, broker) (max_over_time(ray_raftlog_loop_delay_seconds[5m])) > 0.5
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "The event loop of broker {{ $labels.broker }} of cluster {{ $labels.cluster }} is late"
+          summary: "The event loop of broker {{ $labels.broker }} of cluster {{ $labels.cluster }} has stalled"
           runbook: docs/operate/cluster-failures.md#writes-are-slow-or-leaders-keep-moving
           description: >-
-            The broker gets too little CPU, which leads to elections. Put less on its node, or add nodes.
+            The broker served nothing for over half a second, which delays writes and can lead to elections.
+            Its log has the event loop_stalled. If this recurs, put less on its node, or add brokers.
       - alert: RaftlogLeadersMove
         expr: sum by (cluster) (increase(ray_raftlog_leaderships_lost_total[10m])) > 50
         for: 10m

@@ -520,6 +520,7 @@ class BrokerHost:
                 place=place,
                 progress=self._note_progress,
                 broker_class=_RayHostedBroker,
+                watches_stalls=False,
             )
             if kafka_loading is not None:
                 await _start_kafka_listener(broker, kafka_loading)
@@ -546,6 +547,7 @@ class BrokerHost:
         # short.
         gc.collect()
         gc.freeze()
+        broker.liveness.stalls.begin(broker.broker_id)
         return self._info(self._broker)
 
     def _note_progress(self, recovered: int, replicas: int) -> None:

@@ -14,6 +14,7 @@ from typing import Any, Final, TypeAlias
 from ray.util.metrics import Counter, Gauge, Histogram
 
 from raftlog.telemetry.catalogue import AGGREGATED_TAG, LATENCY_BOUNDARIES_S, Kind, Metric, Sample
+from raftlog.util.turns import TurnBudget
 
 logger = logging.getLogger("raftlog.actors")
 
@@ -24,6 +25,9 @@ SERIES_PER_METRIC_MAX: Final = 5000
 """The maximum number of distinct series per metric that a process ever reports to Ray. Further series are
 merged into one.
 """
+
+_SAMPLE_COST: Final = 20
+"""The cost of passing one value to Ray, in the unit of ``util/turns.py``."""
 
 _Instrument: TypeAlias = Counter | Gauge | Histogram
 _Series: TypeAlias = tuple[Metric, tuple[str, ...]]
@@ -39,6 +43,7 @@ class RayMetrics:
 
     def __init__(self, **tags: str) -> None:
         self._tags = tags
+        self._turns = TurnBudget()
         self._instruments: dict[Metric, _Instrument] = {}
         self._totals: dict[_Series, float] = {}
         """The last total reported for each counter series. Ray expects increments, which are computed from
@@ -49,7 +54,7 @@ class RayMetrics:
         self._published_gauges: set[_Series] = set()
         """The gauge series that the previous call set to a non-zero value, which Ray still exposes."""
 
-    def publish(self, samples: Iterable[Sample]) -> None:
+    async def publish(self, samples: Iterable[Sample]) -> None:
         """Publish the samples to Ray.
 
         A gauge that no longer has a sample, for example because its consumer group has moved to another
@@ -57,7 +62,7 @@ class RayMetrics:
         """
         gauges: dict[_Series, float] = {}
         sampled_totals: dict[_Series, float] = {}
-        for metric, values, tags in samples:
+        async for metric, values, tags in self._turns.paced(samples, _SAMPLE_COST):
             instrument = self._instrument(metric)
             # A metric with too many series exports all further ones under one shared set of tags. Several
             # samples can therefore belong to the same exported series, and are merged.
@@ -72,7 +77,7 @@ class RayMetrics:
                 for value in values:
                     instrument.observe(value, self._tag_dict(metric, exported_tags))
 
-        self._set_gauges(gauges)
+        await self._set_gauges(gauges)
         # ``_add`` keeps each counter's last total in ``_totals``, to compute the next increment. The series
         # with tags of their own (``_series``) are limited in number, but the merged ones are not. Forget the
         # total of a merged series once it has no sample, or the totals would accumulate without limit.
@@ -80,11 +85,11 @@ class RayMetrics:
             if tags not in self._series[metric]:
                 del self._totals[metric, tags]
 
-    def _set_gauges(self, gauges: dict[_Series, float]) -> None:
+    async def _set_gauges(self, gauges: dict[_Series, float]) -> None:
         """Set these gauges, and reset to 0 those that the previous call set and this one does not."""
         for metric, tags in self._published_gauges - gauges.keys():
             gauges[metric, tags] = 0
-        for (metric, tags), value in gauges.items():
+        async for (metric, tags), value in self._turns.paced(gauges.items(), _SAMPLE_COST):
             instrument = self._instrument(metric)
             assert isinstance(instrument, Gauge)
             instrument.set(value, self._tag_dict(metric, tags))
@@ -167,13 +172,15 @@ async def export(
     sample_count = 0
     due = loop.time() + min(interval_s, 1.0)
     while True:
-        await asyncio.sleep(max(due - loop.time(), 0))
+        # A refresh may take longer than the interval without blocking the loop, which is not a lag.
+        due = max(due, loop.time())
+        await asyncio.sleep(due - loop.time())
         lag_s = loop.time() - due
         due = loop.time() + interval_s
         try:
             if refresh is not None and sample_count % SAMPLES_PER_REFRESH == 0:
                 await refresh()
-            metrics.publish(sample(max(lag_s, 0.0)))
+            await metrics.publish(sample(max(lag_s, 0.0)))
         except Exception:  # an error in Ray or in a sampler may lose metrics, but must not stop the actor
             logger.exception("metrics could not be exported")
         sample_count += 1

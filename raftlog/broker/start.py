@@ -27,10 +27,15 @@ async def start_broker(
     storage: StorageConfig | None = None,
     progress: Progress | None = None,
     broker_class: type[Broker] = Broker,
+    watches_stalls: bool = True,
 ) -> Broker:
     """Recover the data in a bootstrapped data directory, and start serving.
 
     See :mod:`raftlog.broker.bootstrap.founding` for how a directory is bootstrapped.
+
+    Args:
+        watches_stalls: False if the caller has further steps that block the event loop. It then has to call
+            ``broker.liveness.stalls.begin`` after them.
 
     Raises:
         DataDirError: The directory was not bootstrapped, is locked by another process, belongs to another
@@ -64,4 +69,7 @@ async def start_broker(
     except (Exception, asyncio.CancelledError):
         await store.close()
         raise
+
+    if watches_stalls:
+        broker.liveness.stalls.begin(broker.broker_id)
     return broker

@@ -3,12 +3,12 @@
 Names follow Prometheus' conventions: ``raftlog_``, what is measured, its unit, and ``_total`` for counters.
 Ray adds the prefix ``ray_``. All metrics have the tag ``cluster``, and broker metrics also have ``broker``.
 Some have tags for topics, groups and partitions, as long as that does not create too many series (see
-:func:`limit_series`).
+``series_limit.py``).
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from enum import Enum
 from typing import Final, NamedTuple
 
@@ -150,7 +150,7 @@ SYNC_SECONDS = Metric(
 LOOP_DELAY = Metric(
     "raftlog_loop_delay_seconds",
     Kind.GAUGE,
-    "How late the broker's event loop was at its last sample.",
+    "The longest stall of the broker's event loop since the previous sample.",
 )
 
 # -- broker metrics: replicas --------------------------------------------------------------------------------
@@ -562,34 +562,3 @@ DEPLOYMENT_METRICS: Final = (
     DEPLOYMENT_LAG,
     SUPERVISOR_UP,
 )
-
-
-def limit_series(samples: Iterable[Sample], series_max: int) -> list[Sample]:
-    """Limit each tagged metric to ``series_max`` series.
-
-    While a metric has more, the values of its tags are replaced by ``AGGREGATED_TAG``, one tag at a time
-    starting with the last. Series that become identical are merged (:meth:`Metric.merge`).
-    """
-    by_metric: dict[Metric, dict[tuple[str, ...], Sequence[float]]] = {}
-    for metric, values, tags in samples:
-        by_metric.setdefault(metric, {})[tags] = values
-
-    limited: list[Sample] = []
-    for metric, series in by_metric.items():
-        for position in reversed(range(len(metric.tags))):
-            if len(series) <= series_max:
-                break
-            series = _aggregate_tag(metric, series, position)
-        limited += [Sample(metric, values, tags) for tags, values in series.items()]
-    return limited
-
-
-def _aggregate_tag(
-    metric: Metric, series: dict[tuple[str, ...], Sequence[float]], position: int
-) -> dict[tuple[str, ...], Sequence[float]]:
-    """Replace the tag at ``position`` by ``AGGREGATED_TAG``, and merge the series that become identical."""
-    merged: dict[tuple[str, ...], float] = {}
-    for tags, values in series.items():
-        aggregated_tags = (*tags[:position], AGGREGATED_TAG, *tags[position + 1 :])
-        merged[aggregated_tags] = metric.merge(merged.get(aggregated_tags, 0), sum(values))
-    return {tags: (value,) for tags, value in merged.items()}

@@ -70,6 +70,10 @@ def make() -> Any:
     return RayMetrics(cluster="default", broker="2")
 
 
+def publish(metrics, samples):
+    asyncio.run(metrics.publish(samples))
+
+
 def tags(**others: str) -> dict[str, str]:
     return {"cluster": "default", "broker": "2", **others}
 
@@ -77,7 +81,7 @@ def tags(**others: str) -> dict[str, str]:
 def test_counters_report_increments_to_ray(reported: list[Any]) -> None:
     metrics = make()
     for total in (0, 5, 5, 12):
-        metrics.publish([Sample(SENT, (total,), ("orders",))])
+        publish(metrics, [Sample(SENT, (total,), ("orders",))])
     named = tags(topic="orders")
     assert reported == [
         ("raftlog_sent_total", 0, named),
@@ -88,31 +92,31 @@ def test_counters_report_increments_to_ray(reported: list[Any]) -> None:
 
 def test_series_that_are_merged_are_not_counted_twice(reported: list[Any]) -> None:
     metrics = make()
-    metrics.publish([Sample(SENT, (40,), ("orders",)), Sample(SENT, (2,), ("bills",))])
+    publish(metrics, [Sample(SENT, (40,), ("orders",)), Sample(SENT, (2,), ("bills",))])
     reported.clear()
-    metrics.publish([Sample(SENT, (50,), (AGGREGATED_TAG,))])
-    metrics.publish([Sample(SENT, (53,), (AGGREGATED_TAG,))])
+    publish(metrics, [Sample(SENT, (50,), (AGGREGATED_TAG,))])
+    publish(metrics, [Sample(SENT, (53,), (AGGREGATED_TAG,))])
     assert [value for _, value, _ in reported] == [0, 3]
 
 
 def test_a_gauge_that_disappears_is_reported_as_zero_once(reported: list[Any]) -> None:
     metrics = make()
-    metrics.publish([Sample(LAG, (7,), ("billing",)), Sample(LAG, (1,), ("other",))])
+    publish(metrics, [Sample(LAG, (7,), ("billing",)), Sample(LAG, (1,), ("other",))])
     reported.clear()
-    metrics.publish([Sample(LAG, (2,), ("other",))])
+    publish(metrics, [Sample(LAG, (2,), ("other",))])
     assert reported == [
         ("raftlog_lag_records", 2, tags(group="other")),
         ("raftlog_lag_records", 0, tags(group="billing")),
     ]
     reported.clear()
-    metrics.publish([Sample(LAG, (3,), ("other",))])
+    publish(metrics, [Sample(LAG, (3,), ("other",))])
     assert reported == [("raftlog_lag_records", 3, tags(group="other"))]
 
 
 def test_counters_of_a_recreated_topic_continue(reported: list[Any]) -> None:
     metrics = make()
     for total in (7, 2, 3):
-        metrics.publish([Sample(SENT, (total,), ("orders",))])
+        publish(metrics, [Sample(SENT, (total,), ("orders",))])
     assert [value for _, value, _ in reported] == [7, 2, 1]
 
 
@@ -123,8 +127,9 @@ def test_the_total_number_of_series_sent_to_ray_is_limited(
     metrics = make()
     for number in range(50):
         groups = [(f"group-{each}",) for each in (number, number + 1)]
-        metrics.publish(
-            [Sample(LAG, (2,), each) for each in groups] + [Sample(SENT, (5,), each) for each in groups]
+        publish(
+            metrics,
+            [Sample(LAG, (2,), each) for each in groups] + [Sample(SENT, (5,), each) for each in groups],
         )
     assert {named["group"] for _, _, named in reported if "group" in named} == {
         "group-0",
@@ -138,7 +143,7 @@ def test_the_total_number_of_series_sent_to_ray_is_limited(
 
 
 def test_every_histogram_observation_is_reported(reported: list[Any]) -> None:
-    make().publish([Sample(WAIT, [0.1, 0.2]), Sample(WAIT, [])])
+    publish(make(), [Sample(WAIT, [0.1, 0.2]), Sample(WAIT, [])])
     assert reported == [("raftlog_wait_seconds", value, tags()) for value in (0.1, 0.2)]
 
 

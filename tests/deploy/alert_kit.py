@@ -31,7 +31,7 @@ class Exposed:
         self._buckets = Counter()
         self.values = {}
 
-    def publish(self, samples):
+    async def publish(self, samples):
         values = {}
         for metric, numbers, tags in samples:
             named = dict(zip(metric.tags, tags, strict=True))

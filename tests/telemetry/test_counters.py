@@ -13,9 +13,9 @@ from raftlog.telemetry.catalogue import (
     Kind,
     Metric,
     Sample,
-    limit_series,
 )
 from raftlog.telemetry.counters import SAMPLES_PER_INTERVAL, Counters, Latency
+from raftlog.telemetry.series_limit import limit_series
 
 LAG = Metric("lag", Kind.GAUGE, "", ("group", "topic", "partition"))
 

@@ -7,17 +7,20 @@ A group is *stalled* in a partition for the shortest of three times:
 - the time since its offset last moved, so that a group which works through an old backlog does not count;
 - the time since its readers started or were lost, so that a nightly job does not count when it starts.
 
-Nothing runs in the background. The status is computed when a client or the metrics ask for it.
+Nothing runs in the background. The status is computed when a client or the metrics ask for it. There may be
+thousands of groups, so they are visited in turns (``util/turns.py``).
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Iterator
+import math
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from dataclasses import dataclass
-from typing import Final, TypeAlias, TypeVar
+from typing import Final, TypeAlias
 from weakref import WeakKeyDictionary
+
+import msgspec
 
 from raftlog.broker.coordinators.cluster_host import ClusterHost
 from raftlog.broker.coordinators.consumer_protocol import subscribed_topics
@@ -41,11 +44,16 @@ from raftlog.record.worker_status import FAILED, FINISHED, LOST, REPORT_EXPIRY_S
 from raftlog.state.groups import GroupsState, Offset
 from raftlog.state.image import Topic
 from raftlog.state.metadata import MetadataState
+from raftlog.util.turns import TurnBudget
 
 _TIMEOUT_S: Final = 1.5
 """How long to wait for the leaders of the partitions."""
 _CONCURRENT_REQUESTS_MAX: Final = 64
-_GROUPS_PER_YIELD: Final = 128
+_GROUP_COST: Final = 10
+"""The cost of visiting a group without its partitions, in the unit of ``util/turns.py``."""
+_POSITION_COST: Final = 2
+"""The cost of computing a position. Any other visit of a position costs one."""
+_REQUEST_COST: Final = 50
 _RECHECK_S: Final = 600.0
 """How long a known unread record is assumed to exist. Retention may delete it, but reading it every time
 would be costly, since it may be in the archive.
@@ -54,12 +62,14 @@ _LAST_COMMIT_S: Final = 60.0
 """If a group commits this long after its processor's last report, something else is reading for it now."""
 
 _PartitionKey: TypeAlias = tuple[bytes, int]
-T = TypeVar("T")
 
 
-@dataclass(slots=True)
-class _Position:
-    """What is known about one group's position in one partition. Times are on the event loop's clock."""
+class _Position(msgspec.Struct, gc=False):
+    """What is known about one group's position in one partition. Times are on the event loop's clock.
+
+    A broker can have a million positions. The garbage collector does not track them, or its passes would
+    stall the broker.
+    """
 
     committed: int | None
     """The group's offset, or None for a task queue."""
@@ -76,12 +86,14 @@ class GroupStatus:
 
     Attributes:
         reports: The reports that workers have sent to this broker.
+        turns: Limits this broker's work on descriptions and metrics of groups in each iteration of its loop.
     """
 
     def __init__(self, host: ClusterHost, dead_letter_topics: CustomDeadLetterTopics) -> None:
         self._host = host
         self._dead_letter_topics = dead_letter_topics
         self.reports: Final = WorkerReports()
+        self.turns: Final = TurnBudget()
         self._cached_positions: WeakKeyDictionary[GroupReplica, dict[str, dict[_PartitionKey, _Position]]] = (
             WeakKeyDictionary()
         )
@@ -94,17 +106,21 @@ class GroupStatus:
             NotLeader: The replica is not the coordinator.
         """
         replica.check_leading()
-        names = self._known_group_names(replica, wanted)
-        positions = await _for_each(names, lambda name: self._positions(replica, name))
+        names = await self._known_group_names(replica, wanted)
+        positions = {}
+        async for name in self.turns.paced(names, _GROUP_COST):
+            positions[name] = self._positions(replica, name)
+            self.turns.charge(_POSITION_COST * len(positions[name]))
+
         await asyncio.gather(self._find_unread(positions), self._register_dead_letter_topics(names))
         # The leaders may just have reported that a queue no longer exists.
-        names = self._known_group_names(replica, names)
-        rows = await _for_each(
-            names, lambda name: self._build_status_row(replica, name, positions[name], _now())
-        )
-        return list(rows.values())
+        names = await self._known_group_names(replica, names)
+        return [
+            self._build_status_row(replica, name, positions[name], _now())
+            async for name in self.turns.paced(names, lambda name: _GROUP_COST + len(positions[name]))
+        ]
 
-    def _known_group_names(self, replica: GroupReplica, requested: Iterable[str] | None) -> list[str]:
+    async def _known_group_names(self, replica: GroupReplica, requested: Iterable[str] | None) -> list[str]:
         """Return the sorted names of the ``requested`` groups that this coordinator knows, or of all its
         groups if ``requested`` is None.
 
@@ -118,15 +134,12 @@ class GroupStatus:
         # The reports cover the groups of all coordinators on this broker, so keep only the names that hash to
         # this partition.
         candidates = {*machine.groups, *self.reports.groups()} if requested is None else set(requested)
-        names = [
-            name
-            for name in sorted(candidates)
-            if name in machine.groups or partition_of(name, count) == spec.partition
-        ]
-
-        for name in names:
-            self._forget_replaced_processor(replica, name)
-        names = [name for name in names if name in machine.groups or self.reports.find(name, _now())]
+        names = []
+        async for name in self.turns.paced(sorted(candidates), _GROUP_COST):
+            if name in machine.groups or partition_of(name, count) == spec.partition:
+                self._forget_replaced_processor(replica, name)
+                if name in machine.groups or self.reports.find(name, _now()):
+                    names.append(name)
 
         self._forget_positions_of_deleted_groups(replica)
         return names
@@ -211,35 +224,46 @@ class GroupStatus:
         """
         now = _now()
         to_check: dict[_PartitionKey, dict[str, _Position]] = {}
-        for name, group_positions in positions.items():
-            for place, position in group_positions.items():
+        checked_at: dict[_PartitionKey, float] = {}
+        async for name in self.turns.paced(positions, lambda name: 1 + len(positions[name])):
+            for place, position in positions[name].items():
                 if _needs_check(position, now):
                     to_check.setdefault(place, {})[name] = position
+                    if position.checked_at < checked_at.get(place, math.inf):
+                        checked_at[place] = position.checked_at
         slots = asyncio.Semaphore(_CONCURRENT_REQUESTS_MAX)
 
         async def ask(place: _PartitionKey) -> None:
-            # A consumer group has a committed offset, and is looked up by offset. A task queue has none, and
-            # is looked up by name. The response lists the consumer groups first, and then the queues.
-            consumers = [position for position in to_check[place].values() if position.committed is not None]
-            queues = {
-                name: position for name, position in to_check[place].items() if position.committed is None
-            }
-            request = OldestUnreadRequest(
-                *place, [position.search_from for position in consumers], list(queues)
-            )
             with suppress(RaftlogError):
                 async with slots:
-                    response = await self._host.router.send_to_leader(place, request, retry_for_s=_TIMEOUT_S)
-                for position, oldest in zip([*consumers, *queues.values()], response.found, strict=True):
-                    _update_position(position, oldest)
+                    await self._ask_leader(place, to_check[place])
 
         # The least recently checked partitions go first, in case there is not enough time for all.
-        order = sorted(
-            to_check, key=lambda place: min(position.checked_at for position in to_check[place].values())
-        )
         with suppress(TimeoutError):
             async with asyncio.timeout(_TIMEOUT_S):
-                await asyncio.gather(*map(ask, order))
+                await asyncio.gather(*map(ask, sorted(to_check, key=checked_at.__getitem__)))
+
+    async def _ask_leader(self, place: _PartitionKey, positions: dict[str, _Position]) -> None:
+        """Update the positions of groups, given by name, from the leader of their partition."""
+        await self.turns.spend(_REQUEST_COST + len(positions))
+        # A consumer group has a committed offset, and is looked up by offset. A task queue has none, and is
+        # looked up by name. The response lists the offsets first, and then the queues.
+        by_offset: dict[int, list[_Position]] = {}
+        queues: dict[str, list[_Position]] = {}
+        for name, position in positions.items():
+            if position.committed is None:
+                queues[name] = [position]
+            else:
+                by_offset.setdefault(position.search_from, []).append(position)
+
+        request = OldestUnreadRequest(*place, list(by_offset), list(queues))
+        response = await self._host.router.send_to_leader(place, request, retry_for_s=_TIMEOUT_S)
+
+        await self.turns.spend(len(positions))
+        now = _now()
+        for alike, oldest in zip([*by_offset.values(), *queues.values()], response.found, strict=True):
+            for position in alike:
+                _update_position(position, oldest, now)
 
     async def _register_dead_letter_topics(self, names: Iterable[str]) -> None:
         setups = [processor.setup for name in names if (processor := self.reports.find(name, _now()))]
@@ -281,19 +305,6 @@ class GroupStatus:
             topics = self._topics(replica.machine, name, processor)
             letters = [dead_letter_topic_of(image, topic) for topic in topics]
         return [topic.topic_id for topic in letters if topic]
-
-
-async def _for_each(names: Iterable[str], compute: Callable[[str], T]) -> dict[str, T]:
-    """Call ``compute`` for each group name, and return the results by name.
-
-    There may be thousands of groups, so the function regularly yields to the event loop.
-    """
-    results: dict[str, T] = {}
-    for name in names:
-        results[name] = compute(name)
-        if len(results) % _GROUPS_PER_YIELD == 0:
-            await asyncio.sleep(0)
-    return results
 
 
 def _mirror_backlog_rows(
@@ -397,8 +408,7 @@ def _presence_of_processor(processor: Processor, row: ProcessorRow, now: float) 
     return presence, now - row.summary.for_s
 
 
-def _update_position(position: _Position, oldest: OldestUnread) -> None:
-    now = _now()
+def _update_position(position: _Position, oldest: OldestUnread, now: float) -> None:
     position.search_from = oldest.offset
     position.checked_at = now
     position.appended_at = None if oldest.age_ms < 0 else now - oldest.age_ms / 1000

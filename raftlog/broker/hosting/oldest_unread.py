@@ -13,22 +13,32 @@ from raftlog.broker.queues.task_finder import TaskFinder, batches_of
 from raftlog.net.rpc_processors import NO_QUEUE, OldestUnread, OldestUnreadRequest, OldestUnreadResponse
 from raftlog.record.frame import FrameHeader
 from raftlog.state.queues import QueueState
+from raftlog.util.turns import TurnBudget
 
+_SEARCH_COST: Final = 40
+"""The usual cost of finding one record, in the unit of ``util/turns.py``."""
 _READS_MAX: Final = 32
 """The number of batches to examine for one group. If all hold markers or aborted records, the coordinator's
 next request continues after them.
 """
 
 
-async def find_oldest_unread(replica: PartitionReplica, request: OldestUnreadRequest) -> OldestUnreadResponse:
-    """Answer a coordinator's request.
+async def find_oldest_unread(
+    replica: PartitionReplica, request: OldestUnreadRequest, turns: TurnBudget
+) -> OldestUnreadResponse:
+    """Answer a coordinator's request. Each search takes a turn, because a read from memory does not yield.
 
     Raises:
         RaftlogError: The replica is not the leader, or its log cannot be read.
     """
     replica.check_leading()
-    results = [await _first_record(replica, QueueState(offset, keeps=False)) for offset in request.offsets]
-    for group in request.queues:
+    results = []
+    async for offset in turns.paced(request.offsets, _SEARCH_COST):
+        replica.check_leading()  # The replica may have been deposed or deleted during the wait.
+        results.append(await _first_record(replica, QueueState(offset, keeps=False)))
+
+    async for group in turns.paced(request.queues, _SEARCH_COST):
+        replica.check_leading()
         queue = replica.machine.queues.by_group.get(group)
         if queue is None:
             results.append(OldestUnread(NO_QUEUE, -1))

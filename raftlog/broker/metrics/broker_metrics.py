@@ -1,6 +1,7 @@
 """Computes a broker's metrics from its counters and from the state of its replicas.
 
-A sample is taken every few seconds, and costs about a microsecond per replica.
+A sample is taken every few seconds, and costs about a microsecond per replica. The metrics of groups are
+computed less often, by a refresh that takes turns with the broker's other work (``util/turns.py``).
 :mod:`raftlog.telemetry.catalogue` explains what the metrics mean.
 """
 
@@ -33,10 +34,13 @@ from raftlog.telemetry.catalogue import Sample
 from raftlog.telemetry.counters import Latency
 from raftlog.telemetry.open_files import open_files_and_limit
 from raftlog.telemetry.process_memory import resident_bytes
+from raftlog.telemetry.series_limit import SeriesLimiter, limit_series
 
 _DISK_TIMEOUT_S: Final = 1.0
 """How long to wait for the free disk space. A hanging disk must not block the metrics that reveal it."""
 _WEEK_S: Final = 7 * 86_400.0
+_GROUP_COST: Final = 20
+"""The cost of a group's samples, in the unit of ``util/turns.py``. Each of its offsets adds one."""
 _ROLES: Final = ("broker", "client", "controller")
 _TASK_STATES: Final = ("waiting", "running", "delayed")
 
@@ -48,17 +52,20 @@ class BrokerSampler:
         broker: The broker to sample.
         syncs: The sync latency of the broker's journal (WAL).
         series_max: The maximum number of time series per metric. See
-            :func:`raftlog.telemetry.catalogue.limit_series`.
+            :class:`raftlog.telemetry.series_limit.SeriesLimiter`.
     """
 
     def __init__(self, broker: Broker, syncs: Latency, series_max: int) -> None:
         self._broker = broker
         self._syncs = syncs
         self._series_max = series_max
-        self._group_lag = GroupLag(broker, broker.replicas, self._has_processor)
+        self._turns = broker.group_status.turns
+        self._group_lag = GroupLag(broker, broker.replicas, self._has_processor, self._turns)
         self._dead_letters: dict[int, Counter[Origin]] = {}
         """The dead letters in each partition that this broker leads, by replica id."""
-        self._group_status: list[GroupStatusRow] = []
+        self._group_samples: list[Sample] = []
+        """The metrics of the groups at the last refresh, within the limit on series."""
+        self._skipped_by_processors: dict[str, int] = {}
         self._free_bytes: int | None = None
         self._disk_measurement_task: asyncio.Task[None] | None = None
         self._previous_commit_indexes: dict[int, int] = {}
@@ -71,27 +78,48 @@ class BrokerSampler:
 
     async def refresh(self) -> None:
         """Update the values that need I/O: the lag and status of groups, dead letters and free disk space."""
-        await asyncio.gather(self._group_lag.refresh(), self._describe_groups(), self._count_dead_letters())
+        groups = SeriesLimiter(self._series_max)
+        await asyncio.gather(
+            self._group_lag.refresh(groups), self._describe_groups(groups), self._count_dead_letters()
+        )
+        self._group_samples = groups.samples()
+
         if self._disk_measurement_task is None or self._disk_measurement_task.done():
             self._disk_measurement_task = self._broker.spawn(self._measure_disk())
             await asyncio.wait([self._disk_measurement_task], timeout=_DISK_TIMEOUT_S)
 
-    async def _describe_groups(self) -> None:
-        async def describe(replica: GroupReplica) -> list[GroupStatusRow]:
+    async def _describe_groups(self, samples: SeriesLimiter) -> None:
+        """Add the status of all groups that this broker coordinates to ``samples``."""
+        skipped: dict[str, int] = {}
+
+        async def describe(replica: GroupReplica) -> None:
+            status = self._broker.group_status
             try:
-                status = self._broker.group_status
-                return await status.describe(
+                rows = await status.describe(
                     replica, [*replica.groups_with_metrics(), *status.reports.groups()]
                 )
             except RaftlogError:  # another broker coordinates these groups
-                return []
+                return
+
+            async for row in self._turns.paced(rows, lambda row: _GROUP_COST + len(row.unread)):
+                self._add_group(samples, replica, row)
+                if row.processor is not None:
+                    skipped[row.group_id] = row.processor.summary.skipped
 
         led = [
             replica
             for replica in self._broker.replicas
             if isinstance(replica, GroupReplica) and replica.staged is not None
         ]
-        self._group_status = [row for rows in await asyncio.gather(*map(describe, led)) for row in rows]
+        await asyncio.gather(*map(describe, led))
+        self._skipped_by_processors = skipped
+
+    def _add_group(self, samples: SeriesLimiter, replica: GroupReplica, row: GroupStatusRow) -> None:
+        image = self._broker.image
+        offsets = replica.machine.offsets.get(row.group_id, {})
+        self._turns.charge(len(offsets))
+        for sample in (*status_samples(row, image), *table_samples(row, offsets, image)):
+            samples.add(sample)
 
     async def _measure_disk(self) -> None:
         try:
@@ -105,18 +133,17 @@ class BrokerSampler:
         Args:
             loop_delay_s: How late the event loop made this call.
         """
+        longest_stall_s = self._broker.liveness.stalls.take_longest_s()
         samples = [
-            Sample(c.LOOP_DELAY, (loop_delay_s,)),
+            Sample(c.LOOP_DELAY, (max(loop_delay_s, longest_stall_s),)),
             *self._traffic_samples(),
             *self._replica_samples(),
             *self._resource_samples(),
             *self._archive_samples(),
             *self._queue_samples(),
-            *self._tables(),
             *self._skipped_records(),
-            *(sample for row in self._group_status for sample in status_samples(row, self._broker.image)),
         ]
-        return c.limit_series(samples, self._series_max)
+        return limit_series(samples, self._series_max) + self._group_samples
 
     # -- traffic ---------------------------------------------------------------------------------------------
 
@@ -134,8 +161,6 @@ class BrokerSampler:
             yield Sample(c.PRODUCED_BYTES, (traffic.bytes_in,), (topic,))
             yield Sample(c.FETCHED_BYTES, (traffic.bytes_out,), (topic,))
 
-        for group_and_topic, count in self._group_lag.consumed.items():
-            yield Sample(c.CONSUMED_RECORDS, (count,), group_and_topic)
         for name, error_count in broker.server.errors.items():
             yield Sample(c.REQUEST_ERRORS, (error_count,), (name,))
         # Export the important series even while they are 0, so that their first increase is visible.
@@ -250,16 +275,8 @@ class BrokerSampler:
 
     # -- results that may be wrong ---------------------------------------------------------------------------
 
-    def _tables(self) -> Iterator[Sample]:
-        rows = {row.group_id: row for row in self._group_status}
-        for replica in self._broker.replicas:
-            if isinstance(replica, GroupReplica) and replica.staged is not None:
-                for group in replica.groups_with_metrics():
-                    if group in rows and (offsets := replica.machine.offsets.get(group)):
-                        yield from table_samples(rows[group], offsets, self._broker.image)
-
     def _skipped_records(self) -> Iterator[Sample]:
-        counts = {row.group_id: row.processor.summary.skipped for row in self._group_status if row.processor}
+        counts = dict(self._skipped_by_processors)
         for replica in self._broker.replicas:
             if isinstance(replica, PartitionReplica) and replica.staged is not None:
                 for group, queue in replica.machine.queues.by_group.items():
@@ -330,7 +347,7 @@ class BrokerSampler:
 
     def _resource_samples(self) -> Iterator[Sample]:
         """Yield the metrics of the broker's resources and backlog: unwritten data, memory, files,
-        connections, the lag of groups and disk space.
+        connections and disk space.
         """
         broker = self._broker
         store = broker.store
@@ -349,8 +366,6 @@ class BrokerSampler:
         roles = [connection.peer.role for connection in server.connections]
         for role in _ROLES:
             yield Sample(c.CONNECTIONS, (roles.count(role),), (role,))
-        for group_and_partition, lag in self._group_lag.lag.items():
-            yield Sample(c.GROUP_LAG, (lag,), tuple(map(str, group_and_partition)))
 
         if self._free_bytes is not None:
             yield Sample(c.DISK_FREE, (self._free_bytes,))

@@ -7,11 +7,15 @@ slightly stale.
 
 If a group has no committed offset for a partition, all its records count as lag, because a consumer would
 start at the beginning.
+
+There may be thousands of groups, so they are visited in turns (``util/turns.py``). Groups and topics can
+change between two visits.
 """
 
 from __future__ import annotations
 
 import asyncio
+from array import array
 from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple
 
@@ -25,26 +29,34 @@ from raftlog.net.rpc import BrokerStatusRequest, BrokerStatusResponse
 from raftlog.record.gap import offsets_between
 from raftlog.record.mirror_notes import Note, decode_note, mirrored_topic
 from raftlog.state.groups import GroupsState
+from raftlog.state.image import Topic
 from raftlog.state.metadata import MetadataState
+from raftlog.telemetry import catalogue as c
+from raftlog.telemetry.catalogue import Sample
+from raftlog.telemetry.series_limit import SeriesLimiter
+from raftlog.util.turns import TurnBudget
 
 _ASK_TIMEOUT_S: Final = 2.0
+_NO_OFFSET: Final = -1
+_GROUP_COST: Final = 10
+"""The cost of visiting a group, in the unit of ``util/turns.py``. Each of its partitions adds one."""
+_ROW_COST: Final = 3
+"""The cost of finding the offsets of one partition."""
 
-PartitionName = tuple[str, int]
-"""Identifies a partition as (topic name, partition number)."""
 Span = tuple[int, int]
 """A partition's first offset, and the offset after its last committed record."""
 
 
-class _ConsumedPartition(NamedTuple):
-    """A partition that a group reads."""
+class _ConsumedTopic(NamedTuple):
+    """A topic that a group reads."""
 
     group: str
-    partition_name: PartitionName
-    committed: int | None
-    """The group's committed offset (the next record to read), or None if it has not committed one."""
-    note: Note | None
+    topic: str
+    committed: array[int]
+    """The group's committed offset (the next record to read) in each partition, or ``_NO_OFFSET``."""
+    notes: list[Note | None] | None
     """Set only for the group of a mirror, which copies a topic from an external Kafka cluster. The mirror
-    commits this status together with its offset, and the status includes its lag behind Kafka.
+    commits a note together with each offset, and the note includes its lag behind Kafka.
     """
 
 
@@ -55,58 +67,60 @@ class GroupLag:
         host: The coordinating broker.
         replicas: The replicas that run on that broker.
         has_processor: Returns whether a processor reads for a group.
-
-    Attributes:
-        lag: For each (group, topic, partition), the number of records from the committed offset, or from the
-            first offset if there is none, to the end of the partition.
-        consumed: For each (group, topic), the total growth of the committed offsets since this broker began
-            to coordinate the group.
+        turns: Limits the work in each iteration of the event loop.
     """
 
     def __init__(
-        self, host: ClusterHost, replicas: ReplicaTable, has_processor: Callable[[str], bool]
+        self,
+        host: ClusterHost,
+        replicas: ReplicaTable,
+        has_processor: Callable[[str], bool],
+        turns: TurnBudget,
     ) -> None:
         self._host = host
         self._replicas = replicas
         self._has_processor = has_processor
-        self._last_offsets: dict[tuple[str, PartitionName], int] = {}
-        """Committed offsets at the last refresh."""
-        self.lag: dict[tuple[str, str, int], int] = {}
-        self.consumed: dict[tuple[str, str], int] = {}
+        self._turns = turns
+        self._consumed: dict[tuple[str, str], tuple[int, array[int]]] = {}
+        """For each (group, topic), the total growth of the committed offsets since this broker began to
+        coordinate the group, and those offsets at the last refresh.
+        """
 
-    async def refresh(self) -> None:
-        """Compute the lag of all groups. Partitions whose brokers do not respond are left out."""
-        reads = list(self._consumed_partitions())
-        spans = self._local_offset_ranges({read.partition_name for read in reads})
-        await self._ask_leaders({read.partition_name for read in reads} - spans.keys(), spans)
+    async def refresh(self, samples: SeriesLimiter) -> None:
+        """Add the lag and the consumed records of all groups to ``samples``.
 
-        self.lag = {}
-        for group, partition_name, committed, note in reads:
-            topic_name, _ = partition_name
-            if mirrored_topic(group) == topic_name:
-                # This group belongs to a mirror, which copies a topic from an external Kafka cluster. Export
-                # the lag that the mirror has reported. Leave out a lag of 0 while the mirror is waiting for
-                # Kafka to respond, because the real lag is then unknown.
-                if note is not None and (note.lag or not note.is_waiting):
-                    self.lag[group, *partition_name] = note.lag
-            elif partition_name in spans:
-                start, end = spans[partition_name]
-                self.lag[group, *partition_name] = offsets_between(max(committed or 0, start), end)
-        self._count_consumed_records(reads)
+        The lag is the number of records from the committed offset, or from the first offset if there is none,
+        to the end of the partition. Partitions whose brokers do not respond are left out.
+        """
+        reads = await self._find_consumed_topics()
+        spans = await self._find_spans({read.topic for read in reads})
 
-    def _consumed_partitions(self) -> Iterator[_ConsumedPartition]:
-        """Yield every partition of the topics that a group subscribes to or has committed offsets for."""
-        image = self._host.image
-        for replica in self._replicas:
-            # Only the leader of a partition of ``__groups`` reports its groups.
-            if not isinstance(replica, GroupReplica) or not replica.is_serving:
-                continue
-            for group in replica.groups_with_metrics():
-                yield from self._partitions_of_group(replica.machine, group, image)
+        consumed = {}
+        async for read in self._turns.paced(reads, lambda read: _GROUP_COST + len(read.committed)):
+            _add_lag(samples, read, spans[read.topic])
+            if max(read.committed) != _NO_OFFSET:
+                total = self._count_consumed_records(read)
+                consumed[read.group, read.topic] = total, read.committed
+                samples.add(Sample(c.CONSUMED_RECORDS, (total,), (read.group, read.topic)))
+        self._consumed = consumed
 
-    def _partitions_of_group(
+    async def _find_consumed_topics(self) -> list[_ConsumedTopic]:
+        """Return every topic that a group subscribes to or has committed offsets for."""
+        reads = []
+        coordinators = [replica for replica in self._replicas if isinstance(replica, GroupReplica)]
+        for replica in coordinators:
+            async for group in self._turns.paced(replica.groups_with_metrics(), _GROUP_COST):
+                # Only the leader of a partition of ``__groups`` reports its groups.
+                if not replica.is_serving:
+                    break
+                for read in self._topics_of_group(replica.machine, group, self._host.image):
+                    reads.append(read)
+                    self._turns.charge(len(read.committed))
+        return reads
+
+    def _topics_of_group(
         self, machine: GroupsState, group: str, image: MetadataState
-    ) -> Iterator[_ConsumedPartition]:
+    ) -> Iterator[_ConsumedTopic]:
         offsets = machine.offsets.get(group, {})
         topic_ids = _subscribed_topic_ids(machine, group, image)
         # Also include the topics for which the group has committed offsets but no subscription. Do
@@ -120,36 +134,47 @@ class GroupLag:
             if topic is None:
                 continue
 
-            # A mirror copies an external Kafka topic. It stores a note with its lag behind Kafka in
-            # the metadata of its offsets.
-            is_mirror = mirrored_topic(group) == topic.name
-            for index in range(len(topic.partitions)):
-                committed = offsets.get((topic_id, index))
-                offset = None if committed is None else committed.offset
-                note = decode_note(committed.metadata, topic_id) if committed and is_mirror else None
-                yield _ConsumedPartition(group, (topic.name, index), offset, note)
+            commits = [offsets.get((topic_id, index)) for index in range(len(topic.partitions))]
+            committed = array("q", [_NO_OFFSET if commit is None else commit.offset for commit in commits])
+            notes = None
+            if mirrored_topic(group) == topic.name:
+                notes = [decode_note(commit.metadata, topic_id) if commit else None for commit in commits]
+            yield _ConsumedTopic(group, topic.name, committed, notes)
 
-    def _local_offset_ranges(self, wanted: set[PartitionName]) -> dict[PartitionName, Span]:
-        """Return the start and end offsets of the partitions that have a local replica with a known
-        leader.
-        """
-        return {
-            partition_name: (replica.first_offset, replica.committed_offset)
-            for replica in self._replicas
-            if isinstance(replica, PartitionReplica)
+    async def _find_spans(self, topics: set[str]) -> dict[str, dict[int, Span]]:
+        """Return the offsets of these topics' partitions, as far as they can be found, by topic and index."""
+        spans: dict[str, dict[int, Span]] = {name: {} for name in topics}
+        topics_by_broker: dict[int, set[str]] = {}
+        async for name in self._turns.paced(sorted(topics), _ROW_COST):
+            topic = self._host.image.topics.get(name)
+            if topic is None:
+                continue
+            async for index, partition in self._turns.paced(enumerate(topic.partitions), _ROW_COST):
+                span = self._local_span(topic, index)
+                if span is not None:
+                    spans[name][index] = span
+                    continue
+                for _, broker_id in partition.replicas:
+                    topics_by_broker.setdefault(broker_id, set()).add(name)
+
+        await self._ask_leaders(topics_by_broker, spans)
+        return spans
+
+    def _local_span(self, topic: Topic, index: int) -> Span | None:
+        """Return the offsets of a partition that has a local replica with a known leader, or else None."""
+        replica = self._replicas.by_partition.get((topic.topic_id, index))
+        if (
+            isinstance(replica, PartitionReplica)
             and replica.fault is None
             and replica.leader_broker is not None
-            and (partition_name := (replica.log.spec.topic, replica.log.spec.partition)) in wanted
-        }
+        ):
+            return replica.first_offset, replica.committed_offset
+        return None
 
-    async def _ask_leaders(self, missing: set[PartitionName], spans: dict[PartitionName, Span]) -> None:
-        """Request the offsets of the ``missing`` partitions from their brokers, and add them to ``spans``."""
-        image = self._host.image
-        topics_by_broker: dict[int, set[str]] = {}
-        for name, partition in missing:
-            for _, broker_id in image.topics[name].partitions[partition].replicas:
-                topics_by_broker.setdefault(broker_id, set()).add(name)
-
+    async def _ask_leaders(
+        self, topics_by_broker: dict[int, set[str]], spans: dict[str, dict[int, Span]]
+    ) -> None:
+        """Request the offsets of topics from their brokers, and add them to ``spans``."""
         responses = await asyncio.gather(
             *(
                 self._request_broker_status(broker_id, sorted(topics_by_broker[broker_id]))
@@ -157,16 +182,13 @@ class GroupLag:
             )
         )
 
-        for response in responses:
-            if response is None:
-                continue
-            for row in response.replicas:
-                partition_name = row.topic, row.partition
+        for response in filter(None, responses):
+            async for row in self._turns.paced(response.replicas, _ROW_COST):
                 # Several replicas may report the same partition. Use the highest offsets, which are the
                 # leader's.
-                if partition_name in missing:
-                    start, end = spans.get(partition_name, (0, 0))
-                    spans[partition_name] = max(row.start_offset, start), max(row.committed_offset, end)
+                known = spans[row.topic]
+                start, end = known.get(row.partition, (0, 0))
+                known[row.partition] = max(row.start_offset, start), max(row.committed_offset, end)
 
     async def _request_broker_status(self, broker_id: int, topics: list[str]) -> BrokerStatusResponse | None:
         try:
@@ -176,20 +198,37 @@ class GroupLag:
         except RaftlogError:
             return None
 
-    def _count_consumed_records(self, reads: list[_ConsumedPartition]) -> None:
-        offsets = {
-            (read.group, read.partition_name): read.committed for read in reads if read.committed is not None
-        }
-        for (group, partition_name), offset in offsets.items():
-            # Ignore what was committed before the first refresh.
-            before = self._last_offsets.get((group, partition_name), offset)
-            topic_name, _ = partition_name
-            key = group, topic_name
-            self.consumed[key] = self.consumed.get(key, 0) + offsets_between(before, offset)
-        self._last_offsets = offsets
+    def _count_consumed_records(self, read: _ConsumedTopic) -> int:
+        """Return how many records of a topic a group has consumed, including those since the last refresh."""
+        total, former = self._consumed.get((read.group, read.topic), (0, ()))
+        # Ignore what was committed in a partition before the first refresh that found an offset there.
+        for before, offset in zip(former, read.committed, strict=False):
+            if before != offset and _NO_OFFSET not in (before, offset):
+                total += offsets_between(before, offset)
+        return total
 
-        still_coordinated = {(group, topic) for group, (topic, _) in offsets}
-        self.consumed = {key: total for key, total in self.consumed.items() if key in still_coordinated}
+
+def _add_lag(samples: SeriesLimiter, read: _ConsumedTopic, spans: dict[int, Span]) -> None:
+    """Add a group's lag in the partitions of one topic to ``samples``."""
+    lags = {}
+    if read.notes is not None:
+        # Export the lag that the mirror has reported. Leave out a lag of 0 while the mirror is waiting for
+        # Kafka to respond, because the real lag is then unknown.
+        for index, note in enumerate(read.notes):
+            if note is not None and (note.lag or not note.is_waiting):
+                lags[index] = note.lag
+    else:
+        for index, committed in enumerate(read.committed):
+            if index in spans:
+                start, end = spans[index]
+                lags[index] = offsets_between(max(committed, start), end)
+
+    # If there are too many series for each partition to have its own, one sample for the topic is cheaper.
+    if lags and samples.merges_last_tag(c.GROUP_LAG):
+        samples.add(Sample(c.GROUP_LAG, (sum(lags.values()),), (read.group, read.topic, c.AGGREGATED_TAG)))
+        return
+    for index, lag in lags.items():
+        samples.add(Sample(c.GROUP_LAG, (lag,), (read.group, read.topic, str(index))))
 
 
 def _subscribed_topic_ids(machine: GroupsState, group: str, image: MetadataState) -> set[bytes]:

@@ -10,7 +10,7 @@ broker.
 are awake, and exchanges heartbeats between brokers. ``peers.py`` maintains the connections to other brokers,
 ``contacts.py`` decides which brokers to stay connected to, and ``gossip.py`` spreads updates to the rest.
 ``leader_table.py`` records who leads each partition, and ``leader_router.py`` sends requests to those
-leaders.
+leaders. ``stalls.py`` reports when the event loop was blocked.
 
 Terms used in this package:
 

@@ -38,6 +38,7 @@ from raftlog.broker.replication.contacts import Contacts
 from raftlog.broker.replication.old_copies import OldCopyDetector
 from raftlog.broker.replication.peers import Peers
 from raftlog.broker.replication.replica import Replica
+from raftlog.broker.replication.stalls import StallWatch
 from raftlog.config import BrokerConfig
 from raftlog.net import rpc
 from raftlog.net.rpc import BrokerHeartbeat
@@ -213,6 +214,7 @@ class BrokerLiveness:
         self._heartbeat_due_ms = 0
         self._closed = False
         self._backlog: Backlog | None = None
+        self.stalls: Final = StallWatch()
 
         self._rounds_per_silence_timeout: Final = self._silence_timeout_ms // self._heartbeat_ms
         self._rounds_per_heartbeat: Final = {
@@ -272,6 +274,9 @@ class BrokerLiveness:
                 for peer in self._peer_states.values():
                     peer.last_heartbeat_ms = min(now_ms, peer.last_heartbeat_ms + late_ms)
             if now_ms >= self._heartbeat_due_ms:
+                # If a replica is woken right after a stall, the timer is set again and is not late. The
+                # heartbeat is still overdue then.
+                self.stalls.timer_fired(now_ms, max(late_ms, now_ms - self._heartbeat_due_ms))
                 self._run_heartbeat_round(now_ms)
             self._tick_replicas(now_ms)
         finally:

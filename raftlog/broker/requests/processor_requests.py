@@ -96,7 +96,9 @@ class ProcessorRequests:
 
     def _find_oldest_unread(self, request: OldestUnreadRequest, payload: memoryview, reply: Reply) -> None:
         replica = self._host.replicas.partition(request.topic_id, request.partition)
-        self._host.spawn(respond_with(reply, partial(find_oldest_unread, replica, request)))
+        self._host.spawn(
+            respond_with(reply, partial(find_oldest_unread, replica, request, self._host.group_status.turns))
+        )
 
     def _count_dead_letters(
         self, request: CountDeadLettersRequest, payload: memoryview, reply: Reply

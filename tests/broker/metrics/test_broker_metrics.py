@@ -19,6 +19,7 @@ from raftlog.state.partition import PartitionState
 from raftlog.telemetry import catalogue as c
 from raftlog.telemetry.catalogue import BROKER_METRICS, Metric, Sample
 from raftlog.telemetry.counters import Latency
+from raftlog.telemetry.series_limit import limit_series
 from simulator.environment.sim_cluster import broker_name
 from tests.broker.broker_kit import TOPIC, World, batch
 from tests.broker.coordinators.coordination_kit import GROUP, CoordinatedWorld, begun
@@ -441,7 +442,7 @@ def test_every_metric_of_the_catalogue_is_sampled_and_no_other() -> None:
 
 def test_merged_ages_are_not_added_up() -> None:
     samples = [Sample(c.GROUP_STALLED, (seconds,), ("lost", str(seconds))) for seconds in (10, 30, 20)]
-    assert c.limit_series(samples, 2) == [Sample(c.GROUP_STALLED, (30,), ("lost", "*"))]
+    assert limit_series(samples, 2) == [Sample(c.GROUP_STALLED, (30,), ("lost", "*"))]
 
 
 def test_a_broker_reports_its_totals_in_its_status() -> None:

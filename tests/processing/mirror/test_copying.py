@@ -11,6 +11,9 @@ from raftlog.client.admin.health import phrases
 from raftlog.errors import ConfigError, ProcessingFailed, StateMismatch
 from raftlog.processing.mirror.source import MirrorSource
 from raftlog.record.mirror_notes import decode_note
+from raftlog.telemetry.catalogue import GROUP_LAG
+from raftlog.telemetry.series_limit import SeriesLimiter
+from raftlog.util.turns import TurnBudget
 from simulator.environment.outside_kafka import READ_RECORDS_MAX, SETTINGS, OutsideKafka, Partition
 from tests.processing.mirror.mirror_kit import GROUP, MirrorWorld, copy_to_end
 from tests.restoring.restore_kit import numbers, simulate
@@ -358,13 +361,14 @@ def test_health_shows_the_advice_of_an_error_either_whole_or_not_at_all(world):
 def test_the_lag_is_that_in_kafka_and_is_unknown_during_an_outage(world):
     def lags():
         broker = world.cluster.brokers[0]
-        metric = GroupLag(broker, broker.replicas, lambda _: True)
-        world.run(metric.refresh())
+        metric = GroupLag(broker, broker.replicas, lambda _: True, TurnBudget())
+        samples = SeriesLimiter(1000)
+        world.run(metric.refresh(samples))
         return (
             world.handles["mirror"].stats.lag,
             world.group().lag,
             world.group().doubt,
-            [*metric.lag.values()],
+            [each.values[0] for each in samples.samples() if each.metric is GROUP_LAG],
         )
 
     world.kafka.partitions[0].open_from = 0
