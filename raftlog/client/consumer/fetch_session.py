@@ -32,6 +32,7 @@ class PendingFetch:
     """The partition's buffer at the time of the request. A seek replaces the partition's buffer, which makes
     this fetch stale.
     """
+    bytes_max: int
 
 
 @dataclass(eq=False, slots=True)
@@ -101,7 +102,7 @@ class FetchSession:
             not self.in_flight and bool(self.pending or self._cancelled_numbers)
         )
 
-    def ask(self, partition: AssignedPartition, buffer: FetchBuffer) -> PendingFetch:
+    def ask(self, partition: AssignedPartition, buffer: FetchBuffer, bytes_max: int) -> PendingFetch:
         """Add a partition to the next request."""
         view = partition.view
         self._unsent_rows.append(
@@ -110,10 +111,11 @@ class FetchSession:
                 partition=view.index,
                 offset=buffer.fetch_offset,
                 last_term=buffer.last_term,
-                bytes_max=self._config.partition_fetch_bytes,
+                bytes_max=bytes_max,
             )
         )
-        pending = self.pending[self._next_number] = PendingFetch(self, self._next_number, partition, buffer)
+        pending = PendingFetch(self, self._next_number, partition, buffer, bytes_max)
+        self.pending[self._next_number] = pending
         self._next_number += 1
         return pending
 

@@ -3,7 +3,7 @@
 The leader remembers which partitions were requested (see ``fetch_session``). A partition that needs fetching
 while a long poll is already waiting, for example after a seek, is requested immediately. Every change to a
 partition marks it, and only marked partitions are examined, so idle ones cost nothing. Everything here runs
-on the event loop, in callbacks.
+on the event loop, in callbacks. ``prefetch_budget`` decides how much room a partition has.
 
 If a response is overdue, the client refreshes the partitions' leaders. Partitions with a new leader are
 fetched from that leader, and the old leader's response is ignored. The producer does the same
@@ -32,6 +32,7 @@ from raftlog.client.consumer.assigned_partition import (
 from raftlog.client.consumer.fetch_session import FetchInFlight, FetchSession, PendingFetch
 from raftlog.client.consumer.missed_tombstones import TombstoneWatch
 from raftlog.client.consumer.offsets import ISOLATIONS, RESETS, LookupResults, OffsetFinder
+from raftlog.client.consumer.prefetch_budget import PrefetchBudget
 from raftlog.config import ConsumerConfig
 from raftlog.errors import (
     ConnectionLost,
@@ -47,6 +48,7 @@ from raftlog.net.connection import RpcConnection
 from raftlog.net.rpc import (
     OFFSET_EARLIEST,
     OFFSET_LATEST,
+    READ_COMMITTED,
     FetchedPartition,
     FetchResponse,
     GroupOffset,
@@ -121,10 +123,7 @@ class Fetcher:
         self._by_view: dict[PartitionView, AssignedPartition] = {}
         self._pending_fetches: dict[AssignedPartition, PendingFetch] = {}
         self._sessions: dict[RpcConnection, FetchSession] = {}
-        self._buffered_bytes_by_partition: dict[AssignedPartition, int] = {}
-        """The number of buffered bytes of each partition that has any."""
-        self._buffered_bytes = 0
-        """The total number of buffered bytes in all partitions."""
+        self._budget = PrefetchBudget(config)
         self._waiting_for_room: dict[AssignedPartition, None] = {}
         """The partitions that wait for other buffers to drain before more of their data is fetched."""
 
@@ -211,6 +210,7 @@ class Fetcher:
             dict.fromkeys(partition for partition in self._partitions if partition not in previous)
         )
         self._by_view = {partition.view: partition for partition in self._partitions}
+        self._budget.assign(self._partitions)
 
     def _select_partitions_to_fetch(self, now: float) -> list[AssignedPartition]:
         """Examine the changed partitions, and return those that should be fetched now."""
@@ -218,14 +218,11 @@ class Fetcher:
         for partition in candidates:
             # Remove it first, so that a concurrent change is not lost.
             self.partitions_to_reexamine.pop(partition, None)
-            self._update_buffered_bytes(partition)
 
-        # All partitions together may buffer ``prefetch_bytes``, and each one may use an equal share of that.
-        room_bytes = self._config.prefetch_bytes - self._buffered_bytes
-        if room_bytes > 0 and self._waiting_for_room:
+        has_room, share_bytes = self._budget.update(candidates, self._pending_fetches)
+        if has_room and self._waiting_for_room:
             candidates |= self._waiting_for_room
             self._waiting_for_room = {}
-        share_bytes = self._config.prefetch_bytes // max(len(self._partitions), 1)
 
         due: list[AssignedPartition] = []
         without_start: _Lookups = []
@@ -237,7 +234,7 @@ class Fetcher:
                 without_start.append((partition, buffer))  # even if paused: the user may call position()
             elif partition.paused:
                 continue
-            elif buffer.buffered == 0 or (room_bytes > 0 and buffer.buffered < share_bytes):
+            elif buffer.buffered == 0 or (has_room and buffer.buffered < share_bytes):
                 # An empty buffer is always refilled, so that full buffers elsewhere cannot starve it.
                 due.append(partition)
             elif buffer.buffered < share_bytes:
@@ -277,13 +274,6 @@ class Fetcher:
             del self._retry_denied_at[partition]
         return True
 
-    def _update_buffered_bytes(self, partition: AssignedPartition) -> None:
-        """Update the byte counts with the partition's current buffer size."""
-        size = partition.buffer.buffered if partition in self._partitions else 0
-        self._buffered_bytes += size - self._buffered_bytes_by_partition.pop(partition, 0)
-        if size:
-            self._buffered_bytes_by_partition[partition] = size
-
     def _delay(self, partition: AssignedPartition, buffer: FetchBuffer, seconds: float) -> None:
         """Postpone the partition's next fetch by ``seconds``."""
         buffer.backoff_until = self._loop.time() + seconds
@@ -316,7 +306,8 @@ class Fetcher:
                 self._find_leader(partition.view)
                 continue
             session = self._sessions.get(connection) or self._begin_session(connection)
-            self._pending_fetches[partition] = session.ask(partition, partition.buffer)
+            bytes_max = self._budget.reserve(partition)
+            self._pending_fetches[partition] = session.ask(partition, partition.buffer, bytes_max)
 
     def _begin_session(self, connection: RpcConnection) -> FetchSession:
         closed_connections = [known for known in self._sessions if known.closed]
@@ -468,6 +459,9 @@ class Fetcher:
             # partitions, the response had no room left, or the next log entry is not a batch. Back off to
             # avoid a busy loop.
             self._back_off(partition, buffer)
+
+        readable_end = row.last_stable if self._isolation == READ_COMMITTED else row.committed
+        self._budget.note_response(partition, buffer, readable_end)
 
     def _fail_if_tombstones_missed(
         self, partition: AssignedPartition, buffer: FetchBuffer, row: FetchedPartition
