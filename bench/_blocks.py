@@ -225,6 +225,30 @@ def latency(figures: Figures) -> str:
     )
 
 
+def catch_up(figures: Figures) -> str:
+    """Show how soon a writer's records are acknowledged while many consumers catch up."""
+    titles = {
+        "raftlog-synced": "raftlog, synced",
+        "kafka-synced": "Kafka, synced",
+        "kafka-unsynced": "Kafka, not synced",
+    }
+    columns = {
+        "ack_p50_ms": "acknowledged, median ms",
+        "ack_p99_ms": "p99 ms",
+        "ack_max_ms": "slowest, ms",
+        "caught_up_s": "seconds until all have caught up",
+    }
+    rounds = figures["rounds"]
+    rows = [[title, *(mid(rounds[name][metric], 2) for metric in columns)] for name, title in titles.items()]
+    p99_ratio = ratio_with_range(*(rounds[name]["ack_p99_ms"] for name in ("raftlog-synced", "kafka-synced")))
+    summary = paragraph(
+        f"The writer sends {figures['writes_per_s']} records a second, while {figures['consumers']} "
+        f"consumers read {figures['batches']:,} batches each. raftlog's p99 is {p99_ratio} times that of the "
+        "synced Kafka."
+    )
+    return f"{table(['', *columns.values()], rows)}\n\n{summary}"
+
+
 def commits(figures: Figures) -> str:
     """Show how soon a commit returns, and how soon its record reaches a consumer."""
     titles = {
@@ -769,6 +793,7 @@ BLOCKS: Final = {
     "throughput": section("throughput", throughput),
     "clients": section("clients", clients),
     "kafka": section("kafka", kafka),
+    "catch-up": section("catch-up", catch_up),
     "producers": section("producers", producers),
     "network": section("network", network),
     "commits": section("commits", commits),

@@ -87,6 +87,13 @@ PARTS: Final = {
         _WARM_LIMIT_S,
         shares_kafka=True,
     ),
+    "catch-up": Part(
+        "catch_up.py",
+        "--rounds 1 --consumers 4 --batches 600 --warm-up 0",
+        ("ray", *_KAFKA),
+        _WARM_LIMIT_S,
+        shares_kafka=True,
+    ),
     "commits": Part(
         "commits.py",
         "--rounds 1 --transactions 10 --warm-up 0",
