@@ -48,10 +48,8 @@ def batches_in(frames: Iterable[Buffer]) -> Iterator[memoryview]:
             position += size
 
 
-def split_frames(frames: Iterable[Buffer], entries_max: int) -> Iterator[tuple[memoryview, int]]:
-    """Divide encoded log entries (frames) into runs of at most ``entries_max``, and yield each run with the
-    number of its entries.
-    """
+def split_frames(frames: Iterable[Buffer], entries_max: int) -> Iterator[memoryview]:
+    """Divide encoded log entries (frames) into runs of at most ``entries_max``."""
     for buffer in frames:
         view = memoryview(buffer)
         position = 0
@@ -62,7 +60,7 @@ def split_frames(frames: Iterable[Buffer], entries_max: int) -> Iterator[tuple[m
             while position < end and count < entries_max:
                 position += _FRAME.unpack_from(view, position)[0]
                 count += 1
-            yield view[start:position], count
+            yield view[start:position]
 
 
 class FetchedBatches:

@@ -64,14 +64,6 @@ class ReadTurns:
         self.large = TurnBudget(budget, _GROWTH_MAX)
         self.numbers = count(1)
 
-    async def spend_on_partitions(self, cost: int) -> None:
-        """Wait until a request may visit its partitions, and count that.
-
-        This cost does not make the response large, or a reader at the end of many partitions would wait for
-        all readers that catch up.
-        """
-        await self.small.spend(cost, rank=next(self.numbers))
-
 
 class ReadTicket:
     """The place of one response among those that take turns. Only one task may use it.
@@ -86,7 +78,7 @@ class ReadTicket:
         self._turns = turns
         self._cost = 0
         self._number = 0
-        """The position in the queues, or 0 until the first wait."""
+        """The position in the queues, or 0 until it is needed."""
         self.entries_max = turns.entries_max
 
     @property
@@ -112,3 +104,12 @@ class ReadTicket:
             self._number = self._number or next(turns.numbers)
             budget = turns.small if self._cost <= turns.small_cost_max else turns.large
             await budget.spend(cost, rank=self._number)
+
+    async def spend_on_partitions(self, cost: int) -> None:
+        """Wait until the request may visit some of its partitions, and count that.
+
+        This cost does not make the response large, or a reader at the end of many partitions would wait for
+        all readers that catch up.
+        """
+        self._number = self._number or next(self._turns.numbers)
+        await self._turns.small.spend(cost, rank=self._number)

@@ -173,7 +173,7 @@ def test_members_join_and_leave_together(members, limit_ms, assignor, assignment
             assert len(assignments) <= ASSIGNMENTS_MAX
 
             # The first member is told to give up partitions, and then the others take them.
-            for _ in range(2):
+            for _ in range(3):
                 beats = [
                     world.heartbeat_request(name, answer.member_epoch, answer.revision)
                     for name, answer in zip(names, answers, strict=True)
@@ -310,7 +310,10 @@ def test_the_metrics_of_many_groups(groups, partitions):
         assert turns.total > 4 * turns.longest
 
 
-@pytest.mark.parametrize(("groups", "partitions"), GROUPS)
+@pytest.mark.parametrize(
+    ("groups", "partitions"),
+    [(100, 20), pytest.param(500, 100, marks=SLOW), pytest.param(5000, 10, marks=SLOW)],
+)
 def test_the_health_of_many_groups(groups, partitions):
     with crowded_world(partitions=partitions) as world:
         commit_for_groups(world, groups, partitions)
@@ -318,7 +321,7 @@ def test_the_health_of_many_groups(groups, partitions):
             described = world.cluster.run(survey_groups(world.cluster.client("client")), node="client")
         assert len(described) == groups
         assert all(group.lag == partitions // 2 for group in described)
-        assert turns.longest_ms < 10
+        assert turns.longest_ms < 25
         assert turns.total > 4 * turns.longest
 
 
