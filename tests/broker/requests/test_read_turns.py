@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import contextmanager
+from functools import partial
 from itertools import pairwise
 
 import pytest
@@ -329,9 +330,13 @@ def test_in_a_crowd_an_overdue_response_is_short_but_has_every_partition(protoco
 def test_a_session_sends_the_partitions_that_an_overdue_response_left_out_first():
     with ReaderWorld(budget=8, partitions=3) as world:
         values = [world.fill(100, partition, size=8 + partition) for partition in range(3)]
-        reader, other = world.reader("native"), world.reader("native")
-        first, _ = fetch_together(
-            world, [lambda: reader.fetch(0, 0, 0, wait_ms=0, session=1), lambda: other.fetch(0, 0, 0)]
+        reader, *others = (world.reader("native") for _ in range(4))
+        first, *_ = fetch_together(
+            world,
+            [
+                partial(reader.fetch, 0, 0, 0, wait_ms=0, session=1),
+                *(partial(other.fetch, 0, 0, 0) for other in others),
+            ],
         )
         (row,) = world.rows(first)
         assert row == Row(values[0][: len(row.values)])
