@@ -18,6 +18,8 @@ The subpackages are:
 - ``checks``: the rules that judge a run. ``invariants`` checks the brokers after every event, and ``checker``
   looks for anomalies in the history of client operations.
 - ``life``: lifecycle runs, which scale, stop, start, restore and upgrade a cluster, one step after another.
+- ``small_disks``: runs on small and unequal disks, which check that no copy fills one and that a full cluster
+  can be freed.
 - ``year``: a simulated year, which finds what expires or grows. It has its own command.
 - ``planted``: bugs that are planted on purpose (mutation testing), and the seeds that find them.
 
