@@ -142,6 +142,31 @@ def test_the_data_moves_to_another_path(operator: Operator, tmp_path: Path) -> N
     assert operator.read() == EARLY + LATE
 
 
+def test_the_advice_for_two_old_disks_keeps_the_records_of_the_third(
+    operator: Operator, tmp_path: Path
+) -> None:
+    with (tmp_path / "options.yaml").open("a") as options:
+        options.write("brokers: 3\n")
+    operator.create()
+    operator.run("raftlog shutdown")
+    snapshot = shutil.copytree(operator.data, tmp_path / "snapshot", ignore=shutil.ignore_patterns("RESERVE"))
+    operator.run("raftlog start")
+    operator.write(LATE)
+    operator.run("raftlog shutdown")
+
+    for folder in ("broker-0", "broker-1"):
+        shutil.rmtree(operator.data / folder)
+        shutil.copytree(snapshot / folder, operator.data / folder)
+    error = operator.fail("raftlog start")
+    assert "the disks of brokers 0 and 1 are older" in error
+
+    folder = re.search(r"move (broker-\d) out of the data directory", error)[1]
+    shutil.move(operator.data / folder, tmp_path / folder)
+    operator.run("raftlog start")
+    assert operator.read() == EARLY + LATE
+    until("the broker is replaced", lambda: "none under-replicated" in operator.run("raftlog status"))
+
+
 def test_the_archive_moves_with_its_restore_points(operator: Operator, tmp_path: Path) -> None:
     new = tmp_path / "new"
     shutdown, move = commands_in(
