@@ -155,7 +155,7 @@ COORDINATION: Final = (
         "False",
         _FAULTS,
         _SHARED_READS,
-        also=(("raftlog.broker.coordinators.group_coordinator", "if not is_delayed:", "if True:"),),
+        also=(("raftlog.broker.coordinators.group_coordinator", "if not heartbeat.is_delayed:", "if True:"),),
     ),
     _planted(
         "a bounded read ends at its idle timeout without a warning",
@@ -264,7 +264,7 @@ COORDINATION: Final = (
     ),
     _planted(
         "any heartbeat of the current epoch releases partitions",
-        "raftlog.broker.coordinators.group_coordinator",
+        "raftlog.broker.coordinators.heartbeat_steps",
         "if request.member_epoch == member.epoch and request.revision == member.revision:",
         "if request.member_epoch == member.epoch:",
         _FAR_APART | {"pipeline": replace(_BUSY, partitions=3, workers=4)},
