@@ -148,8 +148,9 @@ class ConsumerSettings(TypedDict, Generic[ValueT], total=False):
       overrides this.
     - fetch_bytes_max = 8388608: The maximum size of one fetch from a broker. A single batch may exceed it.
     - partition_fetch_bytes = 1048576: The maximum number of bytes that a fetch returns for one partition.
-    - prefetch_bytes = 33554432: Fetching pauses while more than this many bytes, across all partitions, have
-      been fetched but not yet returned by ``poll``.
+    - prefetch_bytes = 33554432: About how many bytes the consumer fetches ahead of ``poll``. They are divided
+      among the partitions that have waiting records. Beyond this limit, the consumer can hold one batch, or
+      16 KiB, for each partition.
     - fetch_wait_ms = 500: How long a broker waits for new records before it sends an empty fetch response.
     - request_timeout_ms = 10000: How long to wait for a response, in addition to ``fetch_wait_ms``.
     """
