@@ -110,6 +110,8 @@ Raft elects a leader reliably only if messages take much less than an election t
 when all brokers restart. At twice this cost, vote requests queue behind other messages for too long, and some
 groups hold a second election.
 """
+TINY_READ_BUDGETS: Final = (1, 2, 8)
+"""Budgets for reads with which most of them wait for a turn, and a response needs several."""
 SMALL_UNCOMMITTED_LIMIT: Final = {"uncommitted_bytes_max": 16 << 10}
 """A limit that is low enough for a run's few writes to reach it. It is below the minimum that users may
 configure.
@@ -301,6 +303,10 @@ def draw(seed: int) -> Profile:
         profile = replace(profile, work_seconds=seconds)
     if random.Random(f"uncommitted {seed}").random() < 0.15:
         profile = replace(profile, config=profile.config.model_copy(update=SMALL_UNCOMMITTED_LIMIT))
+    read_turns = random.Random(f"read turns {seed}")
+    if read_turns.random() < 0.25:
+        budget = read_turns.choice(TINY_READ_BUDGETS)
+        profile = replace(profile, storage=replace(profile.storage, read_turn_entries=budget))
     compacted = draw_compacted(seed)
     if compacted is not None:
         profile = replace(profile, compacted=compacted)
