@@ -15,14 +15,13 @@ from array import array
 from bisect import bisect_left, bisect_right
 
 from raftlog.raft.types import ENTRY_BYTES, Entry
-from raftlog.record.batch import BATCH_HEADER_BYTES, CONTROL
-from raftlog.record.frame import BATCH, FRAME_HEADER_BYTES, Buffer
+from raftlog.record.batch import CONTROL
+from raftlog.record.frame import BATCH, Buffer
 from raftlog.storage.read_turns import BYTES_PER_COST, READ_COST, PartialFrames
 from raftlog.storage.segments.index import NO_TIMESTAMP
 from raftlog.storage.segments.segment import batch_fields, unpack_batch_entry
 from raftlog.util.ensure import ensure
 
-_BATCH_ENTRY_BYTES_MIN = FRAME_HEADER_BYTES + BATCH_HEADER_BYTES
 _JOIN_BYTES = 16 << 10
 """Adjacent encoded entries that are smaller than this are joined into one buffer when they are read. A socket
 sends a few large buffers much faster than thousands of small ones.
@@ -172,10 +171,10 @@ class LogTail:
         if not count:
             return READ_COST
 
-        # The number of entries is an upper bound. Their size is guessed from the first one.
-        count = min(count, entries_max, bytes_max // _BATCH_ENTRY_BYTES_MIN + 1)
+        # The first entry stands for the size of all. If it is untypical, ``entries_max`` limits the error.
         entry_bytes = len(self.entries[slot].frame)
-        return READ_COST + count + min(count * entry_bytes, bytes_max + entry_bytes) // BYTES_PER_COST
+        count = min(count, entries_max, bytes_max // entry_bytes + 1)
+        return READ_COST + count + count * entry_bytes // BYTES_PER_COST
 
     def frames(self, offset: int, limit_index: int, bytes_max: int, entries_max: int) -> list[Buffer]:
         """Return the encoded entries, starting with the batch that contains ``offset``. See

@@ -1,7 +1,7 @@
 """Lets consumers' reads take turns, so that the event loop serves writes and heartbeats between them.
 
 A *turn* is one iteration of the loop (``util/turns.py``). A read visits each log entry in Python, which takes
-about a microsecond. The *cost* of a read is the number of those entries, plus one for every 4 KiB that it
+about a microsecond. The *cost* of a read is the number of those entries, plus one for every 16 KiB that it
 copies or checks. Each turn has a budget for the reads of all logs of a broker, and a read that finds the
 budget spent waits for a later turn. A read has a limited number of entries, so a response may need several.
 
@@ -18,8 +18,10 @@ from typing import Final
 from raftlog.record.frame import Buffer
 from raftlog.util.turns import TurnBudget
 
-BYTES_PER_COST: Final = 4096
-"""Copying and checking this many bytes takes about as long as visiting one entry."""
+BYTES_PER_COST: Final = 16 << 10
+"""Copying and checking this many bytes takes as long as visiting a few entries. They are counted as one, so
+that a usual response of large batches fits into one turn, and needs no task.
+"""
 READ_COST: Final = 8
 """The cost of a read without its entries and bytes."""
 ANY_ENTRIES: Final = 1 << 62

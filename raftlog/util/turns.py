@@ -33,11 +33,23 @@ class TurnBudget:
             at most this factor. The work then keeps its share of a loop that is busy with other things.
     """
 
-    __slots__ = ("_arrivals", "_budget", "_growth_max", "_is_renewal_scheduled", "_left", "_waiting")
+    __slots__ = (
+        "_arrivals",
+        "_budget",
+        "_growth_max",
+        "_is_renewal_scheduled",
+        "_left",
+        "_renewal_level",
+        "_waiting",
+    )
 
     def __init__(self, budget: int = DEFAULT_BUDGET, growth_max: int = 1) -> None:
         self._budget = budget
         self._growth_max = growth_max
+        self._renewal_level = budget // 2
+        """A renewal costs a callback, so light work shares one budget over several turns. Renewing at half
+        keeps a turn from beginning with almost nothing left.
+        """
         self._left = budget
         """Tasks wait only while this is not positive, so new work cannot overtake them."""
         self._waiting: list[tuple[int, int, int, asyncio.Future[None]]] = []
@@ -55,7 +67,7 @@ class TurnBudget:
         if self._left <= 0:
             return False
         self._left -= cost
-        if self._left <= 0:
+        if self._left <= self._renewal_level:
             self._schedule_renewal()
         return True
 
@@ -69,7 +81,7 @@ class TurnBudget:
     def charge(self, cost: int) -> None:
         """Count work that has already run, because its cost was not known before."""
         self._left -= cost
-        if self._left <= 0:
+        if self._left <= self._renewal_level:
             self._schedule_renewal()
 
     async def paced(self, items: Iterable[T], cost: int | Callable[[T], int]) -> AsyncIterator[T]:
@@ -103,5 +115,5 @@ class TurnBudget:
 
         # The admitted tasks resume before this renewal runs. One that has further work is therefore back in
         # the queue in time, and keeps its rank.
-        if self._left <= 0:
+        if self._left <= self._renewal_level:
             self._schedule_renewal()
