@@ -108,8 +108,9 @@ class GroupStatus:
         replica.check_leading()
         names = await self._known_group_names(replica, wanted)
         positions = {}
+        places: dict[bytes, list[_PartitionKey]] = {}
         async for name in self.turns.paced(names, _GROUP_COST):
-            positions[name] = self._positions(replica, name)
+            positions[name] = self._positions(replica, name, places)
             self.turns.charge(_POSITION_COST * len(positions[name]))
 
         await asyncio.gather(self._find_unread(positions), self._register_dead_letter_topics(names))
@@ -192,8 +193,14 @@ class GroupStatus:
         subscriptions = (subscribed_topics(member.subscription) or () for member in classic.members.values())
         return _existing_topics(image, (topic for topics in subscriptions for topic in topics))
 
-    def _positions(self, replica: GroupReplica, name: str) -> dict[_PartitionKey, _Position]:
-        """Return the group's position in each partition, reusing what is known if it has not moved."""
+    def _positions(
+        self, replica: GroupReplica, name: str, places: dict[bytes, list[_PartitionKey]]
+    ) -> dict[_PartitionKey, _Position]:
+        """Return the group's position in each partition, reusing what is known if it has not moved.
+
+        ``places`` caches the keys of each topic's partitions. If every group had keys of its own, the garbage
+        collector would have to visit them all.
+        """
         if name.endswith(DEAD_LETTER_GROUP_SUFFIX):
             return {}  # older releases used such a group to record which dead letters were retried
         if mirrored_topic(name):
@@ -207,7 +214,9 @@ class GroupStatus:
         cached_positions = self._cached_positions[replica].get(name, {})
         positions: dict[_PartitionKey, _Position] = {}
         for topic in self._topics(replica.machine, name, processor):
-            for place in ((topic.topic_id, index) for index in range(len(topic.partitions))):
+            if len(places.get(topic.topic_id, ())) != len(topic.partitions):
+                places[topic.topic_id] = [(topic.topic_id, index) for index in range(len(topic.partitions))]
+            for place in places[topic.topic_id]:
                 current = _current_position(replica, processor, offsets.get(place), now)
                 if current is None:
                     continue
