@@ -23,8 +23,8 @@ more attributes:
     One sentence that says what to do. In a suggested command, raftlog replaces ``--cluster NAME`` with the
     right option wherever it knows the cluster.
 
-Errors keep these attributes when they are pickled (for example by Ray) and when a broker sends them to a
-client. A broker sends (class name, message, details), from which :func:`from_wire` rebuilds the error.
+Errors keep these attributes when they are pickled, when ``ray.get`` raises them, and when a broker sends them
+to a client. A broker sends (class name, message, details), from which :func:`from_wire` rebuilds the error.
 """
 
 from __future__ import annotations
@@ -46,6 +46,15 @@ class RaftlogError(Exception):
     fatal: ClassVar[bool] = False
     indeterminate: bool = False
     hint: str = ""
+
+    def __init_subclass__(cls, **options: Any) -> None:
+        super().__init_subclass__(**options)
+        # ``ray.get`` raises an object of a new class, which derives from RayTaskError and the error's class.
+        # That object forwards only the attributes that its class lacks, so the class's defaults would hide
+        # the error's own values.
+        if any(base.__name__ == "RayTaskError" for base in cls.__bases__):
+            for name in ("indeterminate", "hint"):
+                setattr(cls, name, _FromCause(name))
 
     def __init__(self, message: str = "", **details: Any) -> None:
         super().__init__(message)
@@ -71,6 +80,17 @@ class RaftlogError(Exception):
         # for example to add the cluster's name, ``details`` lacks the new hint, so pickle it separately.
         is_changed = self.hint != self.details.get("hint", type(self).hint)
         return (*rebuild, {"hint": self.hint}) if is_changed else rebuild
+
+
+class _FromCause:
+    """Reads an attribute from the error that Ray has wrapped."""
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+
+    def __get__(self, wrapper: Any, owner: type[RaftlogError]) -> Any:
+        source = super(owner, owner) if wrapper is None else wrapper.cause
+        return getattr(source, self._name)
 
 
 def _rebuild(cls: type[RaftlogError], message: str, details: dict[str, Any]) -> RaftlogError:
