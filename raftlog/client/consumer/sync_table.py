@@ -1,8 +1,8 @@
 """The blocking table, which wraps ``client.consumer.table_follower`` and shares its rows within a process.
 
 A :class:`Table` loads nothing before its first use, so it is cheap to create and to pass to Ray tasks and
-actors. All copies of one Table in a process share the same rows. When a Ray task ends, the rows are kept for
-a while for the next task in that process.
+actors. All copies of one Table in a process share the same rows. When a Ray task ends, the rows of a table
+that was passed to it are kept for a while, for the next task in that process.
 """
 
 from __future__ import annotations
@@ -57,6 +57,8 @@ class Table(TableView):
         self._id = table_id or uuid.uuid4().hex
         self._keeps_rows = table_id is not None
         """True for an unpickled copy, whose rows are kept for a while after it is closed."""
+        self._has_copies = table_id is not None
+        """True once the table's id has left this object, so that a later task may come with the same id."""
         self._closed = False
         self._user = _UsageToken()
         self._loaded: _SharedRows | None = None
@@ -160,7 +162,14 @@ class Table(TableView):
         self.close()
 
     def __reduce__(self) -> tuple[type[Table], tuple[Any, ...]]:
+        self._has_copies = True
         return Table, (self._log, self.topic, *self._format.given, self._id)
+
+    def __del__(self) -> None:
+        """Free rows that no later task can use, because each call of ``log.table`` has an id of its own."""
+        loaded: _SharedRows | None = getattr(self, "_loaded", None)
+        if loaded is not None and loaded.pid == os.getpid() and not self._has_copies:
+            loaded.client.io.spawn(loaded.leave(self._user, keeps_rows=False))
 
     def __repr__(self) -> str:
         loaded = self._loaded

@@ -96,3 +96,17 @@ def test_closing_the_log_closes_its_tables(log: raftlog.Log, topic: str) -> None
         len(table)
     with pytest.raises(UnknownTopic):
         log.table("missing")
+
+
+@pytest.mark.parametrize("is_passed_on", [False, True])
+def test_a_dropped_table_frees_its_rows_unless_a_copy_may_follow(log, topic, is_passed_on) -> None:
+    table = log.table(topic)
+    assert len(table) == 0
+    rows = table._loaded
+    if is_passed_on:
+        pickle.dumps(table)
+    del table
+
+    # A second table is loaded after the I/O thread has handled the first one's end.
+    assert len(log.table(topic)) == 0
+    assert rows._watch.done() != is_passed_on
