@@ -18,7 +18,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-import warnings
 from collections.abc import Collection, Mapping
 from typing import Final
 
@@ -63,6 +62,7 @@ from raftlog.actors.node_drain import sigterm_warning
 from raftlog.actors.node_inventory import RayNode, alive_nodes
 from raftlog.actors.options import Actor, metadata_name, probe_options
 from raftlog.actors.origin import Origin
+from raftlog.actors.ray_internals import was_actor_restarted as _was_restarted
 from raftlog.actors.start_records import dropped_options_warning, read_newest
 from raftlog.actors.start_status import FailedAttempt, StartStatus
 from raftlog.archive.bucket import Bucket
@@ -851,13 +851,6 @@ class ClusterHost:
             if bucket is None or not await list_cuts(bucket):
                 raise
             return choose_data_dir(spec.name, spec.data_dir, known, is_archived=True)
-
-
-def _was_restarted() -> bool:
-    """Return whether Ray has restarted this actor."""
-    with warnings.catch_warnings():
-        warnings.simplefilter("ignore", DeprecationWarning)  # Ray uses a deprecated property of its own here
-        return bool(ray.get_runtime_context().was_current_actor_reconstructed)
 
 
 def _kill_current_actor() -> None:

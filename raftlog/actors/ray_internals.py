@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import enum
 import threading
+import warnings
+from contextlib import AbstractContextManager, nullcontext
 from functools import cache
 from typing import Any, NamedTuple
 
@@ -50,7 +53,7 @@ def current_retry() -> TaskRetry | None:
             return TaskRetry(worker.current_task_id.hex(), worker.current_task_name, number)
         if worker.mode == ray.WORKER_MODE and threading.current_thread() is not threading.main_thread():
             actor_id = ray.get_runtime_context().get_actor_id()
-            return TaskRetry(actor_id, actor_id, 0) if actor_id and _was_actor_restarted() else None
+            return TaskRetry(actor_id, actor_id, 0) if actor_id and was_actor_restarted() else None
     # If Ray has changed its private API, or its GCS does not respond, that only costs a warning.
     except (AttributeError, TypeError, ray.exceptions.RayError):
         pass
@@ -58,6 +61,48 @@ def current_retry() -> TaskRetry | None:
 
 
 @cache
-def _was_actor_restarted() -> bool:
+def was_actor_restarted() -> bool:
     """Return whether this process's actor was restarted. This asks Ray's GCS, so the result is cached."""
-    return bool(ray.get_runtime_context().was_current_actor_reconstructed)
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore", DeprecationWarning)  # Ray uses a deprecated property of its own here.
+        return bool(ray.get_runtime_context().was_current_actor_reconstructed)
+
+
+def staying_connected() -> AbstractContextManager[object]:
+    """Return a lock that keeps other threads from running ``ray.shutdown`` while it is held."""
+    lock: AbstractContextManager[object] | None = ray_private("worker", "_connect_or_shutdown_lock")
+    return nullcontext() if lock is None else lock
+
+
+def is_task_worker() -> bool:
+    """Return whether Ray has started this process to run tasks, as opposed to a driver or an actor."""
+    is_worker = ray_private("worker", "global_worker", "mode") == ray.WORKER_MODE
+    return is_worker and ray.get_runtime_context().get_actor_id() is None
+
+
+class ProcessEnd(enum.Enum):
+    """When Ray will end a task's process because of ``max_calls``, which is 1 for a GPU task."""
+
+    NOT_PLANNED = enum.auto()
+    AFTER_THIS_TASK = enum.auto()
+    NOW = enum.auto()
+
+
+def process_end() -> ProcessEnd:
+    """Return when Ray will end this process. Return NOT_PLANNED if Ray does not tell."""
+    manager = ray_private("worker", "global_worker", "function_actor_manager")
+    try:
+        # Ray loads a function when its first task begins, and counts each task after it has returned.
+        limits = [
+            (info.max_calls, manager._num_task_executions.get(function_id, 0))
+            for function_id, info in list(manager._function_execution_info.items())
+            if info.max_calls
+        ]
+    except AttributeError:
+        return ProcessEnd.NOT_PLANNED
+
+    if any(finished >= calls_max for calls_max, finished in limits):
+        return ProcessEnd.NOW
+    if any(calls_max == 1 for calls_max, _ in limits):
+        return ProcessEnd.AFTER_THIS_TASK
+    return ProcessEnd.NOT_PLANNED

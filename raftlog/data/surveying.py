@@ -94,7 +94,8 @@ def _scan_in_parallel(
     import ray
 
     bootstrap = None if log is None else log.bootstrap
-    scan = ray.remote(_scan_in_task)
+    # Like Ray Data's own tasks, these stay out of the caller's placement group, which may have no CPU left.
+    scan = ray.remote(_scan_in_task).options(scheduling_strategy="DEFAULT")
     running = [scan.remote(bootstrap, spans, isolation, start) for spans in tasks]
     try:
         return ray.get(running)

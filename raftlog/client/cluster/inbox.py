@@ -86,8 +86,14 @@ class Inbox:
         """Return whether the event loop was closed, so that the inbox will never be drained."""
         return self._pid == os.getpid() and self.loop.is_closed()
 
-    def wait_until_taken(self) -> None:
-        """Wait until the loop has processed everything that is currently in the inbox."""
+    def wait_until_taken(self, timeout_s: float | None = None) -> None:
+        """Wait until the loop has processed everything that is currently in the inbox.
+
+        Raises:
+            RequestTimeout: That has taken longer than ``timeout_s``, which defaults to ``DRAIN_TIMEOUT_S``.
+        """
+        if timeout_s is None:
+            timeout_s = DRAIN_TIMEOUT_S
         if self.is_current():
             self._take_in()
             return
@@ -95,10 +101,9 @@ class Inbox:
         latch = threading.Lock()
         latch.acquire()
         self.put(latch.release)
-        if not acquire_within(latch, DRAIN_TIMEOUT_S):
+        if not acquire_within(latch, timeout_s):
             raise RequestTimeout(
-                f"raftlog's event loop has not responded for {DRAIN_TIMEOUT_S:g} s: a callback may be "
-                "blocking it"
+                f"raftlog's event loop has not responded for {timeout_s:g} s: a callback may be blocking it"
             )
 
     def check_may_block(self) -> None:

@@ -30,7 +30,8 @@ from raftlog.client.cluster.producer_id_pool import Identity, PartitionKey
 from raftlog.client.cluster.retry import BACKOFF
 from raftlog.client.producer.accumulator import Accumulator
 from raftlog.client.producer.batches import NO_SEQUENCE, PartitionQueue, ProducerBatch
-from raftlog.client.producer.delivery import NO_OFFSET, FailedBatches
+from raftlog.client.producer.delivery import NO_OFFSET
+from raftlog.client.producer.failed_batches import FailedBatches
 from raftlog.client.producer.inflight_window import Verdict
 from raftlog.client.producer.produce_requests import ProduceRequestInFlight, ProduceRequests
 from raftlog.client.producer.producer_identity import IDLE_S, IdentitySource
@@ -825,10 +826,10 @@ class Sender:
         batches = self._unlogged
         self._unlogged = []
 
-        unnoticed = [batch for batch in batches if batch.unobserved_failures()]
+        unnoticed = [batch for batch in batches if _count_unnoticed(batch)]
         if unnoticed and self.failed.has_unreported():
             self._next_warning_at = self._loop.time() + FAILURE_WARNING_INTERVAL_S
-            count = sum(batch.unobserved_failures() for batch in unnoticed)
+            count = sum(_count_unnoticed(batch) for batch in unnoticed)
             last = unnoticed[-1]
             log.warning(
                 "a producer has failed to deliver %d of its records, and does not send them again. The last "
@@ -846,6 +847,10 @@ class Sender:
             queue.window.give_up(batch)
         for batch in [*sent, *self.accumulator.remove_all(queue)]:
             self._fail(batch, error)
+
+
+def _count_unnoticed(batch: ProducerBatch) -> int:
+    return batch.unobserved_failures() + batch.failures_with_refs()
 
 
 def _too_late(batch: ProducerBatch) -> DeliveryTimeout:

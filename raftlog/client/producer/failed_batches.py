@@ -1,0 +1,133 @@
+"""Keeps the failures that a producer's next ``flush`` or ``close`` has to report."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+from raftlog.client.producer.delivery import Completion
+from raftlog.errors import DeliveryFailed
+
+log = logging.getLogger("raftlog.client")
+
+FAILED_KEPT_MIN: Final = 32
+"""The list of failed batches is pruned only once it has this many entries."""
+FAILURES_LISTED_MAX: Final = 100
+
+
+class _Failure(NamedTuple):
+    number: int
+    """The failure's serial number. The first one has number 1."""
+    batch: Completion
+    merged_refs: int = 0
+    """How many records with refs have failed in later batches, for which this entry stands too."""
+
+    @property
+    def records_with_refs(self) -> int:
+        return self.batch.failures_with_refs() + self.merged_refs
+
+    def __str__(self) -> str:
+        batch = self.batch
+        return f"{batch.topic}[{batch.partition}]: {type(batch.error).__name__}: {batch.error}"
+
+
+class FailedBatches:
+    """The failed batches that no ``flush`` has reported.
+
+    The event loop adds batches, and any thread may report them. If a thread is interrupted before reporting
+    them, the next flush reports them. A user who checks every delivery may never flush, so batches whose
+    results were all checked are pruned. Pruning happens each time the list has doubled, so the amortised cost
+    per batch is constant.
+    """
+
+    def __init__(self) -> None:
+        self._batches: list[_Failure] = []
+        self._prune_at = FAILED_KEPT_MIN
+        self._count = 0
+        self._reported_count = 0
+
+    def add(self, batch: Completion) -> None:
+        """Add a failed batch."""
+        if len(self._batches) >= self._prune_at:
+            self._prune()
+        self._count += 1
+        self._batches.append(_Failure(self._count, batch))
+
+    def _prune(self) -> None:
+        """Keep the failures that ``flush`` has to raise, and one entry for all that it only has to log."""
+        kept = []
+        with_refs = []
+        for failure in self._unreported():
+            if failure.batch.unobserved_failures():
+                kept.append(failure)
+            elif failure.records_with_refs:
+                with_refs.append(failure)
+
+        if with_refs:
+            first, *others = with_refs
+            merged_refs = first.merged_refs + sum(failure.records_with_refs for failure in others)
+            # With the last number, the entry survives a concurrent flush that has seen only the first ones.
+            kept.append(_Failure(with_refs[-1].number, first.batch, merged_refs))
+
+        self._batches = sorted(kept, key=lambda failure: failure.number)
+        self._prune_at = max(2 * len(kept), FAILED_KEPT_MIN)
+
+    def _unreported(self) -> list[_Failure]:
+        reported_count = self._reported_count
+        # Iterate over a copy, because the loop may append meanwhile.
+        return [failure for failure in list(self._batches) if failure.number > reported_count]
+
+    def has_unreported(self) -> bool:
+        """Return whether a batch has failed and no ``flush`` has reported it yet."""
+        return self._count > self._reported_count
+
+    def report(self) -> None:
+        """Report each failure once, unless the user has checked the record's result.
+
+        raftlog cannot know whether a program has read an ObjectRef. Raising would break the programs that
+        have, so the failures of records with refs are logged.
+
+        Raises:
+            DeliveryFailed: Records without refs have failed.
+        """
+        failures = self._unreported()
+        if not failures:
+            return
+
+        _log_failures_with_refs(failures)
+        error = _delivery_failed(failures)
+        # Mark the failures only now, so that the next flush reports them if this thread is interrupted
+        # earlier.
+        self._reported_count = failures[-1].number
+        if error is not None:
+            raise error
+
+
+def _log_failures_with_refs(failures: Sequence[_Failure]) -> None:
+    with_refs = [failure for failure in failures if failure.records_with_refs]
+    if with_refs:
+        log.error(
+            "%d of the records whose `ref` was taken were not delivered. ray.get raises their errors, but "
+            "ray.wait counts them as ready. The first failed at %s",
+            sum(failure.records_with_refs for failure in with_refs),
+            with_refs[0],
+        )
+
+
+def _delivery_failed(failures: Sequence[_Failure]) -> DeliveryFailed | None:
+    texts: list[str] = []
+    count = 0
+    for failure in failures:
+        unobserved = failure.batch.unobserved_failures()
+        if unobserved:
+            texts += [str(failure)] * min(unobserved, FAILURES_LISTED_MAX - len(texts))
+            count += unobserved
+
+    if not count:
+        return None
+    return DeliveryFailed(
+        f"{count} of the records sent were not delivered; the first failed at {texts[0]}",
+        failures=texts,
+        count=count,
+    )
