@@ -43,8 +43,9 @@ def try_schema(log: Log, spans: Sequence[Span], isolation: Isolation, typed: Typ
     tried_count = 0
     first_error: DeserializationError | None = None
     for table in _candidates(log, spans, isolation, typed.wanted):
-        _, _, reasons = typed.decode(table)
-        if len(reasons) < len(table):
+        columns, _, reasons = typed.decode(table)
+        # A record that has a reason but is not null fits the schema, except for one value.
+        if columns.null_count < len(table):
             return True
         tried_count += len(table)
         if first_error is None:

@@ -1,7 +1,8 @@
 """Converts the column of raw values to the columns of a schema, and back.
 
 A record that does not match the schema has null in all of the schema's columns, the reason in ``_error`` and
-its raw bytes in ``_value``. A tombstone has null in all of these columns.
+its raw bytes in ``_value``. If only one column cannot hold its value, the record keeps its other fields. A
+tombstone has null in all of these columns.
 """
 
 from __future__ import annotations
@@ -264,7 +265,7 @@ class TypedValues:
         if invalid_rows and self.on_error == "column":
             logger.warning(
                 "%s. In this block, %d of %d records do not match the schema. Their fields are null, "
-                "and column %s has the reason",
+                "wholly or in part, and column %s has the reason",
                 unfit_error(table, *min(invalid_rows.items())).message,
                 len(invalid_rows),
                 len(table),
@@ -386,6 +387,7 @@ def values_of(
     """
     if schema is None:
         schema = _json_schema_of_columns(table, left_out={*non_field_columns, ERROR, VALUE, RAW_KEY})
+    schema.check_writable()
     columns, fields_from_table = _fields_of_rows(table, schema)
 
     is_tombstone = np.full(len(columns), bool(infers_tombstones and schema.required and fields_from_table))

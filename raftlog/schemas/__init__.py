@@ -14,8 +14,12 @@ one by one and has the final say. ``json_schema.py`` combines both paths, and ``
 
 ``registry.py`` defines how users specify a schema registry, ``registry_client.py`` queries the registry, and
 ``framing.py`` finds the schema id in each value. ``avro_schema.py`` reads and writes Avro, subject to the
-limits in ``avro_limits.py``. ``registered_json.py`` reads JSON Schema, and ``keys.py`` applies any kind of
-schema to keys.
+limits in ``avro_limits.py``, and ``protobuf_schema.py`` does that for Protobuf. ``registered_json.py`` reads
+JSON Schema, and ``keys.py`` applies any kind of schema to keys.
+
+A value that is read and written again must be equal for the format's own library, or be rejected. The
+libraries that convert values guess and round in places, so they get simpler schemas with the same encoding
+(``avro_plain.py``, ``protobuf_plain.py``). ``nested.py`` converts and checks their columns in bulk.
 
 This package does not need Ray. ``raftlog.data`` uses it to read and write topics. Start reading with
 ``json_schema.py``.

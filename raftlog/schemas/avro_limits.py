@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from raftlog.errors import ConfigError
 from raftlog.record.layout import read_varint
-from raftlog.schemas.avro_types import Avro
+from raftlog.schemas.avro_plain import Avro
 
 EMPTY_MAX: Final = 1_000
 """The limit on list items that take no bytes to encode, such as nulls. Without it, a tiny Avro value could

@@ -5,16 +5,22 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
-from decimal import Decimal
 from functools import partial
-from typing import Any, Final, TypeAlias
-from uuid import UUID
+from typing import Any, Final
 
 from raftlog.errors import ConfigError
-from raftlog.record.arrow import pa
-
-Avro: TypeAlias = Any
-"""An Avro schema in which all references to named types are expanded."""
+from raftlog.record.arrow import np, pa
+from raftlog.schemas.avro_plain import (
+    Avro,
+    branch_key,
+    bytes_of_decimal,
+    decimal_of,
+    only_branch,
+    plain_default,
+)
+from raftlog.schemas.avro_resolution import names_match
+from raftlog.schemas.avro_unions import Codec, codec_of, normal_uuid
+from raftlog.schemas.nested import ITEMS, Path, name_of
 
 _PRIMITIVE_TYPES: Final = {
     "null": pa.null(),
@@ -44,6 +50,30 @@ occupies the type's full size.
 """
 _DIGITS_MAX: Final = 38
 """The maximum precision of a 16-byte decimal (decimal128)."""
+_WIDE_DIGITS_MAX: Final = 76
+_DECIMAL_BYTES: Final = 16
+_INTEGER_LIMITS: Final = {"int": 2**31, "long": 2**63}
+
+
+class Unconvertible(ValueError):
+    """A value does not fit its column or its Avro type.
+
+    Args:
+        reason: The rest of a sentence that begins with the name of the field.
+        path: The place of the value within the type whose conversion has failed.
+    """
+
+    def __init__(self, reason: str, path: Path = ()) -> None:
+        super().__init__(f"{name_of(path)} {reason}")
+        self.reason = reason
+        self.path = path
+
+
+def _within(step: str, error: ValueError) -> Unconvertible:
+    """Return the error of a field or an item as an error of the value that contains it."""
+    if isinstance(error, Unconvertible):
+        return Unconvertible(error.reason, (step, *error.path))
+    return Unconvertible(str(error), (step,))
 
 
 @dataclass(frozen=True)
@@ -57,9 +87,11 @@ class Column:
     has_vectorized_writer: bool = True
     """True if the vectorized encoder in :mod:`~raftlog.schemas.avro_writing` can write this type."""
     to_arrow: Callable[[Any], Any] | None = None
-    """Converts a value from fastavro to one that pyarrow accepts. It is None if no conversion is needed."""
+    """Converts a plain value (see :mod:`~raftlog.schemas.avro_plain`) to one that pyarrow accepts, or raises
+    ValueError. It is None if no conversion is needed.
+    """
     to_avro: Callable[[Any], Any] | None = None
-    """Converts a value from pyarrow to one that fastavro accepts. It is None if no conversion is needed."""
+    """Does the reverse, for a column whose times have been replaced with their integers."""
 
 
 def column_of(schema: Avro, depth: int = 0) -> Column:
@@ -98,18 +130,17 @@ def _annotated_column(schema: Mapping[str, Any], depth: int) -> Column:
     if logical == "decimal" and kind in ("bytes", "fixed"):
         return _decimal_column(schema, has_fast_size=has_fast_size)
     if logical == "uuid" and kind == "string":
-        return Column(pa.string(), to_arrow=str, to_avro=UUID)
+        return Column(pa.string(), to_arrow=normal_uuid, to_avro=normal_uuid)
     if isinstance(kind, str) and kind in _PRIMITIVE_TYPES:
+        is_known = (kind, logical) in _LOGICAL or (not logical and kind != "null")
         return Column(
             _LOGICAL.get((kind, logical), _PRIMITIVE_TYPES[kind]),
-            polars_can_decode=has_fast_size and logical in ("", *_KNOWN_LOGICAL_TYPES),
-            to_arrow=_default_to_bytes if kind in ("bytes", "fixed") else None,
+            nullable=kind == "null",
+            polars_can_decode=has_fast_size and is_known,
+            has_vectorized_writer=kind != "null",
         )
     # The object only wraps another type, as in {"type": {"type": "array", ...}}.
     return column_of(kind, depth + 1)
-
-
-_KNOWN_LOGICAL_TYPES: Final = {logical for _, logical in _LOGICAL}
 
 
 def _primitive_column(name: str) -> Column:
@@ -123,7 +154,6 @@ def _primitive_column(name: str) -> Column:
         nullable=name == "null",
         polars_can_decode=name != "null",
         has_vectorized_writer=name != "null",
-        to_arrow=_default_to_bytes if name == "bytes" else None,
     )
 
 
@@ -131,15 +161,19 @@ def _decimal_column(schema: Mapping[str, Any], *, has_fast_size: bool) -> Column
     """Return the column description for a decimal. One that needs 256 bits is converted value by value."""
     digits = schema["precision"]
     places = schema.get("scale", 0)
-    to_decimal = partial(_default_to_decimal, places)
-    if digits > _DIGITS_MAX:
-        return Column(
-            pa.decimal256(digits, places),
-            polars_can_decode=False,
-            has_vectorized_writer=False,
-            to_arrow=to_decimal,
+    if digits > _WIDE_DIGITS_MAX:
+        raise ConfigError(
+            f"cannot use the Avro schema: a decimal column has at most {_WIDE_DIGITS_MAX} digits, but a type "
+            f"has the precision {digits}"
         )
-    return Column(pa.decimal128(digits, places), polars_can_decode=has_fast_size, to_arrow=to_decimal)
+    is_narrow = digits <= _DIGITS_MAX
+    return Column(
+        pa.decimal128(digits, places) if is_narrow else pa.decimal256(digits, places),
+        polars_can_decode=is_narrow and has_fast_size,
+        has_vectorized_writer=is_narrow and schema.get("size", 0) <= _DECIMAL_BYTES,
+        to_arrow=partial(decimal_of, schema),
+        to_avro=partial(bytes_of_decimal, schema),
+    )
 
 
 def _array_column(schema: Mapping[str, Any], depth: int) -> Column:
@@ -156,38 +190,84 @@ def _array_column(schema: Mapping[str, Any], depth: int) -> Column:
 
 def _map_column(schema: Mapping[str, Any], depth: int) -> Column:
     item = column_of(schema["values"], depth + 1)
-    plain = item.to_arrow or _identity
-    avro = item.to_avro or _identity
     return Column(
         pa.map_(pa.string(), item.type),
         polars_can_decode=False,
         has_vectorized_writer=item.has_vectorized_writer,
-        to_arrow=lambda given: [(name, None if one is None else plain(one)) for name, one in given.items()],
-        to_avro=lambda pairs: {name: None if one is None else avro(one) for name, one in pairs},
+        to_arrow=partial(_map_to_pairs, _list_converter(item.to_arrow)),
+        to_avro=partial(_pairs_to_map, _list_converter(item.to_avro)),
     )
+
+
+def _map_to_pairs(convert: Callable[[Any], Any] | None, items: dict[str, Any]) -> list[tuple[str, Any]]:
+    return list(items.items() if convert is None else zip(items, convert(items.values()), strict=True))
+
+
+def _pairs_to_map(convert: Callable[[Any], Any] | None, pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    items = dict(pairs)
+    return items if convert is None else dict(zip(items, convert(items.values()), strict=True))
 
 
 def _union_column(schema: list[Avro], depth: int) -> Column:
     """Return the column description for an Avro union. Only a single type, with or without null, can be
     decoded and encoded in bulk.
     """
+    if (branch := only_branch(schema)) is not None:
+        return replace(column_of(branch, depth + 1), nullable="null" in schema)
+
+    # This also raises ConfigError for a recursive branch, for which no codec could be created.
+    nullable = any([column_of(branch, depth + 1).nullable for branch in schema])  # noqa: C419
+    column = Column(pa.string(), nullable=nullable, polars_can_decode=False, has_vectorized_writer=False)
+
     branches = [branch for branch in schema if branch != "null"]
-    if len(branches) == 1:
-        column = column_of(branches[0], depth + 1)
-        return replace(column, nullable="null" in schema)
     if branches and all(branch in ("int", "long", "float", "double") for branch in branches):
-        widest = pa.float64() if {"float", "double"} & {*branches} else pa.int64()
-        return Column(widest, nullable="null" in schema, polars_can_decode=False, has_vectorized_writer=False)
+        has_floats = bool({"float", "double"} & {*branches})
+        return replace(
+            column,
+            type=pa.float64() if has_floats else pa.int64(),
+            to_arrow=partial(_number_in_union, float if has_floats else int),
+            to_avro=partial(_number_as_branch, schema),
+        )
 
     # No column type holds all branches, so the values become JSON text.
-    return Column(
-        pa.string(),
-        nullable="null" in schema,
-        polars_can_decode=False,
-        has_vectorized_writer=False,
-        to_arrow=_to_json,
-        to_avro=json.loads,
-    )
+    codec = codec_of(schema)
+    return replace(column, to_arrow=partial(_to_text, codec), to_avro=partial(_from_text, codec))
+
+
+def _number_in_union(kind: type, plain: dict[str, Any]) -> Any:
+    (number,) = plain.values()
+    if isinstance(number, int) and kind(number) != number:
+        raise ValueError(f"is {number}, which a column of doubles cannot hold")
+    return kind(number)
+
+
+def _number_as_branch(branches: list[Avro], number: float) -> dict[str, Any]:
+    """Return a number as the plain value of a branch that holds it unchanged. Without such a branch, the
+    number is rounded to a float.
+    """
+    if "double" in branches:
+        return {branch_key(branches.index("double")): number}
+    with np.errstate(over="ignore"):
+        is_float = "float" in branches and float(np.float32(number)) == number
+    if not is_float and float(number).is_integer():
+        for index, branch in enumerate(branches):
+            if -_INTEGER_LIMITS.get(branch, 0) <= number < _INTEGER_LIMITS.get(branch, 0):
+                return {branch_key(index): int(number)}
+    if "float" not in branches:
+        raise ValueError(f"is {number}, which fits no branch of its union")
+    return {branch_key(branches.index("float")): number}
+
+
+def _to_text(codec: Codec, plain: Any) -> str:
+    return json.dumps(codec.to_json(plain), ensure_ascii=False)
+
+
+def _from_text(codec: Codec, text: str) -> Any:
+    try:
+        value = json.loads(text)
+    except (ValueError, RecursionError):
+        raise ValueError(f"is a union, so it must contain JSON text, got {text!r:.100}") from None
+    return codec.from_json(value)
 
 
 def _record_column(schema: Mapping[str, Any], depth: int) -> Column:
@@ -212,7 +292,10 @@ def _record_converter(changes: Mapping[str, Callable[[Any], Any] | None]) -> Cal
         converted = dict(given)
         for name, change in changed:
             value = converted[name]
-            converted[name] = None if value is None else change(value)
+            try:
+                converted[name] = None if value is None else change(value)
+            except ValueError as error:
+                raise _within(name, error) from None
         return converted
 
     return convert
@@ -221,49 +304,28 @@ def _record_converter(changes: Mapping[str, Callable[[Any], Any] | None]) -> Cal
 def _list_converter(change: Callable[[Any], Any] | None) -> Callable[[Any], Any] | None:
     if change is None:
         return None
-    return lambda values: [None if value is None else change(value) for value in values]
 
+    def convert(values: Any) -> list[Any]:
+        try:
+            return [None if value is None else change(value) for value in values]
+        except ValueError as error:
+            raise _within(ITEMS, error) from None
 
-def _default_to_bytes(value: Any) -> Any:
-    """Convert the default value of a bytes field to bytes. Avro schemas write it as a string with one
-    character per byte. Other values are returned unchanged.
-    """
-    return value.encode("latin-1") if isinstance(value, str) else value
-
-
-def _default_to_decimal(places: int, value: Any) -> Any:
-    """Convert a decimal's default, which is given as its encoded bytes, to a Decimal. Other values pass
-    through.
-    """
-    if not isinstance(value, bytes | str):
-        return value
-    return Decimal(f"{int.from_bytes(_default_to_bytes(value), 'big', signed=True)}e-{places}")
+    return convert
 
 
 def default_of(field: Mapping[str, Any]) -> pa.Scalar | None:
-    """Return a record field's default as an Arrow scalar, or None if it has none or is too complex to convert
-    directly.
-    """
+    """Return a record field's default as an Arrow scalar, or None if it has no valid one."""
     if "default" not in field:
         return None
     column = column_of(field["type"])
-    given = field["default"]
-    if isinstance(given, dict) or (isinstance(given, list) and given):
-        return None
     try:
+        given = plain_default(field["type"], field["default"])
         if given is not None and column.to_arrow is not None:
             given = column.to_arrow(given)
         return pa.scalar(given, column.type)
-    except (pa.ArrowException, TypeError, ValueError):
+    except (pa.ArrowException, OverflowError, TypeError, ValueError):
         return None
-
-
-def names_match(written: Avro, wanted: Avro) -> bool:
-    """Return whether the writer's named type matches the reader's name or one of its aliases, ignoring
-    namespaces.
-    """
-    names = (wanted["name"], *wanted.get("aliases", ()))
-    return written["name"].rpartition(".")[2] in (name.rpartition(".")[2] for name in names)
 
 
 def named_types_match(written: Avro, wanted: Avro) -> bool:
@@ -306,23 +368,12 @@ def _without_null(schema: Avro) -> Avro:
     return others[0] if len(others) == 1 else schema
 
 
-def _identity(value: Any) -> Any:
-    return value
-
-
-def _to_json(value: Any) -> str:
-    return json.dumps(value, ensure_ascii=False, default=_text_of)
-
-
-def _text_of(value: Any) -> str:
-    return value.decode("latin-1") if isinstance(value, bytes) else str(value)
-
-
 def rewrite_for_polars(schema: Avro, name_counter: list[int] | None = None) -> Avro:
     """Rewrite a schema so that polars can read it.
 
     Every named type gets a unique name, because a type that is expanded twice would define its name twice.
-    Enums become ints, which have the same encoding, because polars fails on enums.
+    Enums become ints, which have the same encoding, because polars fails on enums. Times of day become
+    integers, because polars would replace an invalid one with null.
     """
     # The counter of named types is a list, so that all recursive calls share it.
     name_counter = [0] if name_counter is None else name_counter
@@ -332,6 +383,8 @@ def rewrite_for_polars(schema: Avro, name_counter: list[int] | None = None) -> A
         return schema
     if schema["type"] == "enum":
         return "int"
+    if schema.get("logicalType") in ("time-millis", "time-micros") and schema["type"] in ("int", "long"):
+        return schema["type"]
     return _rewrite_definition(schema, name_counter)
 
 

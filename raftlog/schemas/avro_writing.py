@@ -14,7 +14,8 @@ import pyarrow.compute as pc
 from raftlog.record.arrow import Integers, np, pa
 from raftlog.record.arrow_rows import lengths_of, varints
 from raftlog.record.layout import varint
-from raftlog.schemas.avro_types import Avro
+from raftlog.schemas.avro_plain import Avro
+from raftlog.schemas.nested import entries_of, lengths_of_lists
 
 BYTES: Final = pa.large_binary()
 _END_OF_BLOCKS: Final = b"\0"
@@ -36,7 +37,7 @@ def avro_of(array: pa.Array, schema: Avro) -> pa.LargeBinaryArray:
     if not isinstance(kind, str):
         return avro_of(array, kind)
 
-    if kind == "record":
+    if kind in ("record", "error"):
         fields = [
             avro_of(array.field(number), field["type"]) for number, field in enumerate(schema["fields"])
         ]
@@ -44,11 +45,12 @@ def avro_of(array: pa.Array, schema: Avro) -> pa.LargeBinaryArray:
     if kind == "array":
         return _encode_blocks(array, avro_of(pc.list_flatten(array), schema["items"]))
     if kind == "map":
-        pairs = _concatenate_rows(_with_lengths(array.keys), avro_of(array.items, schema["values"]))
+        keys, values = entries_of(array)
+        pairs = _concatenate_rows(_with_lengths(keys), avro_of(values, schema["values"]))
         return _encode_blocks(array, pairs)
     if kind == "enum":
         return _encode_integers(pc.index_in(array, value_set=pa.array(schema["symbols"], pa.string())))
-    if isinstance(schema, Mapping) and schema.get("logicalType") == "decimal":
+    if pa.types.is_decimal(array.type):
         return _encode_decimal_column(array, schema)
     if kind == "fixed":
         # A value of the wrong size becomes null, which tells the caller that the schema does not allow the
@@ -79,10 +81,7 @@ def _encode_blocks(array: pa.Array, items: pa.LargeBinaryArray) -> pa.LargeBinar
     """Encode each list or map, given its encoded ``items``, as a single Avro block followed by the end
     marker.
     """
-    if pa.types.is_map(array.type):
-        lengths = np.diff(array.offsets.to_numpy())
-    else:
-        lengths = pc.fill_null(pc.list_value_length(array), 0).to_numpy()
+    lengths = lengths_of_lists(array)
     ends = np.zeros(len(array) + 1, np.int64)
     np.cumsum(lengths, out=ends[1:])
     joined = pc.binary_join(pa.LargeListArray.from_arrays(pa.array(ends), items), pa.scalar(b"", BYTES))

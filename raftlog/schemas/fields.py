@@ -6,7 +6,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
-from typing import Any, TypeAlias
+from typing import Any, Final, TypeAlias
 
 import pyarrow.compute as pc
 
@@ -62,10 +62,16 @@ class Field:
     """True if an object with unknown fields is invalid."""
     omits_null: bool = False
     """True if the field is left out of the JSON output when it is null."""
+    keeps_null: bool = False
+    """True if a column of JSON text has an explicit null as the text ``null``, unlike an absent field."""
     plain: Callable[[Any], Any] | None = None
     """Converts a pydantic model's attribute to a value that pyarrow accepts. It is None if no conversion is
     needed.
     """
+
+
+JSON_TEXT_FIELD: Final = Field(type=pa.string(), parsed=None, is_json=True)
+"""An unnamed field whose values may have any type."""
 
 
 def struct_of(children: Sequence[Field]) -> Field:

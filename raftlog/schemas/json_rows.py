@@ -245,6 +245,9 @@ def _struct_converter(field: Field, allows_unknown_keys: bool) -> _Convert:
             path = _child_path(where, child.key)
             if child.key not in value and not child.nullable:
                 raise Unfit(f"{path} is missing")
+            if child.keeps_null and child.key in value:
+                row[child.name] = _to_json_text(value[child.key])
+                continue
             try:
                 row[child.name] = convert_child(value.get(child.key), path)
             except Unfit:

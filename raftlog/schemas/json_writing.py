@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+from contextlib import suppress
+from datetime import datetime, timedelta, timezone
 from typing import Any, Final
 
 import pyarrow.compute as pc
@@ -10,13 +12,17 @@ import pyarrow.compute as pc
 from raftlog.errors import InvalidRecord
 from raftlog.record.arrow import pa
 from raftlog.record.arrow_rows import is_bytes_or_text
+from raftlog.schemas.far_times import far_times
 from raftlog.schemas.fields import Field, is_list
+from raftlog.schemas.nested import entries_of
 from raftlog.util.json_values import BYTES_ADVICE
 
 TEXT: Final = pa.large_string()
 _ESCAPES: Final = (("\\", "\\\\"), ('"', '\\"'), ("\n", "\\n"), ("\r", "\\r"), ("\t", "\\t"))
 _TO_ESCAPE: Final = r'["\\\x00-\x1f]'
 _US_PER_S: Final = 1_000_000
+_OFFSET_MAX: Final = timedelta(hours=23, minutes=59)
+_UNIT_NAMES: Final = {"s": "seconds", "ms": "milliseconds", "us": "microseconds"}
 
 
 def texts_of(array: pa.Array, field: Field) -> pa.LargeStringArray:
@@ -49,9 +55,10 @@ def _encode_column(array: pa.Array, field: Field) -> pa.LargeStringArray:
         return _encode_lists(array, texts_of(pc.list_flatten(array), field.children[0]), "[]")
     if kinds.is_map(kind):
         # A map is written like a list of "key":value pairs, in braces.
-        names = _quote_strings(_as_text(array.keys, field))
-        pairs = _concatenate_rows(names, ":", texts_of(array.items, field.children[1]))
-        pair_type = pa.struct([("key", array.keys.type), ("value", array.items.type)])
+        keys, values = entries_of(array)
+        names = _quote_strings(_as_text(keys, field))
+        pairs = _concatenate_rows(names, ":", texts_of(values, field.children[1]))
+        pair_type = pa.struct([("key", keys.type), ("value", values.type)])
         return _encode_lists(array.cast(pa.list_(pair_type)), pairs, "{}")
 
     if kinds.is_floating(kind):
@@ -60,7 +67,9 @@ def _encode_column(array: pa.Array, field: Field) -> pa.LargeStringArray:
         return array.cast(TEXT)
     if is_bytes_or_text(kind):
         return _quote_strings(_as_text(array, field))
-    # The remaining types are decimals, dates, times and durations.
+    if kinds.is_timestamp(kind) or kinds.is_date(kind):
+        return _concatenate_rows('"', _format_times(array, field), '"')
+    # The remaining types are decimals, times of day and durations.
     return _concatenate_rows('"', _format_without_escaping(array), '"')
 
 
@@ -71,6 +80,28 @@ def _encode_floats(array: pa.Array) -> pa.LargeStringArray:
         for printed, written in (("nan", '"NaN"'), ("inf", '"Infinity"'), ("-inf", '"-Infinity"')):
             texts = pc.if_else(pc.equal(texts, printed), pa.scalar(written, TEXT), texts)
     return texts
+
+
+def _format_times(array: pa.Array, field: Field) -> pa.LargeStringArray:
+    """Format dates and timestamps. RFC 3339 has only four digits for the year, and Python has no year 0."""
+    texts = _format_without_escaping(array)
+    is_far = far_times(array)
+    if is_far is None:
+        return texts
+    far_texts = [_format_far_time(time, field) for time in array.filter(is_far)]
+    return pc.replace_with_mask(texts, is_far, pa.array(far_texts, TEXT))
+
+
+def _format_far_time(time: pa.Scalar, field: Field) -> str:
+    """Format a time such as 9999-12-31T23:59:59-05:00, whose year is valid only in another zone than UTC."""
+    if getattr(time.type, "tz", None) is not None:
+        offset = _OFFSET_MAX if time.value < 0 else -_OFFSET_MAX
+        with suppress(OverflowError):
+            local = datetime(1970, 1, 1) + offset + timedelta(**{_UNIT_NAMES[time.type.unit]: time.value})
+            return local.replace(tzinfo=timezone(offset)).isoformat()
+    raise InvalidRecord(
+        f"cannot encode the rows as JSON: {field.name or 'a list'} has a time outside the years 1 to 9999"
+    )
 
 
 def _format_without_escaping(array: pa.Array) -> pa.LargeStringArray:

@@ -107,6 +107,11 @@ class Keys:
         row.
         """
         columns, reasons = decode_nullable(self.schema, keys, headers)
+        if reasons:
+            # A key that has lost a field would equal other keys, so none of it is kept.
+            fits = np.ones(len(keys), bool)
+            fits[[*reasons]] = False
+            columns = spread(columns.filter(pa.array(fits)), fits)
         column = columns.flatten()[0] if self.schema.is_bare else columns
         return column, reasons
 

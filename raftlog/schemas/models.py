@@ -192,7 +192,7 @@ class _Reader:
                 pc.match_substring_regex(pa.array([""]), pattern)
             except (pa.ArrowInvalid, TypeError):
                 # ``parsed=None`` turns off bulk parsing, so that pydantic validates each value.
-                return Field(type=pa.string(), parsed=None)
+                return Field(type=pa.string(), parsed=None, nullable=False)
             checks.append(lambda array: pc.match_substring_regex(array, pattern))
         transforming_settings = {"strip_whitespace", "to_lower", "to_upper"}
         return _scalar_field(

@@ -37,8 +37,10 @@ class Registry:
       does not fit if its record type has another name than in the latest schema.
     - Of a JSON Schema, the columns use the fields' types, ``required``, and the formats ``date-time`` and
       ``date``. The other keywords are validated in writes, but not in reads. A recursive field, or one that
-      allows several types, becomes JSON text.
+      allows several types, becomes JSON text. The properties of alternatives are optional columns.
     - With ``message``, the Protobuf values that you write begin with the registry's schema id.
+
+    See docs/reference/formats.md for what the columns keep, and for the values that are rejected.
 
     Args:
         url: The registry's URL, such as ``http://user:password@registry:8081``. Separate several URLs with

@@ -59,6 +59,8 @@ class Registered(NamedTuple):
     references: tuple[Registered, ...]
     """The schemas that this one refers to. The ``name`` of each is the name that the reference uses."""
     name: str = ""
+    encryption_rules: tuple[str, ...] = ()
+    """The names of the rules by which Confluent's serializers encrypt fields or whole values."""
 
 
 class UnknownSchema(ConfigError):
@@ -220,7 +222,9 @@ class Connection:
             # A reference that names no context is in the context of the schema that contains it.
             subject = reference.subject if _context_of(reference.subject) else context + reference.subject
             what = f"version {reference.version} of subject {subject!r}"
-            version = self._call(what, partial(self._client.get_version, subject, reference.version))
+            # A soft-deleted version still exists, and the values that refer to it stay readable.
+            request = partial(self._client.get_version, subject, reference.version, deleted=True)
+            version = self._call(what, request)
             references.append(
                 self._to_registered_schema(
                     version.schema, version.schema_id, _context_of(subject), reference.name
@@ -232,6 +236,7 @@ class Connection:
             text=schema.schema_str,
             references=tuple(references),
             name=name,
+            encryption_rules=_encryption_rules(schema),
         )
 
     def _call(self, what: str, request: Callable[[], T], may_lack_path: bool = False) -> T:
@@ -275,6 +280,13 @@ class Connection:
         for secret in self._secrets:
             text = text.replace(secret, "…")
         return text
+
+
+def _encryption_rules(schema: Any) -> tuple[str, ...]:
+    """Return the names of a schema's active rules of the types ENCRYPT and ENCRYPT_PAYLOAD."""
+    rule_set = schema.rule_set
+    rules = [] if rule_set is None else [*(rule_set.domain_rules or ()), *(rule_set.encoding_rules or ())]
+    return tuple(rule.name for rule in rules if (rule.type or "").startswith("ENCRYPT") and not rule.disabled)
 
 
 def _context_of(subject: str) -> str:

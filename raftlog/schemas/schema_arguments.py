@@ -10,6 +10,7 @@ from raftlog.schemas.json_schema import JsonSchema
 from raftlog.schemas.keys import PlainSchema
 from raftlog.schemas.models import schema_of_model
 from raftlog.schemas.registry import Registry
+from raftlog.schemas.registry_client import Registered
 from raftlog.schemas.value_schema import ValueSchema
 from raftlog.util.visible import redact_address
 
@@ -81,6 +82,17 @@ def _latest_registered_schema(registry: Registry, topic: str, of_keys: bool) -> 
     """Return the registry's latest schema for the values or the keys of a topic."""
     subject = registry.subject or f"{topic}-{'key' if of_keys else 'value'}"
     latest = registry.connection().latest(subject)
+    schema = _schema_for(latest, registry, subject, of_keys)
+    if latest.encryption_rules:
+        schema.write_error = (
+            f"cannot write values of subject {subject!r}: its rule {latest.encryption_rules[0]!r} requires "
+            "encryption, which raftlog does not apply. Serialize the values with Confluent's serializer, and "
+            "write them as bytes, without a schema"
+        )
+    return schema
+
+
+def _schema_for(latest: Registered, registry: Registry, subject: str, of_keys: bool) -> ValueSchema:
     if latest.kind == "AVRO":
         from raftlog.schemas.avro_schema import AvroSchema
 

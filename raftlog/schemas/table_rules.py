@@ -24,6 +24,10 @@ class TableRules:
     """True if the format cannot distinguish a column ``a.b`` from the field ``b`` of a column ``a``."""
     taken_names: frozenset[str] = frozenset()
     """The names that a top-level column cannot have, because partition fields have them."""
+    partitions_by_nan: bool = True
+    """True if a partition column may have NaN."""
+    upserted_days_max: int | None = None
+    """How many days before or after 1970 a date in an upsert may be, or None if there is no limit."""
 
     def widens(self, present: pa.DataType, wider: pa.DataType) -> bool:
         """Return whether a column can be changed from the first type to the second."""

@@ -6,6 +6,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Mapping
 from typing import NamedTuple
 
+from raftlog.errors import ConfigError
 from raftlog.record.arrow import Booleans, Integers, np, pa
 
 
@@ -15,7 +16,8 @@ class Decoded(NamedTuple):
     columns: pa.StructArray
     reasons: dict[int, str]
     """The reason why each invalid row does not match the schema, by row number. Those rows are null in
-    ``columns``.
+    ``columns``, unless the value is valid for its format and only a column cannot hold a part of it. Then the
+    row keeps its other fields.
     """
 
 
@@ -39,6 +41,13 @@ class ValueSchema(ABC):
     """True if the schema describes a single value, such as a string, instead of a record with fields. This is
     common for keys.
     """
+    write_error: str | None = None
+    """The reason why values of this schema may only be read, or None if they may be written too."""
+
+    def check_writable(self) -> None:
+        """Raise ConfigError if values of this schema must not be written."""
+        if self.write_error is not None:
+            raise ConfigError(self.write_error)
 
     @abstractmethod
     def decode(self, values: pa.BinaryArray, headers: pa.ListArray | None = None) -> Decoded:

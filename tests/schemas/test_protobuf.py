@@ -64,7 +64,8 @@ def test_bad_value_affects_only_its_own_row() -> None:
     rows, reasons = decode(schema, *values)
     assert sorted(reasons) == [3, 400, 401, 999]
     assert reasons[3].startswith("not a valid Protobuf shop.Order")
-    assert reasons[401] == "expected message [1] of the schema, got message [0]"
+    assert reasons[401].startswith("expected message [1] of the schema, got message [0]")
+    assert reasons[401].endswith("add new messages only at the end of the file")
     assert [row and row["id"] for row in rows] == [None if n in reasons else n for n in range(1000)]
 
 

@@ -8,12 +8,14 @@ import struct
 from decimal import Decimal
 from functools import cache
 
+import fastavro
 import pyarrow as pa
 import pytest
 from confluent_kafka.schema_registry import Schema
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from raftlog.errors import ConfigError
 from raftlog.record.layout import varint
 from raftlog.schemas.avro_limits import EMPTY_MAX
 from raftlog.schemas.inferring import infer_schema
@@ -24,6 +26,7 @@ from tests.random_inputs import damaged, damages, inputs
 from tests.schemas.schema_kit import ORDER, VALUE, Fixture, Order, decode, order, record, written
 
 NOTHING = {"type": "record", "name": "Nothing", "fields": [{"name": "a", "type": "null"}]}
+NO_BYTES = {"type": "fixed", "name": "Nil", "size": 0}
 PAYMENT = record(user="string", amount="long")
 
 
@@ -55,9 +58,13 @@ def test_values_cannot_forge_the_separators_between_them(subject) -> None:
 
 
 @pytest.mark.quick_cases("null")
-@pytest.mark.parametrize("item", ["null", NOTHING, {"type": "fixed", "name": "Nil", "size": 0}])
+@pytest.mark.parametrize("item", ["null", NOTHING, NO_BYTES])
 def test_lists_of_zero_byte_items_are_limited(subject, item) -> None:
     number = subject.register(record(lists={"type": "array", "items": {"type": "array", "items": item}}))
+    if item is NO_BYTES and fastavro.__version_info__ >= (1, 16):
+        with pytest.raises(ConfigError, match="fastavro rejects it: fixed size must be a positive"):
+            subject.of_topic()
+        return
     few, many = varint(3) + b"\0", varint(EMPTY_MAX // 2) + b"\0"
     bodies = [
         varint(1) + few + b"\0",

@@ -1,0 +1,187 @@
+"""Defines the *plain* form of Avro values, in which fastavro reads and writes them without changing any.
+
+With a schema as it was registered, fastavro does not say which branch of a union it has read, guesses the
+branch when it writes, and rounds or rejects logical types in ways that differ between its releases. It is
+therefore given a plain schema, which has the same encoding:
+
+- There are no logical types, so a time is an integer and a decimal is bytes.
+- In a union of several types, each branch other than null is a record with one field, whose name has the
+  branch's index. The plain value of branch 2 is ``{"b2": value}``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from decimal import Decimal
+from itertools import count
+from typing import Any, Final, TypeAlias
+
+Avro: TypeAlias = Any
+"""An Avro schema in which all references to named types are expanded."""
+Converter: TypeAlias = Callable[[Any], Any]
+
+NAMED_KINDS: Final = ("record", "enum", "fixed")
+TIME_TYPES: Final = {
+    ("int", "date"): ("date", 1),
+    ("int", "time-millis"): ("time", 10**3),
+    ("long", "time-micros"): ("time", 10**6),
+    ("long", "timestamp-millis"): ("timestamp", 10**3),
+    ("long", "timestamp-micros"): ("timestamp", 10**6),
+    ("long", "timestamp-nanos"): ("timestamp", 10**9),
+    ("long", "local-timestamp-millis"): ("timestamp", 10**3),
+    ("long", "local-timestamp-micros"): ("timestamp", 10**6),
+    ("long", "local-timestamp-nanos"): ("timestamp", 10**9),
+}
+"""For each logical type of times, what it measures, and its units per second (or per day, for a date)."""
+
+
+def definition_of(schema: Avro) -> Mapping[str, Any]:
+    """Return a type as a JSON object whose "type" is a name, such as "long", "record" or "union"."""
+    if isinstance(schema, list):
+        return {"type": "union", "branches": schema}
+    if not isinstance(schema, Mapping):
+        return {"type": schema}
+    if not isinstance(schema["type"], str):  # The object only wraps another type.
+        return definition_of(schema["type"])
+    return {**schema, "type": "record"} if schema["type"] == "error" else schema
+
+
+def kind_of(schema: Avro) -> str:
+    """Return the name of a type's kind, such as "long", "record" or "union"."""
+    return str(definition_of(schema)["type"])
+
+
+def is_decimal(definition: Mapping[str, Any]) -> bool:
+    """Return whether a type is a decimal."""
+    return definition.get("logicalType") == "decimal" and definition["type"] in ("bytes", "fixed")
+
+
+def time_type_of(definition: Mapping[str, Any]) -> tuple[str, int] | None:
+    """Return a type's entry in :data:`TIME_TYPES`, or None if it is not a time."""
+    return TIME_TYPES.get((definition["type"], str(definition.get("logicalType"))))
+
+
+def only_branch(branches: list[Avro]) -> Avro | None:
+    """Return the only branch of a union other than null, or None if it has several or none."""
+    others = [branch for branch in branches if branch != "null"]
+    return others[0] if len(others) == 1 else None
+
+
+def branch_key(index: int) -> str:
+    """Return the key under which a plain value has the branch with this index."""
+    return f"b{index}"
+
+
+def plain_schema(schema: Avro, numbers: Iterator[int] | None = None) -> Avro:
+    """Return the plain schema for a type.
+
+    Args:
+        numbers: Numbers the named types, because one that was expanded twice would define its name twice.
+    """
+    numbers = numbers or count()
+    definition = definition_of(schema)
+    kind = definition["type"]
+    if kind == "union":
+        return _plain_union(definition["branches"], numbers)
+    if kind == "record":
+        return _plain_record({field["name"]: field["type"] for field in definition["fields"]}, numbers)
+    if kind in ("array", "map"):
+        inner = "items" if kind == "array" else "values"
+        return {"type": kind, inner: plain_schema(definition[inner], numbers)}
+    if kind in ("enum", "fixed"):
+        attribute = "symbols" if kind == "enum" else "size"
+        return {"type": kind, "name": f"n{next(numbers)}", attribute: definition[attribute]}
+    return kind
+
+
+def _plain_union(branches: list[Avro], numbers: Iterator[int]) -> Avro:
+    if only_branch(branches) is not None:
+        return [plain_schema(branch, numbers) for branch in branches]
+    return [
+        "null" if kind_of(branch) == "null" else _plain_record({branch_key(index): branch}, numbers)
+        for index, branch in enumerate(branches)
+    ]
+
+
+def _plain_record(types: Mapping[str, Avro], numbers: Iterator[int]) -> Avro:
+    fields = [{"name": name, "type": plain_schema(kind, numbers)} for name, kind in types.items()]
+    return {"type": "record", "name": f"n{next(numbers)}", "fields": fields}
+
+
+def plain_default(schema: Avro, default: Any) -> Any:
+    """Convert a field's default, which the schema has as JSON, to a plain value.
+
+    Raises:
+        ValueError: The default is not of this type.
+    """
+    definition = definition_of(schema)
+    kind = definition["type"]
+    if kind == "union":
+        return _plain_default_of_union(definition["branches"], default)
+    if kind in ("float", "double") and not isinstance(default, bool | list | dict | None):
+        return float(default)
+    is_valid = type(default) is _JSON_TYPES.get(kind)
+    if not is_valid:
+        raise ValueError(f"the default {default!r:.100} is not a valid {kind}")
+
+    if kind == "record":
+        return {
+            field["name"]: plain_default(field["type"], default.get(field["name"], field.get("default")))
+            for field in definition["fields"]
+        }
+    if kind == "array":
+        return [plain_default(definition["items"], item) for item in default]
+    if kind == "map":
+        return {key: plain_default(definition["values"], item) for key, item in default.items()}
+    # JSON has bytes as a string with one character per byte.
+    return default.encode("latin-1") if kind in ("bytes", "fixed") else default
+
+
+_JSON_TYPES: Final[Mapping[str, type]] = {
+    "null": type(None),
+    "boolean": bool,
+    "array": list,
+    **dict.fromkeys(("int", "long"), int),
+    **dict.fromkeys(("record", "map"), dict),
+    **dict.fromkeys(("string", "enum", "bytes", "fixed"), str),
+}
+
+
+def _plain_default_of_union(branches: list[Avro], default: Any) -> Any:
+    """Return the default as a value of the first branch that it fits, as Avro 1.12 specifies."""
+    for index, branch in enumerate(branches):
+        try:
+            value = plain_default(branch, default)
+        except ValueError:
+            continue
+        return value if value is None or only_branch(branches) is not None else {branch_key(index): value}
+    raise ValueError(f"the default {default!r:.100} fits no branch of its union")
+
+
+def decimal_of(definition: Mapping[str, Any], encoded: bytes) -> Decimal:
+    """Convert the bytes of a decimal. Raise ValueError if it has more digits than its type allows."""
+    unscaled = int.from_bytes(encoded, "big", signed=True)
+    if abs(unscaled) >= 10 ** definition["precision"]:
+        raise ValueError(too_many_digits(definition["precision"]))
+    return Decimal(f"{unscaled}e-{definition.get('scale', 0)}")
+
+
+def bytes_of_decimal(definition: Mapping[str, Any], number: Decimal) -> bytes:
+    """Encode a decimal. Raise ValueError if its type cannot hold it unchanged."""
+    precision = definition["precision"]
+    scale = definition.get("scale", 0)
+    # Check the exponent first, because a short text such as 1e999999999 would take minutes to expand.
+    if not number.is_finite() or (number and not -scale <= number.adjusted() < precision - scale):
+        raise ValueError(f"does not fit into a decimal with the precision {precision} and the scale {scale}")
+
+    numerator, denominator = number.as_integer_ratio()
+    unscaled, remainder = divmod(numerator * 10**scale, denominator)
+    if remainder:
+        raise ValueError(f"has more than {scale} decimal places")
+    size = definition["size"] if definition["type"] == "fixed" else (unscaled.bit_length() + 8) // 8
+    return int(unscaled).to_bytes(size, "big", signed=True)
+
+
+def too_many_digits(precision: int) -> str:
+    """Return the reason for a decimal that exceeds its type."""
+    return f"has more than the {precision} digits that its decimal type allows"
