@@ -157,8 +157,7 @@ def write_delta(
 ) -> WriteResult:
     """Run a Dataset and append all its rows to a Delta table in one commit, like :func:`write_iceberg`.
 
-    The offsets are stored as the versions of the table's application transactions. Requires Ray 2.58 or
-    newer.
+    The offsets are stored as the versions of the table's application transactions.
 
     A column raises ConfigError if it holds durations, times of day or decimals of more than 38 digits, or if
     names in an explicit schema differ only in case. With ``key``, so does a new field in the structs of a

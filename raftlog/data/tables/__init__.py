@@ -11,5 +11,6 @@ commit, and do not depend on Ray. ``iceberg_files.py``, ``delta_files.py`` and `
 data files in Ray tasks, with the help of ``running.py``. ``fitting.py`` casts rows to a table's schema,
 and ``adapting.py`` finds columns for the awkward fields of JSON without a schema. ``creation.py`` describes
 tables to create. ``changes.py`` handles upserts and deletes, with ``debezium.py`` and ``unchanged_values.py``
-for Debezium's events. ``blocks.py`` sets aside the rows that a table cannot take.
+for Debezium's events. ``rejecting.py`` finds the rows that a table cannot take, and ``blocks.py`` sets them
+aside.
 """

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 import numpy as np
@@ -84,6 +84,14 @@ class Block:
             raise error
         places = (RecordPlace(**place) for place in self.places.filter(mask).to_pylist())
         return replace(self.filter(~mask), rejected=self.rejected | dict.fromkeys(places, error.message))
+
+    def reject_each(self, reasons: Mapping[int, str]) -> Block:
+        """Return the block without the rows of these numbers, and note them as dead letters."""
+        assert self.places is not None, "only rows with places can become dead letters"
+        is_kept = np.ones(len(self.deletes), bool)
+        is_kept[[*reasons]] = False
+        rejected = {RecordPlace(**self.places[row].as_py()): reason for row, reason in reasons.items()}
+        return replace(self.filter(is_kept), rejected=self.rejected | rejected)
 
     def nulls(self, name: str) -> np.ndarray:
         """Return a mask of the rows that have no value in a column, which may be missing altogether."""

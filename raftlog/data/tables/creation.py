@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
+from typing import Final
 
 import pyarrow as pa
 
 from raftlog.data.tables.fitting import additional_fields
 from raftlog.errors import ConfigError
+from raftlog.schemas.nested import name_of, parts_of_type
+
+_DIGITS_MAX: Final = 38
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,6 +66,20 @@ def parse_creation_options(create: bool | pa.Schema, partition_by: str | Sequenc
             )
         return None
     return Creation(None if create is True else create, columns)
+
+
+def check_decimals(fields: Iterable[pa.Field], table: str) -> None:
+    """Raise ConfigError if a new column has a decimal with more digits than Iceberg and Delta allow."""
+    for field in fields:
+        for path, kind in parts_of_type(field.type, (field.name,)):
+            if pa.types.is_decimal(kind) and kind.precision > _DIGITS_MAX:
+                narrow = f"pa.decimal128({_DIGITS_MAX}, {min(kind.scale, _DIGITS_MAX)})"
+                raise ConfigError(
+                    f"cannot add column {name_of(path)!r} to {table}: a decimal may have at most "
+                    f"{_DIGITS_MAX} digits, but this one has {kind.precision}",
+                    hint=f"give it the type {narrow} in the table, for a new table with "
+                    "create=pa.schema(…). Values that fit that type are then stored unchanged",
+                )
 
 
 def check_partitioning(columns: Sequence[str], schema: pa.Schema) -> None:

@@ -7,7 +7,7 @@ after the pipeline's last commit, the offsets of the restored version are used.
 Three further application transactions each store a version number of the table: the version of each
 pipeline's last commit, the version of the last RESTORE that any pipeline has seen, and the version of the
 last maintenance (``delta_upkeep.py``). The first two reveal a RESTORE even after its entry has expired from
-the log.
+the log. ``delta_expiry.py`` handles tables that let application transactions expire.
 
 A commit creates the next file of the Delta log, which the store allows only if the file does not exist yet.
 On a conflict, deltalake would retry with the following file without comparing the offsets, so its retries are
@@ -18,12 +18,12 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from importlib.metadata import version
 from itertools import takewhile
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import Any, Final, TypeVar
 from uuid import uuid4
 
 import numpy as np
@@ -57,7 +57,10 @@ try:
         TableNotFoundError,
     )
     from deltalake.fs import DeltaStorageHandler
+    from deltalake.transaction import AddAction
 
+    from raftlog.data.tables import delta_expiry
+    from raftlog.data.tables.delta_expiry import stored_version
     from raftlog.data.tables.delta_upkeep import NO_HOOKS, UPKEEP_INTERVAL_VERSIONS, maintain
 except ImportError as error:
     raise ConfigError(
@@ -70,8 +73,7 @@ if tuple(map(int, version("deltalake").split(".")[:2])) < (1, 6):
         "with the rows: pip install 'raftlog[data,tables]'"
     )
 
-if TYPE_CHECKING:
-    from deltalake.transaction import AddAction
+__all__ = ["AddAction", "DeltaLog", "Written", "arrow_schema"]
 
 T = TypeVar("T")
 
@@ -103,6 +105,7 @@ _PERMANENT_ERRORS: Final = (
 )
 """Permanent errors, which are not retried."""
 _PLANNING_ERROR: Final = "Error during planning"
+_UNSUPPORTED_FEATURES: Final = "Unsupported table features"
 _ACTION: Final = "raftlog_merge_action"
 """The column that tells a merge what to do with each of its source rows."""
 _UPSERT, _DELETE, _INSERT = range(3)
@@ -138,7 +141,10 @@ class DeltaLog:
     """
 
     # deltalake can add a field to the values of a map, but then cannot merge into the table or query it.
-    rules = TableRules(extends_maps=False, omits_empty_siblings=True, stored_name=str.lower)
+    # Its merge panics on a date beyond about the year 262,000.
+    rules = TableRules(
+        extends_maps=False, omits_empty_siblings=True, stored_name=str.lower, upserted_days_max=95_000_000
+    )
 
     def __init__(
         self,
@@ -214,7 +220,7 @@ class DeltaLog:
             for name in _WRITER_RULE_KEYS & {*field.metadata}
         ]
 
-        # Ray before 2.61 would write files with the logical column names, which readers would see as nulls.
+        # The files would have the logical column names, which readers would see as nulls.
         if (mode := table.metadata().configuration.get("delta.columnMapping.mode", "none")).lower() != "none":
             raise ConfigError(
                 f"cannot write to {self}, because it uses column mapping (delta.columnMapping.mode is "
@@ -239,17 +245,28 @@ class DeltaLog:
                 self.has_long_history = False
                 return Positions()
             self.has_long_history = self._has_version(table.version() - LONG_HISTORY_VERSIONS)
+            if (retention := table.metadata().configuration.get(delta_expiry.RETENTION_PROPERTY)) is not None:
+                delta_expiry.warn_of_expiry(str(self), retention)
+
             positions, _ = self._positions(table, step)
-            return positions
+            lacks_offsets = not step.written <= positions.offsets.keys()
+            return replace(
+                positions,
+                is_renewal_due=bool(positions.offsets) and delta_expiry.is_renewal_due(table, step),
+                may_have_expired=lacks_offsets and self._may_have_dropped_offsets(table, step),
+            )
 
         return self._with_retries(attempt, f"load {self}", LOAD_TIMEOUT_S)
+
+    def store(self) -> DeltaStorageHandler:
+        """Return deltalake's client of the table's store, whose paths are relative to the table."""
+        return DeltaStorageHandler(self.uri, self.storage_options)
 
     def _has_version(self, number: int) -> bool:
         """Return whether the table's log still has the entry of a version."""
         if number < 0:
             return False
-        store = DeltaStorageHandler(self.uri, self.storage_options)
-        (entry,) = store.get_file_info([f"_delta_log/{number:020}.json"])
+        (entry,) = self.store().get_file_info([f"_delta_log/{number:020}.json"])
         return bool(entry.type == pyarrow.fs.FileType.File)
 
     def _positions(self, table: DeltaTable, step: Step) -> tuple[Positions, int | None]:
@@ -259,7 +276,8 @@ class DeltaLog:
         stored = _positions_in(table, step)
         version = table.version()
         restore = None
-        last_commit = table.transaction_version(_pipeline_app_id(step))
+        source = table
+        last_commit = stored_version(table, _pipeline_app_id(step))
         # A Delta RESTORE after the pipeline's last commit would make the stored offsets wrong, and searching
         # the table's history for one is slow. Skip the search if there are no offsets, or if the pipeline's
         # last commit is the table's current version.
@@ -276,16 +294,51 @@ class DeltaLog:
                 continue
             # Commits by older releases do not name their group.
             if WRITE_ID_KEY in commit and commit.get(GROUP, step.pipeline) == step.pipeline:
+                if last_commit is not None and last_commit < commit["version"] and GROUP in commit:
+                    self._check_not_outdated(source, step, commit["version"])
                 break
             if commit.get("operation") == "RESTORE":
-                restored = self._restored_by(commit, step)
-                stored = _positions_in(restored, step)
-                version = restored.version()
-                last_commit = restored.transaction_version(_pipeline_app_id(step))
+                source = self._restored_by(commit, step)
+                stored = _positions_in(source, step)
+                version = source.version()
+                last_commit = stored_version(source, _pipeline_app_id(step))
                 restore = restore or commit["version"]
         else:
             self._check_for_expired_restore(table, step, stored, last_commit, oldest)
         return stored, restore
+
+    def _check_not_outdated(self, table: DeltaTable, step: Step, newest_commit: int) -> None:
+        """Raise ConfigError if only timed copies are left, although the pipeline has a newer commit than
+        theirs.
+
+        An older release has then written the table without renewing the copies, and Spark has dropped its
+        offsets.
+        """
+        if table.transaction_version(_pipeline_app_id(step)) is None:
+            raise ConfigError(
+                f"cannot determine where to resume: group {step.pipeline!r} has written version "
+                f"{newest_commit} of {self}, but the property {delta_expiry.RETENTION_PROPERTY} has removed "
+                "the offsets of that version",
+                hint=_NEW_GROUP_HINT,
+            )
+
+    def _may_have_dropped_offsets(self, table: DeltaTable, step: Step) -> bool:
+        """Return whether offsets that the table lacks may have expired.
+
+        They have not if the table was recreated since the pipeline wrote it, or restored to an earlier time.
+        """
+        can_expire = delta_expiry.lets_offsets_expire(table)
+        version = oldest = table.version()
+        for commit in _history(table):
+            oldest = commit["version"]
+            if commit["version"] > version:
+                continue
+            if commit.get(GROUP) == step.pipeline:
+                # If even the version of this commit is missing, the property has been unset too late.
+                return can_expire or stored_version(table, _pipeline_app_id(step)) is None
+            if commit.get("operation") == "RESTORE":
+                version = self._restored_by(commit, step).version()
+        return can_expire and oldest > 0
 
     def _check_for_expired_restore(
         self, table: DeltaTable, step: Step, stored: Positions, last_commit: int | None, oldest: int
@@ -295,7 +348,7 @@ class DeltaLog:
         A write that notices a RESTORE stores its version under ``_RESTORE_APP_ID``, which shows whether a
         known one lies between that commit and ``oldest``, the oldest version in the log.
         """
-        seen_restore = table.transaction_version(_RESTORE_APP_ID)
+        seen_restore = stored_version(table, _RESTORE_APP_ID)
         if stored.offsets and seen_restore is not None and (last_commit or 0) < seen_restore < oldest:
             raise ConfigError(
                 f"cannot determine where to resume: {self} was restored in version {seen_restore}, "
@@ -426,11 +479,11 @@ class DeltaLog:
         """
         stored, restore = self._positions(table, step)
         step.check(stored, str(self), in_doubt)
-        transactions = [Transaction(_app_id(step, place), end) for place, end in step.ends.items()]
-        transactions.append(Transaction(_pipeline_app_id(step), number))
+        versions = {_app_id(step, place): end for place, end in step.ends.items()}
+        versions[_pipeline_app_id(step)] = number
         if restore is not None:
-            transactions.append(Transaction(_RESTORE_APP_ID, restore))
-        return transactions
+            versions[_RESTORE_APP_ID] = restore
+        return delta_expiry.transactions_for(table, step, versions)
 
     def _maintain(self, keep_history_s: float) -> None:
         """Merge small files and remove old versions. A failure is only logged."""
@@ -469,7 +522,13 @@ class DeltaLog:
                 table = table or self._create(schema)
                 if fields := additional_fields(schema, arrow_schema(table)):
                     table.alter.add_columns(Schema.from_arrow(pa.schema(fields)).fields)
-            except (OSError, CommitFailedError, RaftlogError):
+            except (OSError, CommitFailedError, RaftlogError) as error:
+                # deltalake raises the class of a conflict for a feature that it lacks, such as row tracking.
+                if _UNSUPPORTED_FEATURES in str(error):
+                    raise ConfigError(
+                        f"deltalake cannot write to {self}: {redact_error(error)}",
+                        hint="write to a table without these features",
+                    ) from None
                 raise  # Let the caller retry: the store failed, or another writer committed first.
             except Exception as error:  # noqa: BLE001 - deltalake has no class for what it refuses
                 raise ConfigError(
@@ -617,7 +676,7 @@ def _quote_identifier(name: str) -> str:
 
 
 def _positions_in(table: DeltaTable, step: Step) -> Positions:
-    offsets = {place: table.transaction_version(_app_id(step, place)) for place in step.ends}
+    offsets = {place: stored_version(table, _app_id(step, place)) for place in step.ends}
     return Positions({place: offset for place, offset in offsets.items() if offset is not None}, step.topics)
 
 

@@ -1,36 +1,39 @@
-"""Writes the data files of a Delta table in Ray tasks. Ray's datasink writes the files, and raftlog commits
-them.
+"""Writes the data files of a Delta table in Ray tasks.
+
+The files go through deltalake's own store, like the commits. Any other client of the store could interpret
+``storage_options`` differently, and put the files somewhere else than the log that refers to them.
 """
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterator, Mapping
+from functools import partial
+from time import time_ns
 from typing import TYPE_CHECKING, Any, Final
+from urllib.parse import unquote
 from uuid import uuid4
 
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
-import ray
+import pyarrow.dataset
+import pyarrow.fs
 
-from raftlog.data.ray_internals import unsupported_ray, using_private_api
-from raftlog.data.tables.delta import DeltaLog, Written, arrow_schema
+from raftlog.data.tables.attempts import ATTEMPTS, LOAD_TIMEOUT_S, GaveUp
+from raftlog.data.tables.delta import AddAction, DeltaLog, Written, arrow_schema
 from raftlog.data.tables.running import TasksTarget
 from raftlog.data.tables.writing import write_table
 from raftlog.errors import ConfigError, InvalidRecord
 
-_PURPOSE: Final = "write the data files of a Delta table"
 PARTITIONS_PER_WRITE: Final = 512
-"""The most partitions that are passed to Ray at once. pyarrow rejects more than 1,024."""
-
-try:
-    from ray.data._internal.datasource.delta_datasink import DeltaDatasink
-except ImportError as error:
-    if tuple(map(int, ray.__version__.split(".")[:2])) >= (2, 58):
-        raise unsupported_ray(_PURPOSE, error) from error
-    raise ConfigError(
-        "Delta tables need Ray 2.58 or newer, because raftlog uses Ray to write their data files: upgrade Ray"
-    ) from error
+"""The most partitions that are passed to pyarrow at once, which rejects more than 1,024."""
+ROWS_PER_GROUP: Final = 1024 * 1024
+"""The size of Parquet's row groups, as in deltalake's own files. By default, pyarrow would end a group after
+every 32,768 rows of the input, which takes twice as long to encode.
+"""
+_NULL_PARTITION: Final = "__HIVE_DEFAULT_PARTITION__"
+_PERMANENT_ERRORS: Final = (PermissionError, TypeError, ValueError, pa.ArrowException)
 
 if TYPE_CHECKING:
     import ray.data
@@ -41,10 +44,11 @@ if TYPE_CHECKING:
     from raftlog.data.tables.changes import Changes, Keyed
     from raftlog.data.tables.creation import Creation
     from raftlog.data.write_result import WriteResult
+    from raftlog.schemas.nested import Path
 
 
-class DeltaFiles(DeltaDatasink):
-    """Ray's Delta datasink, used only to write files. Implements :class:`~raftlog.data.tables.running.Files`.
+class DeltaFiles:
+    """Writes Delta data files. Implements :class:`~raftlog.data.tables.running.Files`.
 
     Args:
         table: The table that the files are written for.
@@ -52,24 +56,19 @@ class DeltaFiles(DeltaDatasink):
     """
 
     def __init__(self, table: DeltaLog, loaded: DeltaTable) -> None:
-        try:
-            super().__init__(table.uri, storage_options=table.storage_options or None)
-        except TypeError as error:
-            raise unsupported_ray(_PURPOSE, error) from error
+        self._table = table
         self.columns = arrow_schema(loaded)
         self.partition_columns = list(loaded.metadata().partition_columns)
+        self.partition_sources: list[Path] = [(name,) for name in self.partition_columns]
         self.partition_names: frozenset[str] = frozenset()
         self._table_id = str(loaded.metadata().id)
-        try:
-            self.on_write_start()
-        except RuntimeError as error:
-            raise ConfigError(f"Ray cannot write to {table}: {error}") from error
 
     def write_rows(self, rows: pa.Table, ctx: Any) -> list[Any]:
         """Write rows to data files, and return their add actions.
 
-        Raises InvalidRecord if a binary partition column is not valid UTF-8, because Ray cannot name the
-        partition then.
+        Raises:
+            InvalidRecord: A binary partition column is not valid UTF-8.
+            ConnectionLost: The store does not respond.
         """
         for name in self._partitions_of_bytes():
             try:
@@ -80,16 +79,63 @@ class DeltaFiles(DeltaDatasink):
                     "valid UTF-8, but Delta's partition values must be strings"
                 ) from error
 
-        # Use a fresh id, because Ray would give every attempt the same file names. An attempt that was
-        # presumed dead could then overwrite a file that is already in the table.
-        with using_private_api(_PURPOSE):
-            ctx.kwargs["write_uuid"] = write_id = uuid4().hex
-        written = self.write(list(_split_by_partitions(rows, self.partition_columns)), ctx)
-        with using_private_api(_PURPOSE):
-            files = list(written.add_actions)
-        if not all(write_id in file.path for file in files):
-            raise unsupported_ray(_PURPOSE, "the names of the files do not contain the id of the write")
+        files = []
+        for part in _split_by_partitions(rows, self.partition_columns):
+            write = partial(self._write_files, part)
+            try:
+                files += ATTEMPTS.repeat(
+                    write, f"write files of {self._table}", LOAD_TIMEOUT_S, _PERMANENT_ERRORS
+                )
+            except GaveUp as gave_up:
+                raise gave_up.unreachable_error(self._table, "store") from gave_up
         return files
+
+    def _write_files(self, rows: pa.Table) -> list[AddAction]:
+        """Write one file for each partition of the rows."""
+        try:
+            return self._write_dataset(rows)
+        except OSError as error:
+            # deltalake has no class for this error, which must not be retried like a failure of the store.
+            if "File name too long" not in str(error):
+                raise
+            raise InvalidRecord(
+                f"cannot write to {self._table}: a value of the partition columns "
+                f"({', '.join(self.partition_columns)}) is too long for the name of a folder"
+            ) from None
+
+    def _write_dataset(self, rows: pa.Table) -> list[AddAction]:
+        files: list[AddAction] = []
+        partitions = rows.select(self.partition_columns).schema
+        pyarrow.dataset.write_dataset(
+            rows,
+            "/",
+            # Each attempt has its own names. One that was presumed dead could otherwise overwrite a file that
+            # is already in the table.
+            basename_template=f"part-{uuid4().hex}-{{i}}.parquet",
+            format="parquet",
+            partitioning=pyarrow.dataset.partitioning(partitions, flavor="hive") if partitions else None,
+            filesystem=pyarrow.fs.PyFileSystem(self._table.store()),
+            file_visitor=lambda file: files.append(self._add_action(file)),
+            existing_data_behavior="overwrite_or_ignore",
+            create_dir=False,
+            min_rows_per_group=ROWS_PER_GROUP,
+            max_rows_per_group=ROWS_PER_GROUP,
+        )
+        return files
+
+    def _add_action(self, file: pyarrow.dataset.WrittenFile) -> AddAction:
+        path = file.path.lstrip("/")
+        # Each folder is named column=value, with the value percent-encoded.
+        texts = [unquote(folder.rpartition("=")[2]) for folder in path.split("/")[:-1]]
+        values = [None if text == _NULL_PARTITION else text for text in texts]
+        return AddAction(
+            path=path,
+            size=file.size,
+            partition_values=dict(zip(self.partition_columns, values, strict=True)),
+            modification_time=time_ns() // 1_000_000,
+            data_change=True,
+            stats=json.dumps({"numRecords": file.metadata.num_rows}),
+        )
 
     def written(self, files: list[Any]) -> Written:
         return Written(files, self._table_id)

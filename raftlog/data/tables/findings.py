@@ -2,21 +2,27 @@
 
 from __future__ import annotations
 
+import logging
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass, field
+from functools import lru_cache
 from typing import TYPE_CHECKING
 
 import pyarrow as pa
 import pyarrow.compute as pc
 
 from raftlog.data.naming import ERROR
+from raftlog.data.tables.fitting import unstorable_parts
 from raftlog.data.write_result import WriteResult
 from raftlog.schemas.fields import is_list
+from raftlog.schemas.nested import find_faults, lengths_of_lists, name_of
 from raftlog.schemas.siblings import base_of, field_paths
 
 if TYPE_CHECKING:
     from raftlog.data.lineage import Origin
+
+logger = logging.getLogger("raftlog.data")
 
 
 @dataclass(slots=True)
@@ -28,11 +34,24 @@ class Findings:
     possibly_erased: Counter[str] = field(default_factory=Counter)
     unmatched_keys: int = 0
     unfit_records: int = 0
+    unstored_columns: set[str] = field(default_factory=set)
+    """The columns and nested fields that have values, but a type without any field that a table can store."""
 
     def note_unfit(self, given: pa.Table, origin: Origin) -> None:
         """Count the rows of one block whose records did not fit the schema of the read."""
         if origin.schema is not None and ERROR in origin.schema.names and ERROR in given.column_names:
             self.unfit_records += len(given) - given.column(ERROR).null_count
+
+    def note_unstored(self, rows: pa.Table, origin: Origin) -> None:
+        """Look for values such as a Protobuf message without fields, whose presence is all that they say."""
+        # In inferred JSON, {} and [] stand for null until the field has a value from which to infer its type.
+        if origin.is_inferred:
+            return
+        for column, values in zip(rows.schema, rows.columns, strict=True):
+            checks = dict.fromkeys(unstorable_parts(column.type), _check_is_absent)
+            for chunk in values.chunks if checks else ():
+                faults = find_faults(chunk, checks, (column.name,))
+                self.unstored_columns.update(name_of(fault.path) for fault in faults)
 
     def note_siblings(self, given: pa.Table, stored: pa.Table, origin: Origin) -> None:
         """Examine one block, both as the Dataset has returned it and as the table stores it."""
@@ -56,6 +75,7 @@ class Findings:
         self.possibly_erased += other.possibly_erased
         self.unmatched_keys += other.unmatched_keys
         self.unfit_records += other.unfit_records
+        self.unstored_columns |= other.unstored_columns
 
     def result(self) -> WriteResult:
         """Return the part of the write's result that concerns its rows."""
@@ -66,6 +86,31 @@ class Findings:
             unmatched_keys=self.unmatched_keys,
             unfit_records=self.unfit_records,
         )
+
+
+def _check_is_absent(values: pa.Array) -> Iterator[tuple[pa.BooleanArray, str]]:
+    if pa.types.is_struct(values.type):
+        yield values.is_valid(), "is present"
+    else:
+        yield pa.array(lengths_of_lists(values) > 0), "has items"
+
+
+def warn_of_unstored_columns(table: str, findings: Findings) -> None:
+    """Warn once of each column whose values a table does not get."""
+    for column in sorted(findings.unstored_columns):
+        _warn_of_unstored_column(table, column)
+
+
+@lru_cache(maxsize=1024)
+def _warn_of_unstored_column(table: str, column: str) -> None:
+    logger.warning(
+        "%s does not store column %r, because its values have no fields, like an empty "
+        "Protobuf message. Rows "
+        "that differ only in this column become equal. To keep the difference, add a column in a "
+        "transformation: with is_valid() of this one, or with the length of a list",
+        table,
+        column,
+    )
 
 
 def _count_siblings(

@@ -18,6 +18,7 @@ from raftlog.data.typed import restore_null_integers
 from raftlog.errors import InvalidRecord
 from raftlog.schemas.inferring import field_for_type
 from raftlog.schemas.json_rows import EXACT_MAX, Unfit, converter, uuids_of
+from raftlog.schemas.nested import Path, parts_of_type
 
 Kind: TypeAlias = pa.DataType
 
@@ -324,6 +325,16 @@ def _drop_null_parts(kind: Kind) -> Kind:
     if kinds.is_map(kind) and (item := _drop_null_parts(kind.item_type)) != kind.item_type:
         return pa.map_(kind.key_type, item)
     return kind
+
+
+def unstorable_parts(kind: Kind) -> list[Path]:
+    """Return the outermost structs, lists and maps within a type that a table omits for lack of fields."""
+    paths: list[Path] = []
+    for path, part in parts_of_type(kind):
+        is_within_another = any(path[: len(outer)] == outer for outer in paths)
+        if kinds.is_nested(part) and not is_within_another and _storable_type(part) is None:
+            paths.append(path)
+    return paths
 
 
 def _storable_type(kind: Kind) -> Kind | None:

@@ -146,6 +146,7 @@ class IcebergTable:
     """
 
     rules = TableRules(
+        partitions_by_nan=False,
         widenings=((pa.int32(), pa.int64()), (pa.float32(), pa.float64())),
         omits_empty_siblings=True,
         stored_name=compared_name,

@@ -21,6 +21,8 @@ from pyiceberg.table.locations import load_location_provider
 from pyiceberg.typedef import Record
 from pyiceberg.utils.concurrent import ExecutorFactory
 
+from raftlog.schemas.far_times import far_times
+
 if TYPE_CHECKING:
     from pyiceberg.io import FileIO
     from pyiceberg.partitioning import PartitionKey
@@ -76,8 +78,9 @@ def write_data_files(rows: pa.Table, metadata: TableMetadata, io: FileIO) -> lis
             _project_batch(batch, given, stored, include_field_ids=True, format_model=model)
             for batch in batches
         ]
-        with model.create_writer(output, stored, properties) as writer:
-            writer.write(pa.concat_tables(parts))
+        file_rows = pa.concat_tables(parts)
+        with model.create_writer(output, stored, _without_far_bounds(properties, file_rows)) as writer:
+            writer.write(file_rows)
 
         return DataFile.from_args(
             content=DataFileContent.DATA,
@@ -92,6 +95,19 @@ def write_data_files(rows: pa.Table, metadata: TableMetadata, io: FileIO) -> lis
     if not len(rows):
         return []
     return list(ExecutorFactory.get_or_create().map(write, _split_rows_into_files(rows, metadata)))
+
+
+def _without_far_bounds(properties: dict[str, str], rows: pa.Table) -> dict[str, str]:
+    """Return the properties for one file, in which columns with a time outside the years 1 to 9999 get no
+    bounds. pyiceberg converts bounds to Python's times, which would fail. Nested fields never have bounds.
+    """
+    properties = dict(properties)
+    for name, column in zip(rows.column_names, rows.columns, strict=True):
+        setting = f"{TableProperties.METRICS_MODE_COLUMN_CONF_PREFIX}.{name}"
+        mode = properties.get(setting) or properties.get(TableProperties.DEFAULT_WRITE_METRICS_MODE, "")
+        if mode.strip().lower() != "none" and far_times(column) is not None:
+            properties[setting] = "counts"
+    return properties
 
 
 def _split_rows_into_files(

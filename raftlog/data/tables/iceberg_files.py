@@ -6,6 +6,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 import pyarrow as pa
+from pyiceberg.types import StructType
 
 from raftlog.data.tables.attempts import ATTEMPTS, LOAD_TIMEOUT_S, GaveUp
 from raftlog.data.tables.fitting import with_columns
@@ -18,6 +19,7 @@ from raftlog.errors import ConnectionLost
 
 if TYPE_CHECKING:
     import ray.data
+    from pyiceberg.schema import Schema
     from pyiceberg.table import Table
 
     from raftlog.api.extension import Log
@@ -25,6 +27,7 @@ if TYPE_CHECKING:
     from raftlog.data.tables.changes import Changes, Keyed
     from raftlog.data.tables.creation import Creation
     from raftlog.data.write_result import WriteResult
+    from raftlog.schemas.nested import Path
 
 _PERMANENT_ERRORS: Final = (*PERMANENT_ERRORS, PermissionError)
 
@@ -53,6 +56,8 @@ class IcebergFiles:
             for name in self.columns.names
             if any(f"{source}.".startswith(f"{name}.") for source in sources)
         ]
+        paths = (_path_to(schema, field.source_id) for field in table.spec().fields)
+        self.partition_sources = [path for path in paths if path]
 
     def write_rows(self, rows: pa.Table, ctx: Any) -> list[Any]:
         """Write rows to data files and return the files. Raise ConnectionLost if the store does not
@@ -74,6 +79,16 @@ class IcebergFiles:
     def changed(self, changes: Changes) -> Written:
         rows = with_columns(changes.rows, self.columns, self.partition_columns)
         return Written(self.write_rows(rows, None), self._table_metadata, Removal(changes.keys))
+
+
+def _path_to(struct: Schema | StructType, field_id: int) -> Path:
+    """Return the names that lead to a field through structs, or no names if there is no such field."""
+    for field in struct.fields:
+        if field.field_id == field_id:
+            return (field.name,)
+        if isinstance(field.field_type, StructType) and (inner := _path_to(field.field_type, field_id)):
+            return (field.name, *inner)
+    return ()
 
 
 def _files_of(table: IcebergTable) -> IcebergFiles | None:

@@ -16,7 +16,7 @@ from raftlog.data.origin import Origin, dead_letter_table_rejects, prepare_for_t
 from raftlog.data.read_note import note_of
 from raftlog.data.run_settings import run_exactly_once
 from raftlog.data.tables.adapting import adapt, warn_of_extra_columns
-from raftlog.data.tables.findings import Findings
+from raftlog.data.tables.findings import Findings, warn_of_unstored_columns
 from raftlog.data.tables.fitting import extended, fit, with_columns
 from raftlog.data.tables.parquet import ParquetFolder, Written, file_prefix
 from raftlog.data.tables.running import schema_for, tables_of
@@ -76,6 +76,7 @@ class FilesOfTasks(Datasink[tuple[dict[str, pa.Schema], Findings]]):
             rows = adapt(self._origin.for_table(block, self._columns), self._columns, RULES, self._origin)
             findings.note_unfit(block, self._origin)
             findings.note_siblings(block, rows, self._origin)
+            findings.note_unstored(rows, self._origin)
             # Every file gets all of the folder's columns, in the same order, followed by any new ones.
             if columns := extended(self._columns, rows.schema):
                 rows = with_columns(fit(rows, columns), columns, columns.names).select(columns.names)
@@ -156,6 +157,7 @@ class ParquetTarget:
                 break
 
         warn_of_extra_columns(str(self), columns, before, note_of(ds).columns)
+        warn_of_unstored_columns(str(self), sink.findings)
         # The folder itself rejects no rows, but records may have failed to decode with the folder's types.
         dead_letter_table_rejects(ds, {})
         self.result = sink.findings.result()

@@ -38,6 +38,10 @@ class Positions:
     """For each partition, the offset after the last record that the table contains."""
     topics: Mapping[str, str] = field(default_factory=dict)
     """The topics' names by id."""
+    is_renewal_due: bool = False
+    """True if the offsets should be committed again even without new rows, because they would expire."""
+    may_have_expired: bool = False
+    """True if the table may have lost offsets while it has kept their rows."""
 
     def encode(self) -> str:
         """Encode the positions as JSON: ``{"<topic id>": {"topic": "orders", "offsets": {"0": 17}}}``."""
@@ -110,6 +114,8 @@ class Step:
     starts: Mapping[Place, int]
     """The offsets at which the rows start. Partitions whose start is unknown are omitted."""
     ends: Mapping[Place, int]
+    written: frozenset[Place] = frozenset()
+    """The partitions from which the group has written records to a table of this name."""
 
     def check(self, stored: Positions, table: str, in_doubt: bool = False) -> None:
         """Raise StaleOffsets unless the rows start exactly at the table's stored offsets.

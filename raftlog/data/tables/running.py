@@ -21,10 +21,11 @@ from raftlog.data.run_settings import run_exactly_once
 from raftlog.data.tables.adapting import adapt, adds_field_to_map, warn_of_extra_columns
 from raftlog.data.tables.blocks import Block
 from raftlog.data.tables.changes import RECORD_KEY, Changes, Keyed
-from raftlog.data.tables.creation import Creation
-from raftlog.data.tables.findings import Findings
+from raftlog.data.tables.creation import Creation, check_decimals
+from raftlog.data.tables.findings import Findings, warn_of_unstored_columns
 from raftlog.data.tables.fitting import fit, lacking, required_column_error, with_columns
 from raftlog.data.tables.nulled_values import count_possibly_erased, warn_of_possibly_erased
+from raftlog.data.tables.rejecting import without_bad_partitions, without_far_dates, without_unfit_rows
 from raftlog.data.tables.writing import Unmade
 from raftlog.data.typed import RecordPlace, plain_column
 from raftlog.data.write_result import WriteResult
@@ -34,6 +35,7 @@ if TYPE_CHECKING:
     import ray.data
 
     from raftlog.data.tables.positions import Positions, Step
+    from raftlog.schemas.nested import Path
     from raftlog.schemas.table_rules import TableRules
 
 W = TypeVar("W")
@@ -67,6 +69,8 @@ class Files(Protocol[W_co]):
 
     columns: pa.Schema
     partition_columns: list[str]
+    partition_sources: list[Path]
+    """The columns and nested fields from which the partitions are computed."""
     partition_names: frozenset[str]
     """The names of the partition fields, which a new column cannot have."""
 
@@ -200,12 +204,12 @@ class _Sink(Datasink[_Result]):
             result.findings.note_unfit(given, self._origin)
             block = self._prepare(given, result.findings)
             result.rejected |= block.rejected
-            rows = block.rows
             upserts = block.upserts
             if self._changes_nothing(block, upsert_count=len(upserts)):
                 continue
 
             result.has_rows = True
+            result.findings.note_unstored(upserts, self._origin)
             missing = lacking(upserts, columns, bool(self._rules.widenings)) if len(upserts) else []
             result.lacking += [column for column in missing if column not in result.lacking]
             # The driver must first add the columns or create the table, and then runs the Dataset again.
@@ -216,13 +220,36 @@ class _Sink(Datasink[_Result]):
             result.findings.note_siblings(given, upserts, self._origin)
             if self._keyed is not None and self._keyed.is_debezium:
                 result.findings.possibly_erased += count_possibly_erased(given, columns)
+            try:
+                block, fitted = self._fit(block, files)
+            except InvalidRecord:
+                # The search for the rows that are at fault is slow, so it runs only after a failure.
+                if block.places is None:
+                    raise
+                block, fitted = self._fit(without_unfit_rows(block, columns), files)
+            result.rejected |= block.rejected
+
             # With a key, the driver merges the changes of all tasks, so no file is written here.
-            if self._keyed is not None:
-                result.changes.append(self._keyed.changes(block, columns))
-            else:
-                needed = _required_file_columns(rows, columns, files.partition_columns)
-                result.files += files.write_rows(fit(with_columns(rows, columns, needed), columns), ctx)
+            if isinstance(fitted, pa.Table):
+                result.files += files.write_rows(fitted, ctx)
+            elif fitted is not None:
+                result.changes.append(fitted)
         return result
+
+    def _fit(self, block: Block, files: Files[Any]) -> tuple[Block, pa.Table | Changes | Block | None]:
+        """Return the block without the rows that have no valid partition, and the rest with the table's
+        types: as rows to append, as changes, or as None if no row is left.
+        """
+        columns = self._columns
+        block = without_bad_partitions(block, columns, files.partition_sources, self._rules)
+        if self._keyed is not None and self._rules.upserted_days_max is not None:
+            block = without_far_dates(block, self._rules.upserted_days_max)
+        if not len(block.deletes):
+            return block, None
+        if self._keyed is not None:
+            return block, self._keyed.changes(block, columns)
+        needed = _required_file_columns(block.rows, columns, files.partition_columns)
+        return block, fit(with_columns(block.rows, columns, needed), columns)
 
     def _changes_nothing(self, block: Block, upsert_count: int) -> bool:
         """Return whether a block has no rows left, or only deletes that cannot match a row of the table."""
@@ -341,6 +368,7 @@ class TasksTarget(Generic[W]):
         # ``long_history`` says that the table has so many versions that writes are slow. It was set when the
         # table's offsets were read, and the tasks do not know it, so it is carried over.
         self.result = replace(result.findings.result(), long_history=self.result.long_history)
+        warn_of_unstored_columns(str(self), result.findings)
         warn_of_possibly_erased(str(self), self.result.possibly_erased)
         if self._keyed is not None and self.result.unmatched_keys:
             logger.warning(
@@ -359,8 +387,7 @@ class TasksTarget(Generic[W]):
         keyed = self._keyed
         columns = None if files is None else files.columns
         if keyed is None:
-            has_required = any(not column.nullable for column in columns or ())
-            return prepare_for_table(ds, columns, self._table.rules, may_reject=has_required)
+            return prepare_for_table(ds, columns, self._table.rules, may_reject=True)
         # A transformation of Debezium events gets no extra columns, because it does not have to keep any.
         needed = () if keyed.is_debezium and len(operators_of(ds)) > 1 else keyed.record_columns
         return prepare_for_table(
@@ -386,6 +413,7 @@ class TasksTarget(Generic[W]):
             raise ConfigError(
                 f"cannot write the rows: {self} still lacks these columns after they were added: {schema}"
             )
+        check_decimals(schema, str(self))
         added.append(schema)
         logger.info("adding the rows' new columns to %s: %s", self, ", ".join(schema.names))
         self._table.add_columns(schema)

@@ -56,7 +56,7 @@ from raftlog.data.tables.positions import Place, Positions, Step
 from raftlog.data.tables.restores import RestoreCheck
 from raftlog.data.unfit import dead_letter_rewound_records
 from raftlog.data.write_result import WriteResult
-from raftlog.errors import OffsetOutOfRange, RaftlogError, StaleOffsets
+from raftlog.errors import ConfigError, OffsetOutOfRange, RaftlogError, StaleOffsets
 from raftlog.record.losses import recovery_advice
 from raftlog.record.types import TopicPartition
 from raftlog.util.commands import shell_command
@@ -262,7 +262,12 @@ class _Write:
         """Read the table's offsets, correct them for restores, and decide where this write must begin."""
         offsets = self._dataset_offsets
         target = self._target
-        stored_offsets = target.positions(self._step_of(offsets)).offsets
+        written = self._written_positions()
+        stored = target.positions(
+            replace(self._step_of(offsets), written=frozenset(map(self._place, written)))
+        )
+        stored_offsets = stored.offsets
+        self._is_renewal_due = stored.is_renewal_due
         self._table_offsets = {
             name: stored_offsets[place] for name in offsets if (place := self._place(name)) in stored_offsets
         }
@@ -277,6 +282,8 @@ class _Write:
         lacking = offsets.keys() - self._table_offsets.keys()
         self._translated_offsets = restores.translate_former(lacking, target.positions)
         self._table_offsets |= replacements | self._translated_offsets
+        if stored.may_have_expired and (lost := written.keys() - self._table_offsets.keys()):
+            raise self._expired_offsets_error({name: written[name] for name in sorted(lost)})
 
         # Where the table has no offset, it starts where the group's metadata says that its first write
         # started. If neither is known for any partition, it follows the other tables.
@@ -286,6 +293,37 @@ class _Write:
         """For each partition, the offset of the next record that the table needs. Partitions for which it is
         unknown are omitted.
         """
+
+    def _written_positions(self) -> dict[TopicPartition, int]:
+        """Return how far the group has written this table, for each partition of which it has written
+        records.
+        """
+        extents = {name: known.tables.get(self._table_digest) for name, known in self._group_progress.items()}
+        return {
+            name: extent.position
+            for name, extent in extents.items()
+            if extent and extent.position > extent.origin
+        }
+
+    def _expired_offsets_error(self, positions: Mapping[TopicPartition, int]) -> ConfigError:
+        name, position = next(iter(positions.items()))
+        reset = shell_command(
+            "raftlog groups reset",
+            self._group,
+            name.topic,
+            partition=name.partition,
+            to=position,
+            cluster=self._log.name,
+        )
+        known = ", ".join(f"{place.topic}[{place.partition}] {at}" for place, at in positions.items())
+        return ConfigError(
+            f"cannot determine where to resume: group {self._group!r} has written to {self._target}, but the "
+            "table's offsets have expired, because of its property "
+            "delta.setTransactionRetentionDuration. The "
+            f"group has last noted these offsets for the table: {known}",
+            hint="if the program died during a write, the table may have one batch more than that. Check its "
+            f"newest rows, and then reset the group in each of these partitions, as in {reset}",
+        )
 
     def run(self, ds: ray.data.Dataset) -> None:
         """Write the Dataset from the offsets that the table needs, and then update the consumer group's
@@ -309,7 +347,7 @@ class _Write:
         # Where the write skips deleted records, or replaces offsets that a restore has invalidated, the table
         # still stores the old offsets. The commit compares the starts with those, so it must expect them.
         step = replace(step, starts={**step.starts, **self._offsets_before_skip, **self._abandoned_offsets})
-        if step.starts != step.ends:
+        if step.starts != step.ends or self._is_renewal_due:
             self._write_rows(ds, step, offsets)
 
         self._report_to_streams(offsets)
