@@ -8,15 +8,18 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from random import Random
 from time import time_ns
 from typing import TYPE_CHECKING, Final, Literal, NamedTuple
 
+import msgspec
 import pyarrow.compute as pc
 
 from raftlog.api.extension import RECORD_OVERHEAD, too_large
 from raftlog.data.naming import RESERVED, TOMBSTONE_COLUMN, VALUE, Naming, column_for
-from raftlog.data.typed import keys_of, values_of
+from raftlog.data.row_search import invalid_rows
+from raftlog.data.typed import PLACE_COLUMN, RecordPlace, keys_of, values_of
 from raftlog.errors import ConfigError, InvalidRecord, UnknownPartition
 from raftlog.record.arrow import Integers, np, pa
 from raftlog.record.arrow_headers import headers_of, timestamps_of
@@ -32,6 +35,9 @@ if TYPE_CHECKING:
     from raftlog.schemas.keys import Keys
 
 ANY_PARTITION: Final = -1
+REJECTED: Final = -2
+"""The partition of an entry that has no records, but the places of rejected rows (see :func:`rejections_in`).
+"""
 BATCH_BYTES: Final = 1024 * 1024
 """The uncompressed size of a batch. It is larger than in a normal producer, because latency does not matter
 here.
@@ -100,12 +106,34 @@ def encode_table(table: pa.Table, layout: Layout) -> pa.Table:
 def encode(table: pa.Table, layout: Layout) -> Iterator[Batch]:
     """Encode all rows of a table into batches, preserving their order within each partition.
 
+    If the rows say which records they come from, the invalid ones are reported in an entry with the partition
+    :data:`REJECTED`, instead of by an error.
+
     Raises:
         ConfigError: The table lacks a column.
         InvalidRecord: A column has values of the wrong type.
         RecordTooLarge, UnknownPartition: A row cannot be written.
     """
-    rows = _rows(table, layout)
+    places = None
+    if PLACE_COLUMN in table.column_names:
+        places = table.column(PLACE_COLUMN)
+        table = table.drop_columns(PLACE_COLUMN)
+
+    try:
+        rows = _rows(table, layout)
+    except InvalidRecord:
+        if places is None:
+            raise
+        # This raises if the types of the columns are at fault, and not single records.
+        _rows(table.slice(0, 0), layout)
+        reasons = invalid_rows(table, partial(_rows, layout=layout))
+        rejections = [(RecordPlace(**places[row].as_py()), reason) for row, reason in reasons.items()]
+        yield Batch(REJECTED, 0, msgspec.json.encode(rejections))
+        table = table.take(np.delete(np.arange(len(table)), [*reasons]))
+        if not len(table):
+            return
+        rows = _rows(table, layout)
+
     longest = rows.longest
     if longest + RECORD_OVERHEAD + BATCH_HEADER_BYTES > layout.bytes_max:
         raise too_large(longest, layout.bytes_max, layout.topic)
@@ -117,6 +145,11 @@ def encode(table: pa.Table, layout: Layout) -> Iterator[Batch]:
             batch, end = partition_rows.pack(start, min(BATCH_BYTES, layout.bytes_max), compression)
             yield Batch(partition, end - start, b"".join(batch.seal()))
             start = end
+
+
+def rejections_in(encoded: bytes) -> dict[RecordPlace, str]:
+    """Return the reason for each record that an entry with the partition :data:`REJECTED` lists."""
+    return dict(msgspec.json.decode(encoded, type=list[tuple[RecordPlace, str]]))
 
 
 def _rows(table: pa.Table, layout: Layout) -> ArrowRows:

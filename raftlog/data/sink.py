@@ -30,7 +30,7 @@ Until they are sent, the batches are in Ray's object store, which spills to disk
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias, get_args
@@ -53,7 +53,7 @@ from raftlog.api.extension import (
     wait_for_markers,
 )
 from raftlog.data.block_watch import WATCH_KEY
-from raftlog.data.encoding import ANY_PARTITION, Layout, encode, encode_table
+from raftlog.data.encoding import ANY_PARTITION, REJECTED, Layout, encode, encode_table, rejections_in
 from raftlog.data.group_tables import open_batches
 from raftlog.data.groups import commit_offsets, committed_offsets, own_transactional_id, transactional_id
 from raftlog.data.lineage import keep_nans_through_numpy, origin_of
@@ -67,6 +67,7 @@ from raftlog.data.run_settings import (
 )
 from raftlog.data.source import TopicDatasource, offsets_of
 from raftlog.data.spans import Offsets
+from raftlog.data.typed import RecordPlace
 from raftlog.data.write_result import WriteResult
 from raftlog.errors import (
     CommitInDoubt,
@@ -87,6 +88,7 @@ if TYPE_CHECKING:
 
     from raftlog.api.extension import Bootstrap, Identity, Log, Producer, TopicView
     from raftlog.schemas.schema_arguments import KeySchema, Schema
+    from raftlog.schemas.value_schema import ValueSchema
 
 logger = logging.getLogger("raftlog.data")
 
@@ -123,12 +125,19 @@ def write_topic(
     log: Log | None = None,
     key_schema: KeySchema | None = None,
     partitioner: PartitionerName = "murmur2_random",
+    on_rejected: Callable[[dict[RecordPlace, str]], None] | None = None,
 ) -> WriteResult:
-    """Write a Dataset to a topic. See :func:`raftlog.write_topic`."""
+    """Write a Dataset to a topic. See :func:`raftlog.write_topic`.
+
+    Args:
+        on_rejected: Is called before the commit, with the reason for each record whose row cannot be encoded.
+            It must be given if the rows say which records they come from.
+    """
     log = log or connect.connect()
     _check_layout_arguments(value, schema, null_timestamp=null_timestamp, partitioner=partitioner)
 
     keys = _key_encoding(key_schema, key, topic)
+    value_schema = None if schema is None else _schema_for_writing(schema, topic)
 
     # NumPy turns nulls into NaN, and the write turns them back. Make the reads mark real NaNs, so that those
     # stay.
@@ -145,7 +154,7 @@ def write_topic(
         headers=headers,
         timestamp=timestamp,
         null_is_no_time=null_timestamp == "none",
-        schema=None if schema is None else schema_of(schema, topic),
+        schema=value_schema,
         keys=keys,
         origin=origin_of(ds),
         partitioner=partitioner,
@@ -157,12 +166,17 @@ def write_topic(
         check_group_position(log, *commit)
 
     if semantics == "at-least-once":
+        datasink = TopicDatasink(log.bootstrap, layout)
         with all_or_nothing(ds.context):
-            ds.write_datasink(TopicDatasink(log.bootstrap, layout))
+            ds.write_datasink(datasink)
+        if on_rejected is not None:
+            on_rejected(datasink.rejected)
         if commit is not None:
             commit_offsets(log, *commit)
     elif semantics == "exactly-once":
         blocks, size, watches = _encode_dataset(ds, layout)
+        if on_rejected is not None:
+            on_rejected(_rejections_of(blocks))
         # Even without rows, the group's offsets must be committed.
         if blocks or commit is not None:
             timeout_ms = transaction_timeout_ms or timeout_for(size)
@@ -196,8 +210,16 @@ def _key_encoding(key_schema: KeySchema | None, key: str | None, topic: str) -> 
     if key is None:
         raise ConfigError("key_schema= requires key=, the name of the key column")
     # The result is None for key_schema="json", which needs no schema.
-    of_keys = schema_of(key_schema, topic, of_keys=True)
+    of_keys = _schema_for_writing(key_schema, topic, of_keys=True)
     return "json" if of_keys is None else Keys(of_keys)
+
+
+def _schema_for_writing(given: Schema | KeySchema, topic: str, of_keys: bool = False) -> ValueSchema | None:
+    """Resolve a schema, and raise ConfigError before any task runs if its values must not be written."""
+    schema = schema_of(given, topic, of_keys)
+    if schema is not None:
+        schema.check_writable()
+    return schema
 
 
 def _limits_of(log: Log, topic: str) -> tuple[int, int]:
@@ -228,6 +250,16 @@ def _encode_dataset(ds: ray.data.Dataset, layout: Layout) -> tuple[list[Any], in
         bundles = list(encoded.iter_internal_ref_bundles())
         refs = [ref for bundle in bundles for ref in bundle.block_refs]
         return refs, sum(bundle.size_bytes() for bundle in bundles), watches
+
+
+def _rejections_of(blocks: list[Any]) -> dict[RecordPlace, str]:
+    """Return the reason for each record whose row the tasks could not encode."""
+    rejected: dict[RecordPlace, str] = {}
+    for block in _fetched(blocks):
+        for row, partition in enumerate(block.column("partition").to_pylist() if block.num_rows else ()):
+            if partition == REJECTED:
+                rejected |= rejections_in(block.column("batch")[row].as_py())
+    return rejected
 
 
 def timeout_for(size: int) -> int:
@@ -337,6 +369,8 @@ def _send_block(producer: Producer, topic: str, block: pa.Table) -> None:
         strict=True,
     )
     for partition, records, batch in rows:
+        if partition == REJECTED:
+            continue
         target = None if partition == ANY_PARTITION else partition
         # The view points into Ray's shared memory, so nothing is copied.
         encoded: Any = memoryview(batch.as_buffer())
@@ -415,7 +449,7 @@ def _check_no_limit(ds: ray.data.Dataset, ends: Mapping[Any, int]) -> None:
 # -- at least once -------------------------------------------------------------------------------------------
 
 
-class TopicDatasink(Datasink[int]):
+class TopicDatasink(Datasink[dict[RecordPlace, str]]):
     """The at-least-once sink, in which each task writes to the topic directly.
 
     If a task fails, the records that it has written remain, and its retry writes them again.
@@ -423,22 +457,33 @@ class TopicDatasink(Datasink[int]):
     Args:
         bootstrap: The details for connecting to the cluster.
         layout: Describes how columns become records.
+
+    Attributes:
+        rejected: After the write, the reason for each record whose row could not be encoded.
     """
 
     def __init__(self, bootstrap: Bootstrap, layout: Layout) -> None:
         self._bootstrap = bootstrap
         self._layout = layout
+        self.rejected: dict[RecordPlace, str] = {}
 
-    def write(self, blocks: Iterable[Any], ctx: Any) -> int:
-        """Write the blocks of one task, and return the number of records written."""
-        written = 0
+    def write(self, blocks: Iterable[Any], ctx: Any) -> dict[RecordPlace, str]:
+        """Write the blocks of one task, and return the reason for each record that it has rejected."""
+        rejected: dict[RecordPlace, str] = {}
         with connect.log_of(self._bootstrap).producer(**ENDLESS_DELIVERY) as producer:
             for block in blocks:
                 accessor = BlockAccessor.for_block(block)
                 if not accessor.num_rows():
                     continue
                 for partition, records, encoded in encode(accessor.to_arrow(), self._layout):
+                    if partition == REJECTED:
+                        rejected |= rejections_in(encoded)
+                        continue
                     target = None if partition == ANY_PARTITION else partition
                     send_encoded(producer, self._layout.topic, target, encoded, records)
-                    written += records
-        return written
+        return rejected
+
+    def on_write_complete(self, write_result: Any) -> None:
+        """Collect the rejected records of all tasks."""
+        for rejected in filter(None, write_result.write_returns):
+            self.rejected |= rejected

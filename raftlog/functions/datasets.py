@@ -94,8 +94,9 @@ def read_topic(
             the fields from the records, a Protobuf message class, or a ``raftlog.schemas.Registry``. See
             docs/use/ray-data.md.
         on_error: what to do with a record that does not match the schema. With "column", its fields are null,
-            ``_error`` holds the reason, and ``_value`` holds the raw value. With "raise", the Dataset fails.
-            A key that does not match is in ``_raw_key``. Each block with such records logs a warning, and
+            ``_error`` holds the reason, and ``_value`` holds the raw value. If only one column cannot hold
+            its value (docs/reference/formats.md), the other fields stay. With "raise", the Dataset fails. A
+            key that does not match is in ``_raw_key``. Each block with such records logs a warning, and
             ``write_topic(schema=…)`` writes their original bytes.
         record_columns: an alternative to ``columns`` for use with ``schema``. It lists what to read from each
             record besides its fields, such as ["key", "timestamp"] or "tombstone". These columns get a
@@ -231,14 +232,16 @@ def write_topic(
             show whether the rows were written.
         GroupNotEmpty: the group has members, and only they may commit.
         InvalidRecord, RecordTooLarge, UnknownPartition: a row cannot be converted to a record. Nothing was
-            written.
-        ConfigError: an argument is invalid, or ``limit`` could leave records unread that ``commit`` covers.
+            written. If a stream with ``on_error="dead-letters"`` has returned the Dataset, and it is written
+            unchanged, an invalid row becomes a dead letter instead.
+        ConfigError: an argument is invalid, the schema's subject has a rule for encryption, or ``limit``
+            could leave records unread that ``commit`` covers.
         UnknownTopic, NotRunning, ConnectionLost, RequestTimeout.
     """
     with importing("write_topic", "data"):
-        from raftlog.data import sink
+        from raftlog.data import topic_rejects
 
-    return sink.write_topic(
+    return topic_rejects.write_topic(
         ds,
         topic,
         value=value,

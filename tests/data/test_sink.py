@@ -10,6 +10,7 @@ import threading
 from pathlib import Path
 from typing import Any
 
+import pyarrow as pa
 import pytest
 import ray
 import ray.data
@@ -29,6 +30,7 @@ from raftlog.errors import (
     UnknownTopic,
 )
 from tests.data.data_kit import dies_once, fill, numbers, positions, rows, settle
+from tests.schemas.schema_kit import Order
 
 pytestmark = [pytest.mark.ray, pytest.mark.usefixtures("ray_data")]
 
@@ -382,3 +384,28 @@ def test_nan_survives_numpy_and_a_missing_commit_is_reported(log: raftlog.Log) -
     assert result == raftlog.WriteResult(uncommitted_group="nans")
     with log.consumer("nans-out") as consumer:
         assert [each.value for each in consumer.records(until="end")] == values
+
+
+@pytest.mark.parametrize("semantics", ["exactly-once", "at-least-once"])
+def test_a_row_that_cannot_be_encoded_becomes_a_dead_letter(log: raftlog.Log, semantics: Any) -> None:
+    source, target = f"ways-{semantics}", f"ways-{semantics}-out"
+    log.create_topic(source, partitions=1)
+    log.create_topic(target, partitions=1)
+    with log.producer() as producer:
+        for number, way in enumerate(["VAN", "van", "7"]):
+            producer.send(source, {"id": number, "way": way})
+
+    columns = pa.schema({"id": pa.int64(), "way": pa.string()})
+    reading = {"schema": columns, "record_columns": [], "on_error": "dead-letters"}
+    for batch in raftlog.stream(source, group=source, until="end", log=log, **reading):
+        commit = (source, raftlog.offsets_of(batch))
+        raftlog.write_topic(batch, target, schema=Order, commit=commit, semantics=semantics, log=log)
+        assert [*batch.take_all()[0]] == ["id", "way"]
+
+    with log.consumer(target) as consumer:
+        orders = [Order.FromString(record.value) for record in consumer.records(until="end")]
+    assert [(order.id, order.way) for order in orders] == [(0, 1), (2, 7)]
+    with log.consumer(f"{source}.dead") as consumer:
+        (letter,) = consumer.records(until="end")
+    assert b"way must be a number or a name of the enum" in dict(letter.headers)["dead.error"]
+    assert dict(letter.headers)["dead.offset"] == b"1"
