@@ -95,6 +95,7 @@ nav:
           - docs/reference/transaction-rules.md
           - docs/reference/queue-rules.md
           - docs/reference/dataset-rules.md
+          - docs/reference/formats.md
           - docs/reference/workers.md
           - docs/reference/batches.md
           - docs/reference/failure-rules.md
