@@ -211,7 +211,7 @@ class RayBrokerProcesses:
     Attributes:
         running: The actor and location of each running broker, by broker id.
         start_errors: The reason why a broker is not running, by broker id.
-        gone: The ids of the brokers that have lost their data.
+        brokers_with_lost_data: The ids of the brokers that have lost their data.
         nodes: The nodes of the Ray cluster, and the data that they hold.
         former_data: The records that earlier clusters have left on the nodes, for the health check.
         removed_folders: The folders that removed brokers have left on the nodes, for the health check.

@@ -39,9 +39,10 @@ class ClusterArchive:
 
     Attributes:
         is_restored: True if the cluster was restored from its archive.
-        predecessor: The id of the cluster that had the archive before this one was restored, or empty.
+        replaced_cluster_id: The id of the cluster that had the archive before this one was restored, or
+            empty.
         warnings: Warnings for the user who started the cluster.
-        waits_for: A description of what the start is waiting for, or empty if it is not waiting.
+        wait_description: A description of what the start is waiting for, or empty if it is not waiting.
     """
 
     def __init__(self, processes: RayBrokerProcesses) -> None:

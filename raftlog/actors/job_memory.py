@@ -64,8 +64,8 @@ class MemoryGuard:
         call: Runs a function in a job's actor.
 
     Attributes:
-        reasons: Why each job was killed, by job id. The guard's owner removes the entries of jobs that no
-            longer exist.
+        kill_reasons: Why each job was killed, by job id. The guard's owner removes the entries of jobs that
+            no longer exist.
     """
 
     def __init__(self, running: Callable[[], Sequence[Job]], call: CallInJob) -> None:

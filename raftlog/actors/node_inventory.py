@@ -126,8 +126,9 @@ class NodeInventory:
         cluster_id: Returns the cluster's id, or None until the start has determined it.
 
     Attributes:
-        predecessor: The id of the old cluster that this one has replaced at the user's request, or empty. If
-            a node comes back with broker folders of the old cluster, they are renamed out of the way.
+        replaced_cluster_id: The id of the old cluster that this one has replaced at the user's request, or
+            empty. If a node comes back with broker folders of the old cluster, they are renamed out of the
+            way.
     """
 
     def __init__(self, spec: Callable[[], NodeSettings], cluster_id: Callable[[], str | None]) -> None:

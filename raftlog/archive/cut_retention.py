@@ -77,10 +77,10 @@ class KeptCuts:
     Attributes:
         oldest: The number of the oldest retained cut, not counting takeover cuts, or 0 if not yet known.
         oldest_ms: The time of the oldest cut that has data, or 0 if not yet known.
-        changing: A lock that is held while cuts are being removed. Hold it to change the names of restore
+        change_lock: A lock that is held while cuts are being removed. Hold it to change the names of restore
             points (marks), or the policy that says how long restore points are kept.
-        taken: The number of the cut with which this cluster took over the archive or first used it, or -1 if
-            not yet known.
+        takeover_cut_number: The number of the cut with which this cluster took over the archive or first used
+            it, or -1 if not yet known.
     """
 
     def __init__(self, bucket: Bucket) -> None:

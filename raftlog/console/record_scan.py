@@ -80,8 +80,8 @@ class _PartitionCursor:
         view: The partition.
         position: The offset of the next record to scan. When scanning backwards, the offset after that
             record.
-        limit: The offset at which the cursor stops. This is the offset after the last record, or the offset
-            of the first record when scanning backwards.
+        stop_offset: The offset at which the cursor stops. This is the offset after the last record, or the
+            offset of the first record when scanning backwards.
     """
 
     view: PartitionView

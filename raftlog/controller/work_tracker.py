@@ -41,7 +41,8 @@ class WorkTracker:
 
     Attributes:
         partitions: The number of partitions.
-        held: The number of replicas on each broker, by broker id, including replicas that are being removed.
+        replicas_by_broker: The number of replicas on each broker, by broker id, including replicas that are
+            being removed.
         is_outdated: True if the metadata or the leaders have changed since the plan was computed.
     """
 

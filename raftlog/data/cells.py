@@ -49,7 +49,8 @@ class CellEncoder:
     Args:
         name: The column's name, for errors.
         is_from_frame: Whether the column belongs to a DataFrame, in which NaN stands for null.
-        restores: Whether the function's input has passed through NumPy (see :mod:`~raftlog.data.restoring`).
+        has_passed_numpy: Whether the function's input has passed through NumPy (see
+            :mod:`~raftlog.data.restoring`).
     """
 
     name: str

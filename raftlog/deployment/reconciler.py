@@ -78,8 +78,8 @@ class Reconciler:
 
     Attributes:
         jobs: The jobs that the latest successful pass saw, by the uid of their deployment and their id.
-        trouble: Why the latest pass failed, or None if it succeeded.
-        obstacles: Why a job could not be submitted yet, by the uid of its deployment.
+        last_pass_error: Why the latest pass failed, or None if it succeeded.
+        submission_errors: Why a job could not be submitted yet, by the uid of its deployment.
         lags: The lag of each processing loop. The supervisor keeps it up to date.
         is_shutting_down: While this is true, all programs are stopped.
     """

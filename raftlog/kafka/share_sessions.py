@@ -59,8 +59,8 @@ class ShareSession:
 
     Attributes:
         epoch: the epoch that the member's next request must have.
-        places: the partitions that the member reads, least recently served first.
-        is_over: whether the session has ended or been replaced, so that it must not acquire more records.
+        partitions: the partitions that the member reads, least recently served first.
+        is_closed: whether the session has ended or been replaced, so that it must not acquire more records.
     """
 
     def __init__(self, queues: TaskQueues, principal: str, group_id: str, member_id: str) -> None:

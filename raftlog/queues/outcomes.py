@@ -466,8 +466,8 @@ class TaskCompletion:
         newest_term: maps each partition to the Raft term of its newest task record.
         outputs: the records to write.
         fix_rejected: returns replacement outputs if these are permanently rejected.
-        ended: called with None once everything is committed, or with the error if it never will be. The error
-            is TaskLost if another worker holds one of the tasks.
+        on_ended: called with None once everything is committed, or with the error if it never will be. The
+            error is TaskLost if another worker holds one of the tasks.
     """
 
     tasks: dict[int, Runs]

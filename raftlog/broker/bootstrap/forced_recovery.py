@@ -366,7 +366,8 @@ class MetadataChanges:
     Attributes:
         commands: The commands, in the order in which to append them.
         image: The metadata state after applying the commands.
-        created: (topic id, partition, replica id, broker id) of each empty replica that has to be created.
+        empty_replicas: (topic id, partition, replica id, broker id) of each empty replica that has to be
+            created.
     """
 
     def __init__(self, loss: LossAssessment) -> None:

@@ -45,7 +45,7 @@ class ShareMember:
         epoch: The group epoch at which the member was last told its assignment.
         previous_epoch: The member's previous epoch, which is still accepted because the last response may
             have been lost.
-        ends_ms: When the member's session expires.
+        session_deadline_ms: When the member's session expires.
     """
 
     member_id: str

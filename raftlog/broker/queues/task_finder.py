@@ -41,8 +41,8 @@ class ScanResult:
 
     Attributes:
         tasks: the offsets of the tasks.
-        others: the offsets that are not tasks, such as transaction markers and other groups' retries.
-        due: maps each wall-clock due time to the tasks that are delayed until then.
+        non_tasks: the offsets that are not tasks, such as transaction markers and other groups' retries.
+        tasks_by_due_ms: maps each wall-clock due time to the tasks that are delayed until then.
         priorities: maps each nonzero priority to its tasks.
         keys: (offset, key) for each task that has a key, in offset order.
     """
@@ -66,7 +66,7 @@ class TaskFinder:
         group: the queue's group, used to skip the retries of other groups, or None to skip none.
 
     Attributes:
-        unread: the offsets that have not been scanned yet. Workers may hold some of them from a previous
+        unscanned: the offsets that have not been scanned yet. Workers may hold some of them from a previous
             leader.
         wants_keys, wants_priorities: whether the scan also extracts keys and priorities.
     """

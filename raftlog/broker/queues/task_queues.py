@@ -112,7 +112,7 @@ class TaskQueue:
         settings: the newest settings that this broker has seen, in its partitions or in a request.
         clock: schedules the queue's rate limit, while this broker leads partition 0.
         members: the client id of each worker that has no session here because it uses the Kafka protocol.
-        waiters: the requests of such workers that are waiting for tasks.
+        waiting_share_fetches: the requests of such workers that are waiting for tasks.
     """
 
     def __init__(

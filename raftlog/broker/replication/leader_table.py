@@ -38,7 +38,7 @@ class LeaderTable:
 
     Attributes:
         kafka_addresses: Maps a broker id to the (host, port) at which Kafka clients reach that broker.
-        is_open: True once this broker listens for Kafka clients.
+        is_listening_for_kafka: True once this broker listens for Kafka clients.
         revision: Increases whenever a leader or an address changes, or a local replica's view of its leader
             does.
     """

@@ -31,7 +31,7 @@ class JournalWrite:
     Attributes:
         position: The journal position at which the write ends so far.
         buffers: The bytes to write.
-        direct: (log, segment, position, frame) of each large entry that goes to its segment instead.
+        direct_entries: (log, segment, position, frame) of each large entry that goes to its segment instead.
         resets: The logs that were replaced by a snapshot and are now empty.
         term_or_vote_changes: The logs whose term or vote changes, by replica id.
         entries: (replica id, first index, last index) of each run of entries in the write.

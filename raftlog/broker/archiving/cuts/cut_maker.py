@@ -157,7 +157,7 @@ class CutMaker:
         local_participant: This broker's own participant in the cuts.
 
     Attributes:
-        kept: Decides which cuts stay in the archive.
+        retained_cuts: Decides which cuts stay in the archive.
         last_failure: Why the last attempt at a cut has failed, or an empty string.
     """
 
