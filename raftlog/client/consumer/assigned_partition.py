@@ -218,7 +218,11 @@ class AssignedPartition:
         """
         cursor = self.cursor
         if cursor > self._counted_until_index:
-            open_records.end = self.offset_at(cursor - 1) + 1
+            # ``offset_at`` is written out, because this runs for every batch.
+            offsets = self._offsets
+            open_records.end = (
+                (self.first_offset or 0) + cursor if offsets is None else offsets[cursor - 1] + 1
+            )
             if open_records.start is None:
                 open_records.start = self.offset_at(self._counted_until_index)
             self._counted_until_index = cursor
