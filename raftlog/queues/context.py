@@ -247,7 +247,8 @@ class QueueContext:
         if not all(response.keeps for response in responses):
             log.warning(
                 "retention can delete unfinished tasks of queue %s of topic %s, because this user may "
-                "only read the topic: to protect them, call queue.create() as a user who may write to it",
+                "only read the topic: to protect them, call queue.create() as a user who may both read "
+                "and write it, and may read the group",
                 self.config.group,
                 self.topic,
             )

@@ -277,7 +277,12 @@ class RunningTasks:
                 self._task_running_alone = None
         self._changed.wake()
         if is_abandoned:
-            log.warning("%r is still running after its time limit, so its thread is replaced", task)
+            log.warning(
+                "%r is still running after its time limit, so its thread is replaced. The new thread calls "
+                "the same function or instance, so keep an object that works on only one thread, such as a "
+                "connection to SQLite, in a threading.local.",
+                task,
+            )
             self._core.context.counts.note_failure("a task has exceeded time_limit")
             replace_thread()
 

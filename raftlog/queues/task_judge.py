@@ -129,11 +129,6 @@ class TaskJudge:
         self._last_failure: tuple[str, bool] = "", False
         """The latest error, and whether it was a failure of the network."""
 
-    @property
-    def has_never_worked(self) -> bool:
-        """Whether the worker has failed for more than five tasks, and completed none."""
-        return self.stalled_at is not None and not self._has_succeeded
-
     def failing_ms(self) -> int:
         """Return for how long all calls of this worker have failed, or 0. ``raftlog health`` reports it."""
         since = self._failing_since

@@ -431,6 +431,7 @@ def _take_lock(fd: int, root: Path) -> None:
             raise
         holder = os.pread(fd, 64, 0).decode(errors="replace").strip() or "unknown"
         raise DataDirLocked(
-            f"the data directory {root} is in use by process {holder}: stop it or choose another directory",
+            f"the data directory {root} is in use by process {holder}: shut down the cluster to which that "
+            "process belongs, because Ray restarts a killed broker, or choose another directory",
             holder=holder,
         ) from error

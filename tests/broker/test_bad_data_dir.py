@@ -125,7 +125,7 @@ def test_locked_data_directory_is_rejected(folder: Path) -> None:
         said = refuses(folder, DataDirLocked)
         assert str(folder / "broker-0") in said
         assert str(os.getpid()) in said
-        assert "stop it or choose another directory" in said
+        assert "shut down the cluster" in said
         assert read(cluster) == [b"kept"], "the cluster that holds the lock should keep working"
         cluster.log.create_topic("more")
         assert set(cluster.log.topics()) == {TOPIC, "more"}

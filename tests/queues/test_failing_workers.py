@@ -58,6 +58,7 @@ def test_a_worker_is_reported_after_a_minute_until_a_call_succeeds(error, count,
         assert (
             f"queue {TOPIC} of group workers has 1 worker whose calls have all failed for 1" in problem.what
         )
+        assert ("retries=3" in problem.do) == ("retries" not in settings)
 
         world.error = None
         assert not world.problems_after(45)

@@ -11,7 +11,8 @@ from raftlog.client.admin.health.groups import TROUBLE_MAX_S
 from raftlog.client.admin.health.phrases import counted, format_names
 from raftlog.client.admin.health.report import Problem
 from raftlog.client.admin.health.survey import Survey
-from raftlog.client.admin.queues import WORKERS
+from raftlog.client.admin.queues import WORKERS, QueueDescription
+from raftlog.config import QueueConfig
 from raftlog.record.task_records import DEAD_LETTER_GROUP_SUFFIX, DEAD_LETTER_SUFFIX
 from raftlog.record.worker_status import FINISHED, LOST
 from raftlog.util.commands import shell_command
@@ -23,6 +24,8 @@ IDLE_S_MAX: Final = 600
 """The health check reports a task queue that has waiting tasks but has had no worker for this many
 seconds.
 """
+
+_DEFAULT_RETRIES: Final = QueueConfig.model_fields["retries"].default
 
 
 def blocked_queues(survey: Survey) -> Iterator[Problem]:
@@ -91,9 +94,19 @@ def failing_workers(survey: Survey) -> Iterator[Problem]:
             "attention",
             f"queue {visible(queue.topic)} of group {visible(queue.group)} has "
             f"{counted(len(failing), 'worker')} whose calls have all failed for {duration}: {names}",
-            "fix the error in the worker's log; if the tasks are bad or name dead hosts, start the workers "
-            f"with retries=3, which makes dead letters of them; see {inspect_command}",
+            f"fix the error in the worker's log; {_advice_on_bad_tasks(queue)}; see {inspect_command}",
         )
+
+
+def _advice_on_bad_tasks(queue: QueueDescription) -> str:
+    retries = (queue.settings or {}).get("retries", _DEFAULT_RETRIES)
+    if retries != _DEFAULT_RETRIES:
+        return f"tasks that are bad become dead letters after {counted(retries, 'retry', 'retries')}"
+    # The stored settings do not say whether a worker has passed this value, or has left it out.
+    return (
+        "if the workers were started without `retries`, and the tasks are bad or name dead hosts, pass "
+        "retries=3, which makes dead letters of them"
+    )
 
 
 def dead_letters(survey: Survey) -> Iterator[Problem]:

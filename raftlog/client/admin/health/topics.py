@@ -120,5 +120,5 @@ def unprotected_queues(survey: Survey) -> Iterator[Problem]:
                 "attention",
                 f"retention can delete unfinished tasks of queue {visible(queue.topic)} of group "
                 f"{visible(queue.group)}, because its workers may only read the topic",
-                "call queue.create() as a user who may write to the topic",
+                "call queue.create() as a user who may both read and write the topic, and may read the group",
             )
