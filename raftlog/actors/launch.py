@@ -23,6 +23,7 @@ from ray.exceptions import (
 )
 
 from raftlog.actors import awaited_clusters, uv_hook
+from raftlog.actors.data_dirs import resolve_data_dir
 from raftlog.actors.discovery import broker_actor as broker_actor
 from raftlog.actors.discovery import call_actor as call_actor
 from raftlog.actors.discovery import find as find
@@ -112,6 +113,7 @@ def start(options: StartOptions) -> Bootstrap:
         restore_warnings = origin.warnings if origin.how == "restored" else []
         origin = Origin("adopted", running.data_dir, warnings=list(restore_warnings))
         _check_may_attach(spec, running)
+        _warn_of_ignored_directory(spec, running, default_dir)
         uv_hook.warn_if_workers_cannot_start()
     else:
         warn_of_job_environment(name)
@@ -132,6 +134,22 @@ def _check_may_attach(spec: ClusterSpec, running: ClusterSpec) -> None:
 
     if running.ephemeral and not spec.ephemeral:
         _check_may_use_ephemeral_cluster(spec)
+
+
+def _warn_of_ignored_directory(spec: ClusterSpec, running: ClusterSpec, default_dir: str) -> None:
+    """Warn if this program's RAFTLOG_DATA_DIR is not where the running cluster keeps its data.
+
+    ``differing_settings`` reports only a directory that differs from the default, which that variable sets.
+    """
+    is_from_variable = Environment.read().data_dir is not None and spec.data_dir == default_dir
+    if is_from_variable and resolve_data_dir(spec.data_dir) != resolve_data_dir(running.data_dir):
+        logger.warning(
+            "RAFTLOG_DATA_DIR is %s, but cluster %r is already running with its data in %s, which this program "
+            "now uses: unset the variable, or give a second cluster another name",
+            spec.data_dir,
+            spec.name,
+            running.data_dir,
+        )
 
 
 def _warn_of_kept_settings(name: str, settings: dict[str, object]) -> None:

@@ -101,7 +101,7 @@ def failing_workers(survey: Survey) -> Iterator[Problem]:
 def _advice_on_bad_tasks(queue: QueueDescription) -> str:
     retries = (queue.settings or {}).get("retries", _DEFAULT_RETRIES)
     if retries != _DEFAULT_RETRIES:
-        return f"tasks that are bad become dead letters after {counted(retries, 'retry', 'retries')}"
+        return f"a bad task becomes a dead letter after {counted(retries + 1, 'attempt')}"
     # The stored settings do not say whether a worker has passed this value, or has left it out.
     return (
         "if the workers were started without `retries`, and the tasks are bad or name dead hosts, pass "
