@@ -78,7 +78,8 @@ def follow(heading: str, **placeholders: object) -> str:
 
     The comment after each command says where it runs. Each question is answered with yes.
     """
-    runbook = (ROOT / "docs/operate/ray-up.md").read_text()
+    # The steps for the cluster.yaml of 1.3 are in the notes of the release that replaced it.
+    runbook = (ROOT / "docs/operate/ray-up.md").read_text() + (ROOT / "changelog/1.4.0.md").read_text()
     block = re.search(rf"(?ms)^#+ {re.escape(heading)}$.*?^```console\n(.*?)^```", runbook)[1]
     for name, value in placeholders.items():
         block = block.replace(name, str(value))
