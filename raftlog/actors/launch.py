@@ -144,8 +144,8 @@ def _warn_of_ignored_directory(spec: ClusterSpec, running: ClusterSpec, default_
     is_from_variable = Environment.read().data_dir is not None and spec.data_dir == default_dir
     if is_from_variable and resolve_data_dir(spec.data_dir) != resolve_data_dir(running.data_dir):
         logger.warning(
-            "RAFTLOG_DATA_DIR is %s, but cluster %r is already running with its data in %s, which this program "
-            "now uses: unset the variable, or give a second cluster another name",
+            "RAFTLOG_DATA_DIR is %s, but cluster %r is already running with its data in %s, which this "
+            "program now uses: unset the variable, or give a second cluster another name",
             spec.data_dir,
             spec.name,
             running.data_dir,
