@@ -55,7 +55,7 @@ PLUGINS := --disable-plugin-autoload -p timeout -p hypothesispytest -p raftlog.t
 SHORT_STATIC := lint imports deps
 LONG_STATIC := types core docs
 IN_PARTS := -p tools.all_tests.pytest_parts --part=$(PART)
-ALL_TESTS := REQUIRE_RELEASES=yes $(BIN)/python -m tools.all_tests --ray $(RAY) --jepsen $(JEPSEN) --keep $(KEEP) --only "$(ONLY)" \
+ALL_TESTS = REQUIRE_RELEASES=yes $(BIN)/python -m tools.all_tests --ray $(RAY) --jepsen $(JEPSEN) --keep $(KEEP) --only "$(ONLY)" \
   --seeds $(SEEDS) --seed $(SEED) --minutes $(MINUTES) --inputs $(INPUTS) --kubernetes $(KUBERNETES) --machines $(MACHINES)
 RUN_JEPSEN := $(BIN)/python -m tests.jepsen $(if $(JARS),--jars $(JARS))
 # Many functions of Ray start one if none runs, and that one would ask clouds' metadata addresses.
@@ -78,7 +78,7 @@ UNUSED_RAY := site-packages/ray/(rllib|llm|train|tune)/
 MAKEFLAGS += --no-print-directory
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo semantics total-loss test test-all release-check test-summary newest lowest lowest-others lowest-tables fuzz static test-foreground test-background lint types imports deps docs reference core quick $(SHARD_TARGETS) on-ray unit ray-tests simulate seeds planted programs programs-asyncio programs-blocking year published world soak platform kubernetes machines kafka-apps jepsen jepsen-plain jepsen-tls jepsen-world earlier-tests earlier-ray-tests surface packages installs release-needs release format bench bench-check screenshots constraints clean
+.PHONY: help setup demo semantics total-loss test test-all release-check release-summary schemas test-summary newest lowest lowest-others lowest-tables fuzz static test-foreground test-background lint types imports deps docs reference core quick $(SHARD_TARGETS) on-ray unit ray-tests simulate seeds planted programs programs-asyncio programs-blocking year published world soak platform kubernetes machines kafka-apps jepsen jepsen-plain jepsen-tls jepsen-world earlier-tests earlier-ray-tests surface packages installs release-needs release format bench bench-check screenshots constraints clean
 
 ##@ Every day
 
@@ -232,6 +232,10 @@ programs-blocking: $(READY)
 	$(SAY) "generated programs: blocking, from seed $(SEED)"
 	@$(NO_RAY) $(BIN)/python -m tests.programs --first $(SEED) --count 200 --blocking $(ARGS)
 
+schemas: $(READY)  ## Copy and load 2,000 generated schemas of each format, and compare with the formats' libraries (SEED=)
+	$(SAY) "generated schemas: from seed $(SEED)"
+	@$(NO_RAY) $(BIN)/python -m tests.schemas.generated --first-seed $(SEED) --schemas 2000 $(ARGS)
+
 year: $(READY)  ## Simulate a year with quiet weeks, outages and redeploys, in which nothing may expire wrongly or keep growing (SEED=, ARGS=)
 	$(SAY) "simulation: a year, seed $(SEED)"
 	@nice -n 10 $(BIN)/python -m simulator.year --seed $(SEED) $(ARGS)
@@ -349,7 +353,8 @@ bench-check: $(READY)  ## Fail if the working tree does more work or waits longe
 release: surface  ## Run the release check and the benchmarks, build the packages and create a tag, without publishing anything (URL=)
 	@$(STEP) check --url "$$URL"
 	@$(MAKE) release-needs
-	@$(MAKE) release-check KEEP=no ONLY=
+	@$(MAKE) release-check KEEP=yes ONLY=
+	@$(MAKE) release-summary KEEP=yes ONLY=
 	@$(MAKE) bench-check
 	@$(MAKE) bench
 	@$(STEP) figures
@@ -358,9 +363,6 @@ release: surface  ## Run the release check and the benchmarks, build the package
 
 release-needs: $(BENCH)
 	@$(STEP) needs
-ifeq ($(JEPSEN),yes)
-	@$(RUN_JEPSEN) --prepare
-endif
 ifeq ($(RAY) $(KUBERNETES),yes yes)
 	@$(BIN)/python -m tests.kubernetes prepare
 endif
@@ -368,8 +370,13 @@ ifeq ($(RAY) $(MACHINES),yes yes)
 	@$(BIN)/python -m tests.machines prepare
 endif
 
-release-check: $(READY)  ## Run every regression test, with samples of the seeds and planted bugs. A second call continues (KEEP=, ONLY=)
+# A result stays valid after a fix. To repeat the pieces that exercise the fixed package, pass KEEP=no and ONLY=.
+release-check release-summary: KEEP := yes
+release-check: $(READY)  ## Run every regression test and planted bug, with new seeds. Any clone can continue it (KEEP=, ONLY=)
 	@$(ALL_TESTS) --release
+
+release-summary: $(READY)  ## Show which pieces of the release check have passed, and write that into the manual
+	@$(ALL_TESTS) --release --summary
 
 earlier-tests: $(READY)  ## Run the last release's tests of some folders against this code, without Ray (TESTS=)
 	@$(NO_RAY) $(STEP) earlier-tests -- $(WORKERS) --dist worksteal -m "not ray" $(TESTS)

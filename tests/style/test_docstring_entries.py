@@ -21,7 +21,7 @@ def documented_names(definition: Definition) -> Iterator[str]:
 
 
 def defined_names(definition: Definition) -> set[str] | None:
-    """Return the arguments or attributes of a definition, or None if it may have others than those it lists."""
+    """Return the arguments or attributes of a definition, or None if it may have further ones."""
     if not isinstance(definition, ast.ClassDef):
         if definition.args.kwarg is not None:
             return None

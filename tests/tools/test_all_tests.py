@@ -17,7 +17,8 @@ from tools.all_tests import pieces as pieces_module
 from tools.all_tests import pytest_parts
 from tools.all_tests.dependencies import imported_test_files
 from tools.all_tests.pieces import Settings, estimate_tests, list_pieces, list_release_pieces
-from tools.all_tests.results import FOLDER, ROOT, Files, Piece, read_tree
+from tools.all_tests.release_record import ReleaseRecord
+from tools.all_tests.results import FOLDER, RELEASE_RECORD, ROOT, Files, Piece, read_tree
 from tools.all_tests.runner import Runner
 from tools.release.checkout import ReleaseError
 from tools.release.tagging import tag_earlier_releases
@@ -241,7 +242,7 @@ def real_pieces_and_tree():
         ("raftlog/controller/balance.py", "unit-raft kubernetes machines", ""),
         ("raftlog/actors/launch.py", "kubernetes machines", ""),
         ("cluster.yaml", "kubernetes machines", ""),
-        ("constraints.txt", "unit-raft kubernetes machines jepsen-tls", ""),
+        ("constraints.txt", "unit-raft kubernetes machines kafka-apps-spark", ""),
         ("docs/process/windows.md", "static unit-manual", "unit-raft year-1 new-seeds kubernetes machines"),
         ("tests/raft/test_transfer.py", "static unit-raft", "unit-storage year-1 kubernetes-short"),
         ("tests/processing/stateful_stage/state_kit.py", "unit-processing unit-storage", "kubernetes"),
@@ -270,12 +271,50 @@ def test_a_result_counts_while_only_other_files_change(root: Path) -> None:
     assert run(root, pieces) == (0, ["a"])
 
 
-def test_the_release_check_samples_only_random_runs_and_planted_bugs() -> None:
+def test_the_release_check_leaves_out_only_jepsen_and_samples_only_random_runs() -> None:
     release, everything = list_release_pieces(SETTINGS, ESTIMATES, "1.4.0"), list_pieces(SETTINGS, ESTIMATES)
     assert len({each.name for each in release}) == len(release)
-    assert {each.command[1] for each in release} == {each.command[1] for each in everything}
-    sampled = {each.command[1] for each in everything if each not in release}
-    assert sampled == {"seeds", "planted", "year", "fuzz", "world", "soak"}
+    left_out = {each.command[1] for each in everything} - {each.command[1] for each in release}
+    assert left_out == {"jepsen-plain", "jepsen-tls", "jepsen-world"}
+    sampled = {each.command[1] for each in everything if each not in release} - left_out
+    assert sampled == {
+        "seeds",
+        "year",
+        "fuzz",
+        "world",
+        "soak",
+        "programs-asyncio",
+        "programs-blocking",
+        "schemas",
+    }
+
+
+def test_another_clone_continues_the_release_check_until_the_version_changes(root, tmp_path_factory) -> None:
+    pieces = [piece("unit-a"), piece("unit-b", "test -e fixed"), piece("year-1")]
+
+    def check(clone, version, chosen):
+        record = ReleaseRecord(clone, version)
+        record.plan(pieces)
+        Runner(clone, keep=True, results=record).run(chosen)
+        return record
+
+    frozen = git(root, "rev-parse", "--short", "HEAD")
+    record = check(root, "1.9.0", pieces[:2])
+    assert (
+        f"| Tests without Ray | 1 | 1 | 0 | {frozen} |\n| Simulated years | 0 | 0 | 1 |" in record.summary()
+    )
+
+    (root / "fixed").touch()
+    fix = commit(root, "fix")
+    clone = tmp_path_factory.mktemp("clone")
+    git(root, "clone", "--quiet", ".", str(clone))
+    record = check(clone, "1.9.0", pieces)
+    assert sorted((clone / "build/ran").read_text().split()) == ["unit-b", "year-1"]
+    assert [record.read(each).commit for each in pieces] == [frozen, fix, fix]
+
+    record = check(clone, "1.10.0", pieces[:1])
+    assert [record.read(each) is not None for each in pieces] == [True, False, False]
+    assert "1.9.0" not in (clone / RELEASE_RECORD).read_text()
 
 
 def test_the_version_selects_the_samples_of_the_release_check() -> None:

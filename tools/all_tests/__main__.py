@@ -6,6 +6,7 @@ import argparse
 import signal
 import sys
 import tomllib
+from dataclasses import replace
 from fnmatch import fnmatch
 
 from tools.all_tests.pieces import (
@@ -15,6 +16,7 @@ from tools.all_tests.pieces import (
     list_pieces,
     list_release_pieces,
 )
+from tools.all_tests.release_record import ReleaseRecord
 from tools.all_tests.results import FOLDER, ROOT, read_tree
 from tools.all_tests.runner import EXIT_INTERRUPTED, Runner
 
@@ -52,9 +54,14 @@ def main() -> int:
         sys.exit(f"{error}\nerror: pytest cannot collect the tests, so nothing was run")
     except KeyboardInterrupt:
         return EXIT_INTERRUPTED
+    record = None
     if given.release:
         version = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
         pieces = list_release_pieces(settings, estimates, version)
+        record = ReleaseRecord(ROOT, version)
+        # The plan ignores RAY=no and the like, so that the record shows the pieces that were left out.
+        complete = replace(settings, ray=True, kubernetes=True, machines=True)
+        record.plan(list_release_pieces(complete, estimates, version))
     else:
         pieces = list_pieces(settings, estimates)
     patterns = given.only.split() or ["*"]
@@ -63,8 +70,10 @@ def main() -> int:
             names = " ".join(piece.name for piece in pieces)
             sys.exit(f"error: no piece matches {pattern!r}; the pieces are {names}")
     chosen = [piece for piece in pieces if any(fnmatch(piece.name, pattern) for pattern in patterns)]
-    runner = Runner(ROOT, keep=given.keep == "yes")
+    runner = Runner(ROOT, keep=given.keep == "yes", results=record)
     code = runner.summarize(chosen) if given.summary else runner.run(chosen)
+    if record is not None and given.summary:
+        record.update_page()
     if len(chosen) < len(pieces):
         print(f"ONLY= left out the other {len(pieces) - len(chosen)} pieces.")
     return code

@@ -37,11 +37,10 @@ SHORT_RUNS: Final = {
 }
 """The tests of an installation and of the upgrade from the last release, on each platform."""
 
-RELEASE_PLANTED_PARTS: Final = 24
-"""The release check plants one in this many of the bugs that the simulator must find."""
 RELEASE_FUZZ_INPUTS: Final = 200
-RELEASE_WORLD_MINUTES: Final = 3
-RELEASE_SOAK_MINUTES: Final = 5
+RELEASE_WORLD_MINUTES: Final = 15
+RELEASE_SOAK_MINUTES: Final = 35
+"""A run of less than 30 minutes does not judge growth, because the caches are still filling."""
 _NEW_SEEDS: Final = range(1_000_000, 1_000_000_000)
 """The range from which the release check draws seeds. ``make test-all`` runs the seeds from 0 upwards."""
 
@@ -102,32 +101,34 @@ def list_pieces(settings: Settings, estimates: Estimates) -> list[Piece]:
     if settings.ray:
         pieces.append(make_piece("soak", "soak", MINUTES=SOAK_MINUTES))
     pieces += _year_pieces(settings.seed)
+    pieces += _generated_pieces(settings.seed)
     pieces += _seed_pieces(settings.seeds)
-    pieces += [
-        make_piece(f"planted-{part:02}", "planted", PART=f"{part}/{PLANTED_PARTS}")
-        for part in range(1, PLANTED_PARTS + 1)
-    ]
+    pieces += _planted_pieces()
+    if settings.jepsen:
+        pieces += [make_piece(name, name) for name in ("jepsen-plain", "jepsen-tls")]
+        pieces.append(make_piece("jepsen-world", "jepsen-world", SEED=settings.seed))
     return pieces
 
 
 def list_release_pieces(settings: Settings, estimates: Estimates, version: str) -> list[Piece]:
-    """Return the pieces of the release check: all regression tests, and samples of the random runs.
+    """Return the pieces of the release check: all regression tests and planted bugs, and samples of the
+    random runs. Jepsen is left out, because its jars cannot be had everywhere.
 
     The version that is being released selects the samples. Each release therefore gets other seeds, and a
     seed that has failed is run again after the fix.
     """
-    rng = random.Random(version)
-    seed, planted = rng.choice(_NEW_SEEDS), rng.randint(1, RELEASE_PLANTED_PARTS)
+    seed = random.Random(version).choice(_NEW_SEEDS)
     pieces = [
         *_regression_pieces(settings, estimates),
         make_piece("new-seeds", "seeds", SEEDS=SEEDS_PER_PIECE, ARGS=f"--seed {seed}"),
-        make_piece("planted-sample", "planted", PART=f"{planted}/{RELEASE_PLANTED_PARTS}"),
+        *_generated_pieces(seed),
+        *_planted_pieces(),
         *_year_pieces(seed),
         make_piece("short-fuzz", "fuzz", Files(), INPUTS=RELEASE_FUZZ_INPUTS),
-        make_piece("short-world", "world", SEED=seed, MINUTES=RELEASE_WORLD_MINUTES),
+        make_piece("world", "world", SEED=seed, MINUTES=RELEASE_WORLD_MINUTES),
     ]
     if settings.ray:
-        pieces.append(make_piece("short-soak", "soak", MINUTES=RELEASE_SOAK_MINUTES))
+        pieces.append(make_piece("soak", "soak", MINUTES=RELEASE_SOAK_MINUTES))
     return pieces
 
 
@@ -149,9 +150,6 @@ def _regression_pieces(settings: Settings, estimates: Estimates) -> list[Piece]:
     pieces += _earlier_pieces(settings)
     pieces += [make_piece(name, name, Files()) for name in ("lowest-others", "lowest-tables")]
     pieces += [make_piece(f"kafka-apps-{name}", "kafka-apps", ARGS=name) for name in KAFKA_APPLICATIONS]
-    if settings.jepsen:
-        pieces += [make_piece(name, name) for name in ("jepsen-plain", "jepsen-tls")]
-        pieces.append(make_piece("jepsen-world", "jepsen-world", SEED=settings.seed))
     return pieces
 
 
@@ -174,6 +172,20 @@ def make_piece(name: str, target: str, files: Files | None = None, **variables: 
     """
     command = "make", target, *(f"{key}={value}" for key, value in variables.items())
     return Piece(name, command, files=dependencies.of_program() if files is None else files)
+
+
+def _generated_pieces(seed: int) -> list[Piece]:
+    """Return the runs of generated client programs and schemas, which begin at this seed."""
+    return [
+        make_piece(name, name, SEED=seed) for name in ("programs-asyncio", "programs-blocking", "schemas")
+    ]
+
+
+def _planted_pieces() -> list[Piece]:
+    return [
+        make_piece(f"planted-{part:02}", "planted", PART=f"{part}/{PLANTED_PARTS}")
+        for part in range(1, PLANTED_PARTS + 1)
+    ]
 
 
 def _year_pieces(seed: int) -> list[Piece]:

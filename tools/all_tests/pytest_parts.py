@@ -15,7 +15,7 @@ import pytest
 
 from tools.pytest_shards import parse_fraction
 
-_SECONDS_BY_MARK: Final = {"ray": 40.0, "netns": 60.0, "slow": 4.0}
+_SECONDS_BY_MARK: Final = {"ray": 40.0, "netns": 60.0, "slow": 0.5}
 """The estimated time that a test with this mark adds to a run on two cores. The first match counts."""
 _QUICK_SECONDS: Final = 0.1
 _EXPENSIVE_FOLDERS: Final = ("tests/compat/", "tests/examples/", "tests/kafka/", "tests/simulation/")

@@ -15,11 +15,13 @@ import subprocess
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, Protocol
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 FOLDER: Final = Path("build/test-all")
 """The folder of results and logs, relative to the project's root."""
+RELEASE_RECORD: Final = "tools/release/check.json"
+"""The results of the release check. They are not part of the tree, because each piece changes them."""
 _GENERATED: Final = ("build", "dist", "__pycache__")
 
 
@@ -78,11 +80,11 @@ def read_tree(root: Path) -> Tree:
     if (root / ".git").exists():
         names = _git(root, "ls-files", "-z", "--cached", "--others", "--exclude-standard").split("\0")
         commit = _git(root, "rev-parse", "--short", "HEAD").strip()
-        if _git(root, "status", "--porcelain", "--untracked-files=normal"):
+        if _git(root, "status", "--porcelain", "--untracked-files=all", "--", f":(exclude){RELEASE_RECORD}"):
             commit += " with uncommitted changes"
     else:
         names, commit = list(_source_files(root)), "files outside git"
-    existing = (name for name in sorted(names) if (root / name).is_file())
+    existing = (name for name in sorted(names) if name != RELEASE_RECORD and (root / name).is_file())
     return Tree({name: hashlib.sha256((root / name).read_bytes()).digest() for name in existing}, commit)
 
 
@@ -101,15 +103,28 @@ def _source_files(root: Path) -> Iterator[str]:
         yield from (str(Path(folder, name).relative_to(root)) for name in files if not name.startswith("."))
 
 
-def read_result(root: Path, piece: Piece) -> Result | None:
-    """Return the last result of a piece, or None if it has never ended with its present command."""
-    path = root / FOLDER / f"{piece.name}.json"
-    result = Result(**json.loads(path.read_text())) if path.exists() else None
-    return result if result is not None and result.command == shlex.join(piece.command) else None
+class Results(Protocol):
+    """Stores the last result of each piece."""
+
+    def read(self, piece: Piece) -> Result | None: ...
+
+    def write(self, piece: Piece, result: Result) -> None: ...
 
 
-def write_result(root: Path, piece: Piece, result: Result) -> None:
-    """Replace the result of a piece atomically."""
-    draft = root / FOLDER / f"{piece.name}.draft"
-    draft.write_text(json.dumps(result._asdict()))
-    draft.replace(draft.with_suffix(".json"))
+class LocalResults:
+    """The results of ``make test-all``, which stay in this clone. It implements :class:`Results`."""
+
+    def __init__(self, root: Path) -> None:
+        self._folder = root / FOLDER
+
+    def read(self, piece: Piece) -> Result | None:
+        """Return the last result of a piece, or None if it has never ended with its present command."""
+        path = self._folder / f"{piece.name}.json"
+        result = Result(**json.loads(path.read_text())) if path.exists() else None
+        return result if result is not None and result.command == shlex.join(piece.command) else None
+
+    def write(self, piece: Piece, result: Result) -> None:
+        """Replace the result of a piece atomically."""
+        draft = self._folder / f"{piece.name}.draft"
+        draft.write_text(json.dumps(result._asdict()))
+        draft.replace(draft.with_suffix(".json"))

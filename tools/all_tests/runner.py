@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-from tools.all_tests.results import FOLDER, Piece, Result, read_result, read_tree, write_result
+from tools.all_tests.results import FOLDER, LocalResults, Piece, Result, Results, read_tree
 
 EXIT_INTERRUPTED: Final = 130
 _LOG_LINES_SHOWN: Final = 30
@@ -25,9 +25,11 @@ class Runner:
     Args:
         root: The project's root.
         keep: Whether a piece that has passed counts as passed although its files have changed.
+        results: Where the results are stored. By default, they stay in this clone.
     """
 
-    def __init__(self, root: Path, *, keep: bool) -> None:
+    def __init__(self, root: Path, *, keep: bool, results: Results | None = None) -> None:
+        self._results = results or LocalResults(root)
         self._root = root
         self._keep = keep
         self._tree = read_tree(root)
@@ -60,7 +62,7 @@ class Runner:
         for piece in pieces:
             result = self._result(piece)
             if result is None:
-                was_run = read_result(self._root, piece) is not None
+                was_run = self._results.read(piece) is not None
                 print(f"{piece.name:{width}}  not run{' since the files changed' if was_run else ''}")
             elif result.has_passed:
                 passed += 1
@@ -77,7 +79,7 @@ class Runner:
 
     def _result(self, piece: Piece) -> Result | None:
         """Return the result of a piece, or None if it has none that counts for the present tree."""
-        if (result := read_result(self._root, piece)) is None:
+        if (result := self._results.read(piece)) is None:
             return None
         is_current = result.digest == self._tree.digest(piece.files)
         return result if is_current or (self._keep and result.has_passed) else None
@@ -96,7 +98,7 @@ class Runner:
             print("    the files changed while this piece was running, so it counts only with KEEP=yes")
             digest, commit = "", f"{commit}, while the files changed"
         result = Result(shlex.join(piece.command), has_passed, time.monotonic() - began, digest, commit)
-        write_result(self._root, piece, result)
+        self._results.write(piece, result)
         # Even after a success, show the last line, in which pytest counts the skipped tests.
         for line in log.read_text(errors="replace").splitlines()[-1 if has_passed else -_LOG_LINES_SHOWN :]:
             print(f"    {line}")

@@ -8,7 +8,13 @@ from typing import Final
 from tools.release.checkout import ROOT, run
 
 PAGES: Final = ("README.md", "docs/reference/performance.md", "docs/operate/sizing.md")
-PATHS: Final = (*PAGES, "docs/performance", "bench/results")
+PATHS: Final = (
+    *PAGES,
+    "docs/performance",
+    "bench/results",
+    "tools/release/check.json",
+    "docs/reference/tested.md",
+)
 _MARKED: Final = re.compile(r"<!-- bench:(\S+) -->\n(.*?)<!-- /bench -->", re.DOTALL)
 _FIGURE: Final = re.compile(r"\| \d")
 
